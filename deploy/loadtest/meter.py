@@ -103,6 +103,8 @@ class StepClock:
             more = close()
             self.marks.append(now())
             self._on_step(round_, len(self.marks) - 1)
+            if not more:
+                del round_.close  # a cycle, which would keep the round's decisions in memory
             return more
 
         round_.close = timed_close  # type: ignore[method-assign]
