@@ -21,6 +21,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.numerics.layout import Layout
 from hierfl.planning.plan import resolve
+from hierfl.process.resources import keep_freed_memory
 from hierfl.protocol.messages import Base
 
 PARAMETERS = 100_000
@@ -54,6 +55,7 @@ class BenchedEdge:
         settings = resolve(load_config(None, sets))
         self._cluster = Cluster("east", self._grid, settings, _ignore)
         self._round = 0
+        keep_freed_memory()  # as an edge does
 
     def round(self) -> tuple[list[float], float]:
         """Run a round.

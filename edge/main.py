@@ -27,7 +27,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.parent_options import child_options, parent_options
 from hierfl.link.pause import wait_for_run
-from hierfl.process.resources import freeze_heap
+from hierfl.process.resources import freeze_heap, keep_freed_memory
 from hierfl.protocol.attendance import Attendance, Coming, begin, least_in_run
 from hierfl.protocol.checkpoint_files import CheckpointStore
 from hierfl.protocol.costs import CostReporter
@@ -140,6 +140,7 @@ def run(
             devices = [child for child in grid.roster if child.name not in config.tree.children]
             below = partial(forwarding.devices.of, devices)
             stack.enter_context(CostReporter(config, [name], lambda _, costs: send(costs), below))
+            keep_freed_memory()
             freeze_heap()
             client.serve()
             best, took_part = client.best, grid.is_open
