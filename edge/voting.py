@@ -170,7 +170,7 @@ class Voting:
                 "See their logs; a gradient that is not finite often means too high an lr.",
             )
         self._note_turnout(step)
-        self.journal.close(self._count.decide(replace(self._start, step=step)))
+        self.journal.close(self._count.decide(self._at()))
         self._fewest, self._ballots = min(self._fewest, ballots), 0
         now = self._children.grid.now()
         taken = now - self._began
@@ -178,6 +178,9 @@ class Voting:
         if now - self._reported >= PROGRESS_S or not goes_on:
             self._reported = now
             self._progress(step, ballots, step / max(taken, 1e-9))
+        if goes_on:  # the first call is before the next requests are written, the second after it
+            later = self._children.grid.exchange.thread.call
+            later(later, self._count.prepare_step, self._at(), ballots)
         return goes_on
 
     # -- beyond StepRound ------------------------------------------------------------------------
@@ -187,6 +190,12 @@ class Voting:
         voter: Voter = self._roster.of(node_id).voter
         voter.claimed, voter.applied, voter.informed, voter.again = examples, 0, False, False
         self.journal.elect(self._weigh())
+
+    def _at(self) -> Step:
+        """Return the open step."""
+        if self._start.step != self.journal.step:
+            self._start = replace(self._start, step=self.journal.step)
+        return self._start
 
     def _hear(self, node_id: int) -> None:
         """Note that a device has the decisions of all closed steps."""

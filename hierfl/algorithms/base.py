@@ -229,6 +229,12 @@ class EdgeRound(ABC):
         """
         raise NotImplementedError
 
+    def prepare_step(self, at: Step, ballots: int) -> None:  # noqa: B027
+        """Do work of `decide` in advance, while the edge waits for a number of ballots.
+
+        No decision may depend on it: it can be left out or be late, and the number can be wrong.
+        """
+
     @abstractmethod
     def decide(self, at: Step) -> bytes:
         """Close the step, which has at least one ballot, and return its decision."""

@@ -26,7 +26,7 @@ from hierfl.algorithms.base import (
 )
 from hierfl.algorithms.mean import update_momentum
 from hierfl.numerics import signs, tally, vote
-from hierfl.numerics.buffers import Bits
+from hierfl.numerics.buffers import Bits, frozen
 from hierfl.numerics.rng import random_bits
 
 
@@ -120,6 +120,7 @@ class MajorityVote(EdgeRound):
         self._state = state
         self._votes = vote.VoteCounter(d)
         self._tally = tally.Tally(d)
+        self._drawn: tuple[int, Bits] | None = None  # a step, and its random signs
 
     def add(self, device: int, ballot: bytes) -> None:
         """Count a ballot."""
@@ -129,26 +130,32 @@ class MajorityVote(EdgeRound):
         """Count several ballots."""
         self._votes.add_sum(planes, ballots)
 
+    def prepare_step(self, at: Step, ballots: int) -> None:
+        """Draw the signs for ties."""
+        if self._can_break(ballots):
+            self._tie_breaker(at)
+
     def decide(self, at: Step) -> bytes:
         """Return the majority; `tie` determines the coordinates with a tie."""
-        bits, ties = self._votes.majority()
-        held = None
-        if ties is not None:
-            if self._tie == "zero":
-                held = ties
-            else:
-                bits = vote.break_ties(bits, ties, self._tie_breaker(at))
+        if self._can_break(self._votes.voters):  # one more vote changes nothing but the ties
+            self._votes.add_sum([self._tie_breaker(at)], 1)
+        bits, held = self._votes.majority()
         if self._tie == "keep":
             self._state["majority"] = bits
         self._votes.clear()
         self._tally.add(bits, held)
         return bits.tobytes() if held is None else bits.tobytes() + held.tobytes()
 
-    def _tie_breaker(self, at: Step) -> np.ndarray:
+    def _can_break(self, ballots: int) -> bool:
+        return self._tie != "zero" and ballots > 0 and ballots % 2 == 0
+
+    def _tie_breaker(self, at: Step) -> Bits:
         if self._tie == "keep" and self._state["majority"].size:
             return self._state["majority"]
         # Without a last majority, ties are random too: always "+" would be a bias.
-        return random_bits(at.draw("tie"), signs.packed_size(self._d))
+        if self._drawn is None or self._drawn[0] != at.step:
+            self._drawn = at.step, frozen(random_bits(at.draw("tie"), signs.packed_size(self._d)))
+        return self._drawn[1]
 
     def report(self, at: Step) -> bytes:
         """Return the exact tally."""

@@ -49,7 +49,10 @@ class LinkLoop:
 
     def call(self, function: Callable[..., object], *args: object) -> None:
         """Schedule a function on the loop."""
-        self._loop.call_soon_threadsafe(function, *args)
+        if threading.get_ident() == self._thread.ident:  # saves waking the loop by a socket
+            self._loop.call_soon(function, *args)
+        else:
+            self._loop.call_soon_threadsafe(function, *args)
 
     def close(self) -> None:
         """Cancel all tasks, and end the thread.

@@ -1,13 +1,18 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hierfl.algorithms.base import Step
+from hierfl.algorithms.hier_signsgd import MajorityVote
 from hierfl.errors import PayloadError
+from hierfl.numerics.rng import random_bits
 from hierfl.numerics.signs import pack, packed_size
-from hierfl.numerics.vote import SignSum, VoteCounter, break_ties, check_sum
+from hierfl.numerics.vote import SignSum, VoteCounter, check_sum
 
 
 def ballots(voters: int, d: int, seed: int = 0) -> np.ndarray:
@@ -142,17 +147,13 @@ def test_nobody_has_no_majority() -> None:
         VoteCounter(3).majority()
 
 
-@given(st.binary(min_size=5, max_size=5), st.binary(min_size=5, max_size=5), st.binary(min_size=5))
-def test_settle_takes_the_replacement_where_tied(bits: bytes, ties: bytes, other: bytes) -> None:
-    other = other[:5]
-    expected = [b & ~t & 0xFF | t & o for b, t, o in zip(bits, ties, other, strict=True)]
-    assert break_ties(bits, ties, other).tolist() == expected
-    assert break_ties(bits, None, other).tolist() == list(bits)
-
-
-def test_settled_ties_keep_spare_bits_clear() -> None:
-    votes = VoteCounter(3)
-    votes.add(b"\x01")
-    votes.add(b"\x04")
-    bits, ties = votes.majority()
-    assert break_ties(bits, ties, b"\xff").tolist() == [0b101]
+@given(st.integers(1, 12), st.integers(1, 40), st.integers(0, 2**32 - 1), st.booleans())
+def test_keyed_signs_decide_the_ties_and_nothing_else(pairs, d, seed, prepared) -> None:
+    negative = np.random.default_rng(seed).integers(0, 2, (2 * pairs, d))
+    at, count = Step(seed, "east", 1, 2, np.float32(1)), MajorityVote(d, "random", {})
+    count.prepare_step(replace(at, step=2 if prepared else 1), 2 * pairs)
+    for device, ballot in enumerate(negative):
+        count.add(device, np.packbits(ballot, bitorder="little").tobytes())
+    drawn = np.unpackbits(random_bits(at.draw("tie"), (d + 7) // 8), count=d, bitorder="little")
+    expected = np.where(negative.sum(0) == pairs, drawn, negative.sum(0) > pairs)
+    assert count.decide(at) == np.packbits(expected, bitorder="little").tobytes()
