@@ -21,6 +21,7 @@ from benchmarks._slow_links_cell import Cell, Run, lines_of
 from hierfl.config import Config, load_config
 from hierfl.config.addresses import split
 from hierfl.deploy.flower.commands import SuperLink, SuperNode, script
+from hierfl.deploy.flower.home import add_connections
 from hierfl.deploy.testbed.build import testbed
 from hierfl.deploy.testbed.topology import Wiring
 from hierfl.errors import RunFailed
@@ -58,12 +59,13 @@ def run_fedavg(cell: Cell, folder: Path) -> Run:
     ):
         address = wiring.listens["edges.0.address"]
         link = SuperLink(SERVER, address, None)
-        text = f"[superlink]\ndefault = {json.dumps(SERVER)}\n\n{link.connection()}"
-        (folder / "config.toml").write_text(text)
+        add_connections(folder, [link], [])
         devices = config.edges[0].devices
-        nodes = [SuperNode("device", name, address, NODE_ADDRESS, None, {}) for name in devices]
+        nodes = [SuperNode("device", name, address, None, {}) for name in devices]
         commands = [_at(wiring, SERVER, link.command(folder / "logs", folder))]
-        commands += [_at(wiring, node.name, node.command(folder / "logs")) for node in nodes]
+        commands += [
+            _at(wiring, node.name, node.command(folder / "logs", NODE_ADDRESS)) for node in nodes
+        ]
         for command in commands:
             processes.start(command)
         _await(wiring, address)

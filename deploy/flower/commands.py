@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from hierfl.config.addresses import split
+from hierfl.deploy.flower.settings import Value
 from hierfl.process.processes import Command
-
-Value = bool | float | int | str
 
 
 @dataclass(frozen=True)
@@ -23,11 +22,13 @@ class SuperLink:
         address: its listening address.
         certs: the folder of the parent's certificates; None: plain text, and every SuperNode is
             admitted.
+        children: the nodes that are admitted; None: the others of which `certs` has a NAME.pub.
     """
 
     name: str
     address: str
     certs: Path | None
+    children: Sequence[str] | None = None
 
     def command(self, logs: Path, state: Path) -> Command:
         """Return the command that starts it.
@@ -36,27 +37,31 @@ class SuperLink:
             logs: the folder of its log.
             state: the folder of its database, so that nodes are still known after a restart.
         """
-        host, port = split(self.address)
-        arguments = ["--host", host, "--port", str(port)]
-        arguments.append("--disable-runtime-dependency-installation")
+        arguments = ["--disable-runtime-dependency-installation"]
         if self.certs is None:
             arguments.append("--insecure")
         else:
-            arguments += ["--ssl-ca-certfile", str(self.certs / "ca.crt")]
-            arguments += ["--ssl-certfile", str(self.certs / f"{self.name}.crt")]
-            arguments += ["--ssl-keyfile", str(self.certs / f"{self.name}.key")]
+            certs = self.certs.absolute()
+            arguments += ["--ssl-ca-certfile", str(certs / "ca.crt")]
+            arguments += ["--ssl-certfile", str(certs / f"{self.name}.crt")]
+            arguments += ["--ssl-keyfile", str(certs / f"{self.name}.key")]
             arguments.append("--enable-supernode-auth")
         arguments += ["--database", str(state / f"{self.name}.db")]
-        label = f"superlink-{self.name}"
-        program = [script("flower-superlink"), *arguments]
-        return Command("cloud", label, program, logs / f"{label}.log")
+        return _command("cloud", "superlink", self.name, self.address, arguments, logs)
 
-    def connection(self) -> str:
-        """Return its entry in Flower's configuration, TOML."""
-        secure = "insecure = true"
-        if self.certs is not None:
-            secure = f"root-certificates = {_quoted(str(self.certs / 'ca.crt'))}"
-        return f'[superlink.{_quoted(self.name)}]\naddress = "{self.address}"\n{secure}\n'
+    def connection(self) -> dict[str, Value]:
+        """Return its entry in Flower's configuration."""
+        if self.certs is None:
+            return {"address": self.address, "insecure": True}
+        return {"address": self.address, "root-certificates": str(self.certs.absolute() / "ca.crt")}
+
+    def public_keys(self) -> list[Path]:
+        """Return the public keys of the nodes that are admitted."""
+        if self.certs is None:
+            return []
+        if self.children is None:
+            return sorted(key for key in self.certs.glob("*.pub") if key.stem != self.name)
+        return [self.certs / f"{child}.pub" for child in self.children]
 
 
 @dataclass(frozen=True)
@@ -64,65 +69,51 @@ class SuperNode:
     """A child's SuperNode.
 
     Attributes:
-        role: edge or device.
+        role: edge or device. The connection to the SuperLink of an edge or region has its name.
         name: the child's name.
         superlink: address of its parent's SuperLink.
-        address: its address for its own processes on this machine.
         certs: the folder of its certificates; None: plain text.
-        config: its node config without the name and the certificates.
+        config: the other keys of its node config.
+        port: the port for its own processes on this machine; 0: a free one.
+        data: the folder of a device's data; None: the default one.
     """
 
     role: str
     name: str
     superlink: str
-    address: str
     certs: Path | None
     config: Mapping[str, Value]
+    port: int = 0
+    data: Path | None = None
 
-    def command(self, logs: Path) -> Command:
-        """Return the command that starts it."""
-        host, port = split(self.address)
-        config = {"name": self.name, **self.config}
-        if self.certs is not None:
-            config["certs"] = str(self.certs)
-        words = " ".join(f"{key}={_quoted(value)}" for key, value in config.items())
-        arguments = ["--superlink", self.superlink, "--node-config", words]
-        arguments += ["--host", host, "--port", str(port)]
+    def command(self, logs: Path, address: str) -> Command:
+        """Return the command that starts it, given its address for its own processes."""
+        config: dict[str, Value] = {"name": self.name}
+        if self.role == "edge":
+            config["superlink"] = self.name
+        if self.data is not None:
+            config["data-root"] = str(self.data.absolute())
+        config |= self.config
+        arguments = ["--superlink", self.superlink]
         if self.certs is None:
             arguments.append("--insecure")
         else:
-            arguments += ["--root-certificates", str(self.certs / "ca.crt")]
-            key = str(self.certs / f"{self.name}.ssh")
-            arguments += ["--auth-supernode-private-key", key]
-        label = f"supernode-{self.name}"
-        program = [script("flower-supernode"), *arguments]
-        return Command(self.role, label, program, logs / f"{label}.log")
+            certs = self.certs.absolute()
+            config["certs"] = str(certs)
+            arguments += ["--root-certificates", str(certs / "ca.crt")]
+            arguments += ["--auth-supernode-private-key", str(certs / f"{self.name}.ssh")]
+        # TOML has no surrogates, as JSON has for some characters.
+        words = (f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in config.items())
+        arguments += ["--node-config", " ".join(words)]
+        return _command(self.role, "supernode", self.name, address, arguments, logs)
 
 
-def edge_node(
-    name: str, superlink: str, address: str, certs: Path | None, config: Mapping[str, Value]
-) -> SuperNode:
-    """Return the SuperNode of an edge or region; the connection to its SuperLink has its name."""
-    return SuperNode("edge", name, superlink, address, certs, {"superlink": name, **config})
-
-
-def device_node(
-    name: str,
-    superlink: str,
-    address: str,
-    certs: Path | None,
-    data_root: Path | None,
-    config: Mapping[str, Value],
-) -> SuperNode:
-    """Return a device's SuperNode; without `data_root`, data is in the default folder."""
-    if data_root is not None:
-        config = {"data-root": str(data_root.absolute()), **config}
-    return SuperNode("device", name, superlink, address, certs, config)
-
-
-def _quoted(value: Value) -> str:
-    """Return a value in TOML, which has no surrogates, as JSON has for some characters."""
-    return json.dumps(value, ensure_ascii=False)
+def _command(
+    role: str, kind: str, name: str, address: str, arguments: Sequence[str], logs: Path
+) -> Command:
+    host, port = split(address)
+    program = [script(f"flower-{kind}"), "--host", host, "--port", str(port), *arguments]
+    return Command(role, f"{kind}-{name}", program, logs / f"{kind}-{name}.log")
 
 
 def script(name: str) -> str:

@@ -70,12 +70,10 @@ def add_connections(home: Path, links: Sequence[SuperLink], nodes: Sequence[Supe
         for node in nodes
         if node.role == "edge"
     ]
-    known = {link.name: link for link in [*above, *links]}
-    if known:
+    if ours := {link.name: link.connection() for link in [*above, *links]}:
         file, config = home / "config.toml", dict[str, Any]()
         with suppress(FileNotFoundError, ValueError):  # a damaged file is replaced
             config = tomllib.loads(file.read_text(encoding="utf-8"))
-        ours = tomllib.loads("\n".join(link.connection() for link in known.values()))["superlink"]
         config["superlink"] = {**config.get("superlink", {}), "default": links[0].name, **ours}
         file.write_text(tomli_w.dumps(config), encoding="utf-8")
 

@@ -10,24 +10,23 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
 from hierfl.config import CLOUD, Config, Edge
 from hierfl.config.addresses import split
 from hierfl.deploy.flower import warm
-from hierfl.deploy.flower.commands import SuperLink, SuperNode, Value, device_node, edge_node
+from hierfl.deploy.flower.commands import SuperLink, SuperNode
 from hierfl.deploy.flower.home import add_connections, environment, owned
 from hierfl.deploy.flower.own_app import write_app
+from hierfl.deploy.flower.settings import Value
 from hierfl.deploy.launcher.supervisor import Supervisor
-from hierfl.deploy.stock_app.app import parse_texts
 from hierfl.errors import LINUX, ConfigError, only_on
 from hierfl.link.bind import wait_for_address
 from hierfl.process.ports import Ports
 from hierfl.process.processes import Processes
 
-LOOPBACK = "127.0.0.1:0"
 REGISTER_S = 60.0
 """Seconds within which a SuperLink must accept a registration."""
 
@@ -46,22 +45,21 @@ def up_local(config: Config, home: Path) -> None:
             raise ConfigError(f"{key}.least", *LATER)
     if config.cloud.least:
         raise ConfigError("cloud.least", *LATER)
-    certs = None if config.security.certs is None else config.security.certs.absolute()
+    certs, data = config.security.certs, config.data.root
     with Ports() as ports:
-        places = {name: ports.fix(name, LOOPBACK) for name in tree.children}
-        links = [SuperLink(name, address, certs) for name, address in places.items()]
-        nodes = []
-        for _, parent, _, node in tree.inner:
-            if not node.is_device:
-                here, facts = ports.fix("", LOOPBACK), _facts(node, parent)
-                nodes.append(edge_node(node.name, places[parent], here, certs, facts))
+        at = {name: ports.fix(name, "127.0.0.1:0") for name in tree.children}
+        links = [SuperLink(name, at[name], certs, below) for name, below in tree.children.items()]
+        nodes = [
+            SuperNode("edge", node.name, at[parent], certs, _facts(node, parent))
+            for _, parent, _, node in tree.inner
+            if not node.is_device
+        ]
         for number, device in enumerate(tree.devices):
             if device not in tree.later:
-                here, edge = ports.fix("", LOOPBACK), places[tree.parent_of(device)]
+                edge = at[tree.parent_of(device)]
                 part = {"partition-id": number, "num-partitions": len(tree.devices)}
-                nodes.append(device_node(device, edge, here, certs, config.data.root, part))
-        children = {name: list(below) for name, below in tree.children.items()}
-        up(home, links, nodes, children if certs else {})
+                nodes.append(SuperNode("device", device, edge, certs, part, data=data))
+        up(home, links, nodes)
 
 
 def _facts(node: Edge, parent: str) -> dict[str, Value]:
@@ -73,79 +71,13 @@ def _facts(node: Edge, parent: str) -> dict[str, Value]:
     return facts | {"devices": least, "reserve": len(node.devices) - least}
 
 
-def up_cloud(address: str, certs: Path | None, home: Path) -> None:
-    """Run the cloud's SuperLink; see `up`. Each NAME.pub in `certs` is registered."""
-    link = SuperLink(CLOUD, address, certs and certs.absolute())
-    up(home, [link], [], {CLOUD: _keys(certs, CLOUD)})
-
-
-def up_edge(
-    name: str,
-    superlink: str,
-    config: Mapping[str, Value],
-    address: str,
-    port: int,
-    certs: Path | None,
-    home: Path,
-) -> None:
-    """Run an edge's SuperLink, and its SuperNode at its parent's SuperLink; see `up_cloud`.
-
-    Args:
-        name: the name of the edge or region.
-        superlink: the address of its parent's SuperLink.
-        config: its node config, but for `name` and `superlink`.
-        address: the address of its own SuperLink.
-        port: the port of its SuperNode; 0: a free one.
-        certs: the folder of its certificates; None: plain text.
-        home: see `up`.
-    """
-    certs = certs and certs.absolute()
-    with Ports() as ports:
-        here = ports.fix("--port", f"127.0.0.1:{port}")
-        node = edge_node(name, superlink, here, certs, config)
-        up(home, [SuperLink(name, address, certs)], [node], {name: _keys(certs, name)})
-
-
-def up_device(
-    name: str,
-    edge: str,
-    data_root: Path | None,
-    node_config: str,
-    port: int,
-    certs: Path | None,
-    home: Path,
-) -> None:
-    """Run a device's SuperNode; see `up`.
-
-    Raises:
-        ConfigError: if `node_config` is not valid for `flower-supernode --node-config`.
-    """
-    config = parse_texts([node_config] if node_config else [], "--node-config")
-    with Ports() as ports:
-        here = ports.fix("--port", f"127.0.0.1:{port}")
-        node = device_node(name, edge, here, certs and certs.absolute(), data_root, config)
-        up(home, [], [node], {})
-
-
-def _keys(certs: Path | None, name: str) -> list[str]:
-    """Return the names of the public keys in a folder, except `name`."""
-    return [] if certs is None else sorted(file.stem for file in certs.glob("*.pub")
-                                           if file.stem != name)  # fmt: skip
-
-
-def up(
-    home: Path,
-    links: Sequence[SuperLink],
-    nodes: Sequence[SuperNode],
-    children: dict[str, list[str]],
-) -> None:
+def up(home: Path, links: Sequence[SuperLink], nodes: Sequence[SuperNode]) -> None:
     """Start SuperLinks and SuperNodes, and supervise them until interrupted.
 
     Args:
         home: FLWR_HOME, the folder of connections, logs and apps.
         links: the SuperLinks of this machine.
         nodes: the SuperNodes of this machine.
-        children: SuperLink -> the nodes to register there.
 
     Raises:
         KeyboardInterrupt: after Ctrl-C or `hierfl flower down`.
@@ -164,7 +96,7 @@ def up(
     what += [f"SuperNode {node.name}" for node in nodes]
     computes = any(link.name == CLOUD for link in links) or any(n.role == "device" for n in nodes)
     imports = (*warm.IMPORTS, *(warm.TORCH_IMPORTS if computes else ()))
-    with owned(home, what), Processes(imports, environment(home)) as processes:
+    with owned(home, what), Processes(imports, environment(home)) as processes, Ports() as ports:
         for link in links:  # another SuperLink there would be taken for this one
             wait_for_address(link.address, say=partial(print, flush=True))
         processes.prepare({"listen": str(warm.write_programs(home))})
@@ -173,25 +105,19 @@ def up(
         shutil.rmtree(state, ignore_errors=True)  # it can be that of other nodes
         state.mkdir()
         commands = [link.command(logs, state) for link in links]
-        commands += [node.command(logs) for node in nodes]
-        arguments = (home, links, nodes, children)
-        threading.Thread(target=_greet, args=arguments, daemon=True).start()
+        for node in nodes:
+            commands.append(node.command(logs, ports.fix("--port", f"127.0.0.1:{node.port}")))
+        threading.Thread(target=_greet, args=(home, links, nodes), daemon=True).start()
         Supervisor(processes, restart=True, endless=True).run(commands)
 
 
-def _greet(
-    home: Path,
-    links: Sequence[SuperLink],
-    nodes: Sequence[SuperNode],
-    children: dict[str, list[str]],
-) -> None:
+def _greet(home: Path, links: Sequence[SuperLink], nodes: Sequence[SuperNode]) -> None:
     """Register the children that have keys, then print the next command."""
     for link in links:
         _await(link.address)
-        for child in children.get(link.name, []):
-            assert link.certs is not None
-            _register(home, link, child)
-    what = [*(f"SuperLink {link.name} at {link.address}" for link in links)]
+        for key in link.public_keys():
+            _register(home, link.name, key)
+    what = [f"SuperLink {link.name} at {link.address}" for link in links]
     what += [f"SuperNode {node.name}" for node in nodes]
     print(f"up: {', '.join(what)}; logs in {home / 'logs'}", flush=True)
     if any(link.name == CLOUD for link in links):
@@ -209,12 +135,10 @@ def _await(address: str) -> None:
             time.sleep(0.2)
 
 
-def _register(home: Path, link: SuperLink, child: str) -> None:
+def _register(home: Path, link: str, key: Path) -> None:
     """Register a child's key, unless it is registered already."""
-    assert link.certs is not None
-    key = link.certs / f"{child}.pub"
     flwr = str(warm.folder_of(home) / "flwr")
-    command = [flwr, "supernode", "register", str(key), link.name, "--name", child]
+    command = [flwr, "supernode", "register", str(key), link, "--name", key.stem]
     deadline = time.monotonic() + REGISTER_S
     while True:
         done = subprocess.run(
@@ -225,6 +149,6 @@ def _register(home: Path, link: SuperLink, child: str) -> None:
         if done.returncode == 0 or "already" in output:
             return
         if time.monotonic() > deadline:
-            print(f"{child} could not be registered at {link.name}: {output}", file=sys.stderr)
+            print(f"{key.stem} could not be registered at {link}: {output}", file=sys.stderr)
             return
         time.sleep(1)

@@ -85,13 +85,15 @@ def run(
     if edges is None and (edge_rounds or edge_strategy):
         given = "--edge-rounds" if edge_rounds else "--edge-strategy"
         raise ConfigError(given, "there are no edges", "Give --edges N with it.")
-    from hierfl.deploy.stock_app.processes import start
+    from hierfl.deploy.stock_app.processes import prepare, start
 
     with start(nodes) as processes:  # the warm process imports Flower while this process does
-        from hierfl.deploy.stock_app.accelerate import Tier, accelerate
+        from hierfl.deploy.stock_app.accelerate import accelerate, topology
+        from hierfl.deploy.stock_app.app import read_app
 
-        tier = Tier(edges or 0, edge_rounds or 1, edge_strategy)
-        accelerate(folder, nodes, run_config, tier, processes)
+        app = read_app(folder, run_config)
+        prepare(processes, app)
+        accelerate(topology(app, nodes, edges or 0, edge_rounds or 1, edge_strategy), processes)
 
 
 @up.command("local")
@@ -116,9 +118,10 @@ def up_cloud(address: Address = "127.0.0.1:8000", certs: Certs = None, home: Hom
 
     Example: hierfl flower up cloud --address 192.0.2.1:8000 --certs certs
     """
-    from hierfl.deploy.flower.up import up_cloud
+    from hierfl.deploy.flower.commands import SuperLink
+    from hierfl.deploy.flower.up import up
 
-    up_cloud(address, certs, home)
+    up(home, [SuperLink("cloud", address, certs)], [])
 
 
 @up.command("edge")
@@ -157,9 +160,11 @@ def up_edge(
         config |= {"devices": devices, "reserve": reserve}
     else:
         config |= {"edges": edges, "rounds": rounds, "later": later}
-    from hierfl.deploy.flower.up import up_edge
+    from hierfl.deploy.flower.commands import SuperLink, SuperNode
+    from hierfl.deploy.flower.up import up
 
-    up_edge(name, cloud, config, address, port, certs, home)
+    node = SuperNode("edge", name, cloud, certs, config, port)
+    up(home, [SuperLink(name, address, certs)], [node])
 
 
 @up.command("device")
@@ -178,9 +183,12 @@ def up_device(
 
     Example: hierfl flower up device --name east-0 --edge 192.0.2.2:8001 --data data
     """
-    from hierfl.deploy.flower.up import up_device
+    from hierfl.deploy.flower.commands import SuperNode
+    from hierfl.deploy.flower.up import up
+    from hierfl.deploy.stock_app.app import parse_texts
 
-    up_device(name, edge, data, node_config, port, certs, home)
+    config = parse_texts([node_config] if node_config else [], "--node-config")
+    up(home, [], [SuperNode("device", name, edge, certs, config, port, data)])
 
 
 @flower.command()

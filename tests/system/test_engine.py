@@ -16,6 +16,7 @@ import pytest
 from hierfl.config import load_config
 from hierfl.deploy.flower import own_app
 from hierfl.deploy.flower.commands import SuperLink
+from hierfl.deploy.flower.home import add_connections
 from hierfl.process.ports import Ports
 from tests.system.engine import (
     LIMIT_S,
@@ -149,8 +150,7 @@ def test_a_bundle_over_flowers_limit_is_refused_before_anything_runs(tmp_path: P
     (app / "weights.json").write_text(os.urandom(11_000_000).hex())
     home = tmp_path / "home"
     home.mkdir()
-    link = SuperLink("cloud", "127.0.0.1:1", None)
-    (home / "config.toml").write_text(link.connection())
+    add_connections(home, [SuperLink("cloud", "127.0.0.1:1", None)], [])
     done = subprocess.run(
         [PROGRAMS / "flwr", "run", str(app), "cloud"], capture_output=True, text=True,
         timeout=LIMIT_S, env=Engine(home, None).environment, stdin=subprocess.DEVNULL,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
-from hierfl.deploy.flower.commands import SuperLink, device_node
+from hierfl.deploy.flower.commands import SuperLink, SuperNode
+from hierfl.deploy.flower.home import add_connections
 from hierfl.deploy.flower.submission import _toml
 from hierfl.link.flower_compat import parse_config_args
 
@@ -18,12 +19,13 @@ def test_a_run_config_with_any_characters() -> None:
         assert parse_config_args([str(file)]) == config
 
 
-def test_folders_with_any_characters() -> None:
-    node = device_node("lamp", "127.0.0.1:1", "127.0.0.1:2", None, FOLDER, {"partition-id": 1})
-    arguments = node.command(Path("logs")).arguments
+def test_folders_with_any_characters(tmp_path: Path) -> None:
+    node = SuperNode("device", "lamp", "127.0.0.1:1", None, {"partition-id": 1}, data=FOLDER)
+    arguments = node.command(Path("logs"), "127.0.0.1:2").arguments
     config = arguments[arguments.index("--node-config") + 1]
     assert parse_config_args([config]) == {
         "name": "lamp", "data-root": str(FOLDER), "partition-id": 1,
     }  # fmt: skip
-    connection = tomllib.loads(SuperLink("east", "127.0.0.1:1", FOLDER).connection())
+    add_connections(tmp_path, [SuperLink("east", "127.0.0.1:1", FOLDER)], [])
+    connection = tomllib.loads((tmp_path / "config.toml").read_text(encoding="utf-8"))
     assert connection["superlink"]["east"]["root-certificates"] == str(FOLDER / "ca.crt")

@@ -19,7 +19,7 @@ def test_an_edge_without_devices_is_a_device_of_the_cloud(
 ) -> None:
     """It has one SuperNode, and no SuperLink. It had a second one, as an edge."""
     started: list[Any] = []
-    monkeypatch.setattr(up, "up", lambda home, links, nodes, children: started.append(nodes))
+    monkeypatch.setattr(up, "up", lambda home, links, nodes: started.append(nodes))
     tree = tmp_path / "tree.yaml"
     tree.write_text("app: app\nedges: [{name: pi-1}, {name: east, devices: 1}]\n")
     up.up_local(load_config(tree), tmp_path)

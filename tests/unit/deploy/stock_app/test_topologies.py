@@ -10,7 +10,7 @@ from hierfl.config import Config, load_config, make_config, read_config
 from hierfl.config.digest import digest
 from hierfl.deploy.containers.compose import nodes as containers
 from hierfl.deploy.doctor import stock_app
-from hierfl.deploy.stock_app.accelerate import Tier, topology
+from hierfl.deploy.stock_app.accelerate import topology
 from hierfl.deploy.stock_app.app import app_of, described, fingerprint, read_app
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve
@@ -70,14 +70,14 @@ def test_the_topologys_run_config_replaces_keys_of_the_apps() -> None:
     ("edges", "sizes"), [(1, [5]), (2, [2, 3]), (3, [1, 2, 2]), (5, [1] * 5)], ids=str
 )
 def test_accelerate_divides_the_nodes_over_the_edges(edges: int, sizes: list[int]) -> None:
-    made = topology(read_app(APP, []), 5, Tier(edges))
+    made = topology(read_app(APP, []), 5, edges)
     assert [len(edge.devices) for edge in made.edges] == sizes
     names = [name for edge in made.edges for name in edge.devices]
     assert names == [f"node-{index}" for index in range(5)]
 
 
 def test_without_edges_the_nodes_are_devices_of_the_cloud() -> None:
-    made = topology(read_app(APP, []), 2, Tier())
+    made = topology(read_app(APP, []), 2)
     assert made.tree.roles == {"cloud": "cloud", "node-0": "device", "node-1": "device"}
     assert made.tree.parent_of("node-1") == "cloud" and [*made.addresses()] == ["cloud.address"]
     assert read_config(made.to_yaml()) == made
