@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from hierfl.config import Config
+from hierfl.config.dotted import changed
 from hierfl.deploy.launcher.supervisor import Supervisor
 from hierfl.deploy.loadtest.figures import Figures, Measured
 from hierfl.deploy.loadtest.limits import check
@@ -47,22 +47,12 @@ def measure(load: Load, folder: Path) -> tuple[Measured, Figures]:
     (folder / "meters").mkdir(parents=True)
     (folder / "checkpoints").mkdir()
     with Ports() as ports, Processes(IMPORTS) as processes:
-        write_config(_placed(load.config(), ports), folder / "config.json")
+        config = load.config()
+        addresses = {key: ports.fix(key, address) for key, address in config.addresses().items()}
+        write_config(changed(config, addresses), folder / "config.json")
         Supervisor(processes, restart=load.kill is not None).run(_commands(load, hosts, folder))
     measured = Measured.read(load, folder / "meters")
     return measured, measured.figures(core_count(), ram)
-
-
-def _placed(config: Config, ports: Ports) -> Config:
-    """Return a configuration with fixed ports."""
-    edges = [
-        edge.model_copy(update={"address": ports.fix(f"edges.{i}.address", edge.address)})
-        for i, edge in enumerate(config.edges)
-    ]
-    cloud = config.cloud.model_copy(
-        update={"address": ports.fix("cloud.address", config.cloud.address)}
-    )
-    return config.model_copy(update={"edges": tuple(edges), "cloud": cloud})
 
 
 def _commands(load: Load, hosts: int, folder: Path) -> list[Command]:

@@ -9,6 +9,7 @@ from itertools import chain
 from pathlib import Path, PurePosixPath
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.dotted import changed
 from hierfl.config.folder import as_written
 from hierfl.deploy.ssh.files import Entry
 from hierfl.deploy.ssh.inventory import Host
@@ -181,22 +182,16 @@ def _topology(config: Config, host: Host, known: Topologies | None) -> bytes:
 def _written(config: Config, host: Host) -> bytes:
     root = Path(host.data) if host.data else _there(as_written(config, config.data.root))
     state = Path(host.paths.state)  # relative paths start there; absolute ones stay
-    data = config.data.model_copy(update={"root": state / root if root else None})
     start = _there(as_written(config, config.start_from))
     if start is not None:
         start = Path(code_folder(host)) / MODEL if _copies_model(config, host) else state / start
-    update = {"data": data, "start_from": start, "folder": None}
-    config = config.model_copy(update=update)
+    paths = {"data.root": state / root if root else None, "start_from": start, "folder": None}
     if config.app is not None:
-        path = Path(code_folder(host)) / config.app.path.resolve().name
-        app = config.app.model_copy(update={"path": path})
-        config = config.model_copy(update={"app": app})
+        paths["app.path"] = Path(code_folder(host)) / config.app.path.resolve().name
     if config.security.certs is not None:
-        there = Path(certs_folder(host))
-        revoked = there / FILE if config.security.revoked else None
-        security = config.security.model_copy(update={"certs": there, "revoked": revoked})
-        config = config.model_copy(update={"security": security})
-    return config.to_yaml().encode()
+        paths["security.certs"] = certs = Path(certs_folder(host))
+        paths["security.revoked"] = certs / FILE if config.security.revoked else None
+    return changed(config, paths).to_yaml().encode()
 
 
 def _there(path: Path | None) -> Path | None:

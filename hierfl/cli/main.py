@@ -260,10 +260,11 @@ def _usage_error(error: click.UsageError, arguments: Sequence[str]) -> ConfigErr
     command = error.ctx.command_path if error.ctx else "hierfl"
     hint = f"See {command} --help."
     if isinstance(error, click.NoSuchOption) and _takes_sets(error.ctx):
+        from hierfl.config import Config
         from hierfl.config.error_report import keys_named
 
         name = error.option_name.lstrip("-").replace("-", "_")
-        if key := next(iter(keys_named(name)), None):
+        if key := next(iter(keys_named(name, Config)), None):
             quoted = shell(f"{key}={_value_of(error.option_name, arguments)}")
             return ConfigError(
                 "", f"no such option: {error.option_name}", f"Did you mean --set {quoted}?"

@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+
+from pydantic import OnErrorOmit, TypeAdapter
 
 TOLERANCE = 0.1
 """The largest difference between the figures of two copies of a data set. Processors and decoders
@@ -48,7 +49,7 @@ class Common:
 
     code: Mapping[str, str] = field(default_factory=dict)
     options: Mapping[str, str] = field(default_factory=dict)
-    data: Mapping[str, Half] = field(default_factory=dict)
+    data: Mapping[str, OnErrorOmit[Half]] = field(default_factory=dict)
     packages: Mapping[str, str] = field(default_factory=dict)
     tolerant: bool = False
 
@@ -63,21 +64,11 @@ class Common:
 
     @classmethod
     def from_text(cls, text: str) -> Common:
-        """Undo `to_text`; what is malformed, or only known to a later release, is left out."""
+        """Undo `to_text`; a malformed text says nothing, and keys of later releases are ignored."""
         try:
-            tree = json.loads(text or "{}")
+            return _READER.validate_python(json.loads(text))
         except (ValueError, RecursionError):
             return cls()
-        if not isinstance(tree, dict):
-            return cls()
-        halves = {name: _half(half) for name, half in _mapping(tree, "data").items()}
-        texts = (
-            {name: str(value) for name, value in _mapping(tree, key).items()}
-            for key in ("code", "options", "packages")
-        )
-        code, options, packages = texts
-        data = {name: half for name, half in halves.items() if half is not None}
-        return cls(code, options, data, packages, tree.get("tolerant") is True)
 
     def difference(self, other: Common, name: str) -> str:
         """Describe what a node has otherwise than the cloud; "" if nothing would change the result.
@@ -122,6 +113,9 @@ class Common:
         return f"{name} has {pairs}" if pairs else ""
 
 
+_READER = TypeAdapter(Common)
+
+
 def hint(difference: str) -> str:
     """Return what to do about a difference."""
     if "data set" in difference:
@@ -146,16 +140,3 @@ def _close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
         abs(one - other) <= TOLERANCE + abs(one) / 1000
         for one, other in zip(ours, theirs, strict=True)
     )
-
-
-def _mapping(tree: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    value = tree.get(key)
-    return value if isinstance(value, dict) else {}
-
-
-def _half(tree: Any) -> Half | None:
-    try:
-        figures = tuple(float(value) for value in tree["figures"])
-        return Half(int(tree["samples"]), str(tree["integers"]), figures)
-    except (TypeError, KeyError, ValueError):
-        return None

@@ -10,8 +10,6 @@ from hierfl.config.data_section import Data
 from hierfl.config.sections import (
     Algorithm,
     Evaluate,
-    Faults,
-    Links,
     Loss,
     Overlap,
     Privacy,
@@ -76,19 +74,6 @@ def check_overlap(overlap: Overlap, tree: Tree, evaluate: Evaluate, algorithm: A
         raise wrong("evaluate.at: should be cloud: with overlap, devices are one base behind")
     if overlap.rounds and algorithm.adapt_lr:
         raise wrong("algorithm.adapt_lr: should be false: with overlap, edges have the schedule")
-
-
-def check_faults(faults: Faults, tree: Tree) -> None:
-    """Only devices are dishonest, each in one way."""
-    named = _placed("faults", faults)
-    refuse_unknown("device", named, tree.devices)
-    refuse_duplicates("device", named)
-
-
-def check_processors(processors: Mapping[str, str], tree: Tree) -> None:
-    """`device` names nodes."""
-    named = [(f"device.{name}", name) for name in processors]
-    refuse_unknown("node", named, [*tree.roles])
 
 
 def check_evaluation(evaluate: Evaluate, data: Data, privacy: Privacy | None) -> None:
@@ -181,25 +166,28 @@ def check_repeat(repeat: Repeat | None, data: Data) -> None:
         raise wrong("repeat.when: belongs to data.partition: {kind: own}")
 
 
-def check_hosts(hosts: Mapping[str, Iterable[str]], tree: Tree) -> None:
-    """A device belongs to at most one of the `hosts`."""
-    placed = _placed("hosts", hosts.items())
+def check_keys(section: str, names: Iterable[str], what: str, known: list[str]) -> None:
+    """The keys of a section are known names; `what` says of what."""
+    refuse_unknown(what, [(f"{section}.{name}", name) for name in names], known)
+
+
+def check_patterns(section: str, patterns: Iterable[str], what: str, known: list[str]) -> None:
+    """Each key of a section is a known name, or a pattern that matches one."""
+    unused = (key for key in patterns if not any(fnmatchcase(name, key) for name in known))
+    check_keys(section, unused, what, known)
+
+
+def check_devices(section: str, lists: Iterable[tuple[str, Iterable[str]]], tree: Tree) -> None:
+    """The lists of a section name devices, each at most once."""
+    placed = _placed(section, lists)
     refuse_unknown("device", placed, tree.devices)
     refuse_duplicates("device", placed)
-
-
-def check_machines(machines: Iterable[str], hosts: Iterable[str], tree: Tree) -> None:
-    """`machines` names nodes below the cloud, and `hosts`."""
-    known = [*(name for name in tree.roles if name != CLOUD), *hosts]
-    refuse_unknown("device, edge or host", [(f"machines.{name}", name) for name in machines], known)
 
 
 def check_homes(homes: Mapping[str, Iterable[str]], tree: Tree) -> None:
     """`data.homes` has each device once."""
-    placed = _placed("data.homes", homes.items())
-    refuse_duplicates("device", placed)
-    refuse_unknown("device", placed, tree.devices)
-    if missing := {*tree.devices} - {name for _, name in placed}:
+    check_devices("data.homes", homes.items(), tree)
+    if missing := {*tree.devices}.difference(*homes.values()):
         raise wrong(f"data.homes: {min(missing)} is missing")
 
 
@@ -208,7 +196,7 @@ def check_reach(reach: Mapping[str, Iterable[str]], tree: Tree) -> None:
     for key, _, _, edge in tree.inner:
         if edge.capacity is not None and edge.capacity < len(edge.devices):
             raise wrong(f"{key}.capacity: {edge.name} has {len(edge.devices)} devices")
-    refuse_unknown("device", [(f"reach.{name}", name) for name in reach], tree.devices)
+    check_keys("reach", reach, "device", tree.devices)
     refuse_unknown("edge", _placed("reach", reach.items()), [*tree.clusters])
     for device, reached in reach.items():
         if (edge_name := tree.parent_of(device)) not in reached:
@@ -217,16 +205,9 @@ def check_reach(reach: Mapping[str, Iterable[str]], tree: Tree) -> None:
 
 def check_speeds(speeds: Mapping[str, str], tree: Tree) -> None:
     """Each key of `speeds` matches a device, and each device has one speed."""
-    unused = (key for key in speeds if not any(fnmatchcase(name, key) for name in tree.devices))
-    refuse_unknown("device", [(f"speeds.{key}", key) for key in unused], tree.devices)
+    check_patterns("speeds", speeds, "device", tree.devices)
     for name in tree.devices if speeds else ():
         try:
             gradient_seconds(speeds, name)
         except ValueError as error:
             raise wrong(f"speeds: {error}") from None
-
-
-def check_links(links: Links, tree: Tree) -> None:
-    """`links.nodes` names devices, edges and regions."""
-    known = [name for name in tree.roles if name != CLOUD]
-    refuse_unknown("device or edge", [(f"links.nodes.{name}", name) for name in links.nodes], known)

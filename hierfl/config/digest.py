@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from hierfl.config.dotted import dotted
 from hierfl.config.formats import without_unused
 from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
@@ -90,7 +91,7 @@ def agreed(config: Config) -> dict[str, Any]:
         if region.edges:
             own = without_unused(region, region.model_dump(mode="json"), "edges.")
             tree[f"edges.{region.name}.reports"] = {key: own[key] for key in ("rounds", "uplink")}
-    return dict(leaves("", tree))
+    return dotted(tree, in_lists=False)
 
 
 def digest(config: Config) -> Digest:
@@ -130,15 +131,6 @@ def contrast(theirs: str, ours: str, there: str) -> str:
     more = [key for key in more if not key.startswith("(")]
     rest = f"; {len(more)} more differ" if more else ""
     return f"{first[:LONGEST_NATURE]} is {elsewhere} at {there} and {here} here{rest}"
-
-
-def leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the dotted keys in nested mappings whose values are not mappings, with the values."""
-    if not isinstance(value, dict) or not value:
-        yield path, value
-        return
-    for key, below in value.items():
-        yield from leaves(f"{path}.{key}" if path else key, below)
 
 
 def _fingerprint(value: Any) -> str:

@@ -1,29 +1,56 @@
-"""A configuration as a flat table: dotted key -> value."""
+"""Reads and replaces the values of a configuration by dotted keys, such as `edges.0.address`."""
 
 from __future__ import annotations
 
-from hierfl.config.schema import Config
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+
+P = TypeVar("P", bound=BaseModel)
 
 PRIVATE = {"meter", "metrics", "notify", "security"}
 """Sections in which a password may be."""
 
 
-def dotted(tree: object, path: str = "") -> dict[str, object]:
-    """Return the leaves of nested mappings, and of lists of them, by dotted key.
+def dotted(tree: object, path: str = "", *, in_lists: bool = True) -> dict[str, Any]:
+    """Return the leaves of nested mappings by dotted key; with `in_lists`, also of lists of them.
 
     >>> dotted({"seed": 1, "edges": [{"name": "east", "devices": ["a", "b"]}]})
     {'seed': 1, 'edges.0.name': 'east', 'edges.0.devices': ['a', 'b']}
     """
-    if isinstance(tree, dict) and tree:
-        leaves: dict[str, object] = {}
-        for key, value in tree.items():
-            leaves |= dotted(value, f"{path}.{key}" if path else str(key))
-        return leaves
-    if isinstance(tree, list) and any(isinstance(item, dict | list) for item in tree):
-        return dotted(dict(enumerate(tree)), path)
-    return {path: tree}
+    if in_lists and isinstance(tree, list) and any(isinstance(item, dict | list) for item in tree):
+        tree = {str(i): item for i, item in enumerate(tree)}
+    if not isinstance(tree, dict) or not tree:
+        return {path: tree}
+    leaves: dict[str, Any] = {}
+    for key, value in tree.items():
+        leaves |= dotted(value, f"{path}.{key}" if path else key, in_lists=in_lists)
+    return leaves
 
 
-def described(config: Config) -> dict[str, object]:
+def described(config: BaseModel) -> dict[str, object]:
     """Return what a run is, by dotted key, for a program outside: without `PRIVATE`."""
     return dotted(config.model_dump(mode="json", exclude=PRIVATE))
+
+
+def changed(config: P, values: Mapping[str, object]) -> P:
+    """Return a configuration with other values, by dotted key; they are not validated.
+
+    >>> from hierfl.config import load_config
+    >>> changed(load_config(None), {"edges.1.name": "north"}).tree.children["cloud"]
+    ('east', 'north')
+    """
+    for key, value in values.items():
+        config = _changed(config, key.split("."), value)
+    return config
+
+
+def _changed(part: Any, steps: list[str], value: object) -> Any:
+    if not steps:
+        return value
+    step, *rest = steps
+    if isinstance(part, tuple):
+        i = int(step)
+        return (*part[:i], _changed(part[i], rest, value), *part[i + 1 :])
+    return part.model_copy(update={step: _changed(getattr(part, step), rest, value)})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import date
+from functools import reduce
 from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
@@ -97,10 +98,7 @@ def _problem(detail: Any, root: type[BaseModel]) -> tuple[str, str]:
 
 
 def _inside_all(location: Location, root: type[BaseModel]) -> Models:
-    models: Models = [root]
-    for step in location:
-        models = _inside(models, step)
-    return models
+    return reduce(_inside, location, [root])
 
 
 def _no_mapping(value: object, models: Models) -> str:
@@ -124,12 +122,9 @@ def _short(value: object) -> str:
 
 def _without_tags(location: Location, root: type[BaseModel]) -> Iterator[str]:
     """Drop the tags that pydantic adds to a path, such as the kind of a partition."""
-    models: Models = [root]
-    for step in location:
-        inner = _inside(models, step)
-        if len(models) <= 1:
-            yield str(step)
-        models = inner
+    return (
+        str(step) for i, step in enumerate(location) if len(_inside_all(location[:i], root)) <= 1
+    )
 
 
 def _unknown(location: Location, root: type[BaseModel]) -> str:
@@ -137,10 +132,8 @@ def _unknown(location: Location, root: type[BaseModel]) -> str:
     *parents, name = (str(step) for step in location)
     if name.isdecimal():
         return "there is no such key; a comma in a number begins one: write 0.5 or 1000"
-    models: Models = [root]
-    siblings: Models = []
-    for step in parents:
-        siblings, models = models, _inside(models, step)
+    models = _inside_all(parents, root)
+    siblings = _inside_all(parents[:-1], root) if parents else []
     owners = [m for m in siblings if m not in models and name in m.model_fields]
     if owners and len(siblings) > 1:
         return f"belongs to kind: {_kind(owners[0])}, not to kind: {parents[-1]}"
@@ -148,16 +141,14 @@ def _unknown(location: Location, root: type[BaseModel]) -> str:
     close = [
         ".".join((*_without_tags(location[:-1], root), near))
         for near in difflib.get_close_matches(name, known, n=1)
-    ] or [path for path in _paths([root]) if path.rpartition(".")[2] == name]
+    ] or keys_named(name, root)
     hint = f"did you mean {close[0]}?" if close else f"the keys here are {', '.join(known)}"
     return f"there is no such key; {hint}"
 
 
-def keys_named(name: str) -> list[str]:
-    """Return the dotted keys of a configuration whose last part is a name."""
-    from hierfl.config.schema import Config
-
-    return [path for path in _paths([Config]) if path.rpartition(".")[2] == name]
+def keys_named(name: str, root: type[BaseModel]) -> list[str]:
+    """Return the dotted keys of a configuration's model whose last part is a name."""
+    return [path for path in _paths([root]) if path.rpartition(".")[2] == name]
 
 
 def _inside(models: Models, step: int | str) -> Models:

@@ -5,19 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any
 
 from hierfl import loader
+from hierfl.config.dotted import changed
 from hierfl.config.schema import Config
 from hierfl.former_names import warn
-
-_PATHS = {
-    "start_from": ("start_from",),
-    "data.root": ("data", "root"),
-    "security.certs": ("security", "certs"),
-    "security.revoked": ("security", "revoked"),
-    "app.path": ("app", "path"),
-}
 
 _FORMERLY_HERE = {"start_from", "data.root", "security.certs"}
 
@@ -52,23 +44,21 @@ def placed(config: Config, file: Path | None, given: Collection[str]) -> Config:
     if file is not None or config.folder is not None:
         loader.add_folder(folder)
     if folder != here or config.folder is not None:
-        for key, steps in _PATHS.items():
-            if _is_given(key, given):
-                config = _moved(config, steps, here)
-            else:
-                config = _moved(config, steps, folder, key if key in _FORMERLY_HERE else "")
-        config = config.model_copy(update={"folder": folder})
+        paths = {
+            key: here / path if _is_given(key, given) else _found(key, path, folder)
+            for key, path in _paths(config).items()
+        }
+        config = changed(config, {**paths, "folder": folder})
     if config.start_from is None:
         return config
-    return config.model_copy(update={"start_from": model_at(config.start_from)})
+    return changed(config, {"start_from": model_at(config.start_from)})
 
 
 def fixed(config: Config) -> Config:
     """Return a configuration with absolute paths, which can be read from any folder."""
     here = Path.cwd()
-    for steps in _PATHS.values():
-        config = _moved(config, steps, here)
-    return config.model_copy(update={"folder": config.folder or here})
+    paths = {key: here / path for key, path in _paths(config).items()}
+    return changed(config, {**paths, "folder": config.folder or here})
 
 
 def as_written(config: Config, path: Path | None) -> Path | None:
@@ -82,24 +72,24 @@ def _is_given(key: str, given: Collection[str]) -> bool:
     return any(key == one or key.startswith(f"{one}.") for one in given)
 
 
-def _moved(part: Any, steps: tuple[str, ...], folder: Path, key: str = "") -> Any:
-    """Return a part of a configuration with one of its paths made absolute, if it is set.
+def _paths(config: Config) -> dict[str, Path]:
+    """Return the paths that are set, by dotted key."""
+    paths = {
+        "start_from": config.start_from,
+        "data.root": config.data.root,
+        "security.certs": config.security.certs,
+        "security.revoked": config.security.revoked,
+        "app.path": config.app.path if config.app else None,
+    }
+    return {key: path for key, path in paths.items() if path is not None}
 
-    Args:
-        part: the part.
-        steps: the keys that lead to the path.
-        folder: where it begins.
-        key: its dotted key, if it may be in the current folder instead; "": it may not.
-    """
-    step, *rest = steps
-    inner = getattr(part, step)
-    if inner is None:
-        return part
-    if key and not rest and not _exists(folder / inner) and _exists(Path.cwd() / inner):
-        warn(f"{key}: {inner}, which is in the current folder,", f"relative to {folder}")
-        folder = Path.cwd()
-    changed = _moved(inner, tuple(rest), folder, key) if rest else folder / inner
-    return part if changed == inner else part.model_copy(update={step: changed})
+
+def _found(key: str, path: Path, folder: Path) -> Path:
+    """Return a path of a file as an absolute one; see `placed`."""
+    if key in _FORMERLY_HERE and not _exists(folder / path) and _exists(Path.cwd() / path):
+        warn(f"{key}: {path}, which is in the current folder,", f"relative to {folder}")
+        return Path.cwd() / path
+    return folder / path
 
 
 def _exists(path: Path) -> bool:

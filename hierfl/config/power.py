@@ -8,9 +8,8 @@ from typing import Annotated, Any, TypeVar
 
 from pydantic import BeforeValidator, Field
 
-from hierfl.config.tree import Tree
 from hierfl.config.types import Float, Text
-from hierfl.config.validators import refuse_unknown, wrong
+from hierfl.config.validators import wrong
 
 T = TypeVar("T")
 
@@ -37,10 +36,3 @@ def value_of(values: Mapping[str, T], name: str) -> T | None:
     """
     matching = [pattern for pattern in values if fnmatchcase(name, pattern)]
     return values.get(name, values[max(matching, key=len)]) if matching else None
-
-
-def check_patterns(key: str, values: Mapping[str, object], tree: Tree) -> None:
-    """Each name or pattern matches a node."""
-    for pattern in values:
-        if not any(fnmatchcase(name, pattern) for name in tree.roles):
-            refuse_unknown("node", [(f"{key}.{pattern}", pattern)], [*tree.roles])

@@ -58,9 +58,13 @@ def read_tree(path: Path | None) -> dict[str, Any]:
     Raises:
         ConfigError: if the file cannot be read, or names no edges.
     """
-    if path is not None:
-        return _read(path)
-    tree: dict[str, Any] = parse_yaml(_DEFAULT_EDGES, "the defaults")
+    if path is None:
+        return dict(parse_yaml(_DEFAULT_EDGES, "the defaults"))
+    tree = read_mapping(path, _DEFAULT_EDGES)
+    if "edges" not in tree:
+        close = difflib.get_close_matches("edges", map(str, tree), n=1, cutoff=0.8)
+        hint = f"Did you mean edges by {close[0]}?" if close else f"For example:{_DEFAULT_EDGES}"
+        raise ConfigError("edges", f"{path} names no edges", hint)
     return tree
 
 
@@ -113,9 +117,7 @@ def read_config(text: str, sets: Sequence[str] = ()) -> Config:
     Raises:
         ConfigError: if it is not a configuration, or a key that was set is wrong.
     """
-    tree = parse_yaml(text, "the configuration")
-    if not isinstance(tree, dict):
-        raise ConfigError("", f"expected a mapping of keys to values, got a {type(tree).__name__}")
+    tree = _mapping(parse_yaml(text, "the configuration"), "")
     return make_config(tree, None, set_keys(tree, sets))
 
 
@@ -143,19 +145,14 @@ def read_mapping(path: Path, least: str) -> dict[str, Any]:
     tree = parse_yaml(text, str(path))
     if tree is None:
         raise ConfigError(str(path), "the file is empty", f"It needs at least:{least}")
+    return _mapping(tree, str(path))
+
+
+def _mapping(tree: object, source: str) -> dict[str, Any]:
     if not isinstance(tree, dict):
         raise ConfigError(
-            str(path), f"expected a mapping of keys to values, got a {type(tree).__name__}"
+            source, f"expected a mapping of keys to values, got a {type(tree).__name__}"
         )
-    return tree
-
-
-def _read(path: Path) -> dict[str, Any]:
-    tree = read_mapping(path, _DEFAULT_EDGES)
-    if "edges" not in tree:
-        close = difflib.get_close_matches("edges", map(str, tree), n=1, cutoff=0.8)
-        hint = f"Did you mean edges by {close[0]}?" if close else f"For example:{_DEFAULT_EDGES}"
-        raise ConfigError("edges", f"{path} names no edges", hint)
     return tree
 
 
@@ -237,13 +234,8 @@ def parse_yaml(text: str, source: str) -> Any:
         if "\xa0" in text:
             hint = _NO_BREAK_SPACES
         raise ConfigError(f"{source}{where}", plain_words(error.problem or ""), hint) from None
+    except yaml.reader.ReaderError as error:
+        found = f"it has the character {chr(error.character)!r} at {error.position}"
+        raise ConfigError(source, f"is not valid YAML: {found}") from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
-        raise ConfigError(source, f"is not valid YAML: {_plain(error)}") from None
-
-
-def _plain(error: Exception) -> str:
-    """Return an exception's message, or a simpler one."""
-    match error:
-        case yaml.reader.ReaderError():
-            return f"it has the character {chr(error.character)!r} at {error.position}"
-    return str(error)
+        raise ConfigError(source, f"is not valid YAML: {error}") from None

@@ -8,31 +8,12 @@ from typing import Annotated, Any, Literal
 import yaml
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from hierfl.config.constraints import (
-    check_evaluation,
-    check_faults,
-    check_homes,
-    check_hosts,
-    check_least,
-    check_leaves,
-    check_links,
-    check_loss,
-    check_machines,
-    check_names,
-    check_overlap,
-    check_personal,
-    check_privacy,
-    check_processors,
-    check_reach,
-    check_recipe,
-    check_repeat,
-    check_round_time,
-    check_speeds,
-)
+from hierfl.config import constraints
 from hierfl.config.data_section import Data
+from hierfl.config.dotted import changed
 from hierfl.config.formats import header, without_unused
 from hierfl.config.nodes import Cloud, Edge
-from hierfl.config.power import Meter, Watts, check_patterns
+from hierfl.config.power import Meter, Watts
 from hierfl.config.sections import (
     Algorithm,
     App,
@@ -178,33 +159,41 @@ class Config(Part):
     @model_validator(mode="after")
     def _is_consistent(self) -> Config:
         tree = self.tree
-        check_names(tree, self.addresses(), self.hosts)
+        constraints.check_names(tree, self.addresses(), self.hosts)
         if self.app is not None:
             self._check_app()
         else:
-            check_leaves(tree)
-        check_least(tree, self.algorithm.participation)
-        check_overlap(self.overlap, tree, self.evaluate, self.algorithm)
-        check_faults(self.faults, tree)
-        if isinstance(self.device, dict):
-            check_processors(self.device, tree)
-        check_evaluation(self.evaluate, self.data, self.privacy)
-        check_privacy(self.privacy)
-        check_recipe(self.algorithm, self.privacy)
-        check_round_time(self.algorithm, self.quorum, self.privacy)
-        check_loss(self.loss, self.task, self.privacy)
-        check_repeat(self.repeat, self.data)
-        check_personal(self.personal, self.evaluate, self.privacy, self.overlap)
-        check_hosts(self.hosts, tree)
-        check_machines(self.machines, self.hosts, tree)
-        if self.data.homes is not None:
-            check_homes(self.data.homes, tree)
-        check_reach(self.reach, tree)
-        check_links(self.links, tree)
-        check_patterns("watts", self.watts, tree)
-        check_patterns("meter", self.meter, tree)
-        check_speeds(self.speeds, tree)
+            constraints.check_leaves(tree)
+        constraints.check_least(tree, self.algorithm.participation)
+        constraints.check_overlap(self.overlap, tree, self.evaluate, self.algorithm)
+        constraints.check_evaluation(self.evaluate, self.data, self.privacy)
+        constraints.check_privacy(self.privacy)
+        constraints.check_recipe(self.algorithm, self.privacy)
+        constraints.check_round_time(self.algorithm, self.quorum, self.privacy)
+        constraints.check_loss(self.loss, self.task, self.privacy)
+        constraints.check_repeat(self.repeat, self.data)
+        constraints.check_personal(self.personal, self.evaluate, self.privacy, self.overlap)
+        self._check_named_nodes(tree)
         return self
+
+    def _check_named_nodes(self, tree: Tree) -> None:
+        """The nodes that other sections name exist."""
+        nodes = [*tree.roles]
+        below = [name for name in nodes if name != CLOUD]
+        constraints.check_devices("faults", self.faults, tree)
+        if isinstance(self.device, dict):
+            constraints.check_keys("device", self.device, "node", nodes)
+        constraints.check_devices("hosts", self.hosts.items(), tree)
+        constraints.check_keys(
+            "machines", self.machines, "device, edge or host", [*below, *self.hosts]
+        )
+        if self.data.homes is not None:
+            constraints.check_homes(self.data.homes, tree)
+        constraints.check_reach(self.reach, tree)
+        constraints.check_keys("links.nodes", self.links.nodes, "device or edge", below)
+        constraints.check_patterns("watts", self.watts, "node", nodes)
+        constraints.check_patterns("meter", self.meter, "node", nodes)
+        constraints.check_speeds(self.speeds, tree)
 
     def _check_app(self) -> None:
         for key in _REPLACED_BY_APP:
@@ -240,12 +229,13 @@ class Config(Part):
             rounds: of the ServerApp; 0: unknown.
         """
         assert self.app is not None
-        algorithm = {"name": "Flower app", "rounds": rounds, "edge_steps": self.app.edge_rounds}
-        changed = {
-            "algorithm": self.algorithm.model_copy(update=algorithm),
+        shown = {
+            "algorithm.name": "Flower app",
+            "algorithm.rounds": rounds,
+            "algorithm.edge_steps": self.app.edge_rounds,
             "model": self.app.path.name,
         }
-        return self.model_copy(update=changed)
+        return changed(self, shown)
 
     @property
     def devices_evaluate(self) -> bool:

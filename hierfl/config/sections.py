@@ -13,6 +13,7 @@ from pydantic import (
     model_validator,
 )
 
+from hierfl.config.dotted import dotted
 from hierfl.config.quantities import duration
 from hierfl.config.types import (
     Address,
@@ -426,13 +427,7 @@ def _dotted(value: Any) -> Any:
     """Return nested mappings as one mapping with dotted keys, as in Flower's run config."""
     if not isinstance(value, dict):
         return value
-    flat: dict[Any, Any] = {}
-    for key, below in value.items():
-        inner = _dotted(below)
-        flat |= (
-            {f"{key}.{k}": v for k, v in inner.items()} if isinstance(inner, dict) else {key: below}
-        )
-    return flat
+    return {key: leaf for key, leaf in dotted(value, in_lists=False).items() if leaf != {}}
 
 
 Options = Annotated[dict[Text, Option], BeforeValidator(_dotted)]

@@ -22,7 +22,7 @@ import yaml
 
 from hierfl.api.run import run
 from hierfl.config import Config, load_config
-from hierfl.config.digest import leaves
+from hierfl.config.dotted import dotted
 from hierfl.config.folder import fixed
 from hierfl.config.formats import FIRST, INDIVIDUAL
 from hierfl.config.own_files import named_files
@@ -196,7 +196,7 @@ def _absent(file: Path) -> Mapping[str, Any]:
 
 def _keys(config: Config) -> dict[str, Any]:
     """Return all keys of a configuration that can change a result, with their values."""
-    return dict(leaves("", fixed(config).model_dump(mode="json", exclude={"folder"})))
+    return dotted(fixed(config).model_dump(mode="json", exclude={"folder"}), in_lists=False)
 
 
 def values_of(trials: Sequence[Trial], key: str) -> list[str]:

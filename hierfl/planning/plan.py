@@ -18,6 +18,7 @@ from hierfl.algorithms.schedule import Schedule, suited_rate
 from hierfl.codecs import AnyCodec, halve_zeros, share_out, try_codec
 from hierfl.config import Config
 from hierfl.config.digest import Digest, digest
+from hierfl.config.dotted import changed
 from hierfl.config.types import name_of, options_of
 from hierfl.errors import ConfigError
 from hierfl.link.frames import frame_limit
@@ -220,22 +221,16 @@ def resolve(config: Config) -> Config:
         return config
     chosen = algorithm_class(config.algorithm.name)
     config = with_noise(config, chosen)
-    lr = _usual_rate(config, chosen)
-    uplink = config.uplink.codec or chosen.uplink
     adapt = config.algorithm.adapt_lr
     if adapt is None:
         adapt = config.algorithm.lr is None and chosen.even_steps and not config.overlap.rounds
-    algorithm = config.algorithm.model_copy(
-        update={"lr": config.algorithm.lr or lr, "adapt_lr": adapt}
-    )
-    codec = config.downlink.codec or chosen.downlink
-    resolved = config.model_copy(
-        update={
-            "algorithm": algorithm,
-            "downlink": config.downlink.model_copy(update={"codec": codec}),
-            "uplink": config.uplink.model_copy(update={"codec": uplink}),
-        }
-    )
+    defaults = {
+        "algorithm.lr": config.algorithm.lr or _usual_rate(config, chosen),
+        "algorithm.adapt_lr": adapt,
+        "downlink.codec": config.downlink.codec or chosen.downlink,
+        "uplink.codec": config.uplink.codec or chosen.uplink,
+    }
+    resolved = changed(config, defaults)
     if config.channel is not None:
         _check_channel(config, chosen)
     if config.overlap.rounds:

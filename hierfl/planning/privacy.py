@@ -15,6 +15,7 @@ from hierfl.algorithms import BUILT_IN
 from hierfl.algorithms.base import Algorithm
 from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.config import Config
+from hierfl.config.dotted import changed
 from hierfl.config.sections import Privacy
 from hierfl.errors import ConfigError, pip_install
 
@@ -49,11 +50,9 @@ def with_noise(config: Config, chosen: type[Algorithm]) -> Config:
             "privacy", f"devices of {config.algorithm.name} send more than the signs of one "
             "gradient per step, to which no noise is added", f"Suitable: {suitable}.",
         )  # fmt: skip
-    privacy = config.privacy
-    if privacy.noise_multiplier is None:
-        found = noise_multiplier(privacy, config.steps_after(config.algorithm.rounds))
-        privacy = privacy.model_copy(update={"noise_multiplier": found})
-    return config.model_copy(update={"privacy": privacy, "report_loss": False})
+    steps = config.steps_after(config.algorithm.rounds)
+    noise = config.privacy.noise_multiplier or noise_multiplier(config.privacy, steps)
+    return changed(config, {"privacy.noise_multiplier": noise, "report_loss": False})
 
 
 def noise_multiplier(privacy: Privacy, steps: int) -> float:
