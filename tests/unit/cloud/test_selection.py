@@ -6,14 +6,14 @@ import math
 
 import pytest
 
-from hierfl.cloud.early_stopping import EarlyStopping
+from hierfl.cloud.selection import Selection
 from hierfl.config.sections import Evaluate
 from hierfl.errors import ConfigError
 
 
-def run(settings: Evaluate, *values: float | None) -> tuple[EarlyStopping, list[int]]:
+def run(settings: Evaluate, *values: float | None) -> tuple[Selection, list[int]]:
     """Pass values until it stops; return the object, and the rounds of the best so far."""
-    stopping, best = EarlyStopping(settings), []
+    stopping, best = Selection(settings), []
     for round_, value in enumerate(values, start=1):
         if stopping.take(round_, {settings.metric: value}):
             best.append(round_)
@@ -56,5 +56,5 @@ def test_what_is_no_number_is_never_better() -> None:
 
 def test_a_figure_that_the_task_has_not_is_named() -> None:
     with pytest.raises(ConfigError, match="the task has no metric 'accuracy'; it has loss, mse"):
-        EarlyStopping(Evaluate(metric="accuracy", stop_at=1.0)).take(1, {"loss": 1.0, "mse": 1.0})
-    assert not EarlyStopping(Evaluate()).take(1, {"mse": 1.0})  # nobody has asked for the loss
+        Selection(Evaluate(metric="accuracy", stop_at=1.0)).take(1, {"loss": 1.0, "mse": 1.0})
+    assert not Selection(Evaluate()).take(1, {"mse": 1.0})  # nobody has asked for the loss
