@@ -144,7 +144,7 @@ def _of_texts(encoder: Encoder, kept: Kept, samples: Texts) -> Vectors:
     texts = [text for row in zip(*samples.columns, strict=True) for text in row]
     found = _all(encoder, kept, len(texts), lambda i: (_hash(texts[i]), lambda: texts[i]))
     vectors = _stacked([*found.values()])
-    encoding = Encoding(encoder.weights, vectors.shape[1], columns=samples.names)
+    encoding = Encoding(encoder.weights, vectors.shape[1], (), "", samples.names)
     inputs = vectors.reshape(len(samples), -1)
     words: list[int | None] = [None] * inputs.shape[1]
     if (others := samples.others) is not None:
@@ -189,7 +189,7 @@ def _vectors(
 ) -> Vectors:
     """Return the vectors of tensors like the first one."""
     inputs, dtype = _stacked(found), str(first.dtype).removeprefix("torch.")
-    encoding = Encoding(encoder.weights, inputs.shape[1], tuple(first.shape), dtype)
+    encoding = Encoding(encoder.weights, inputs.shape[1], tuple(first.shape), dtype, ())
     kind = Facts(0, encoding.shape, dtype).input_kind
     assert kind is not None
     return Vectors(inputs, targets, [None] * encoding.size, kind, encoding)

@@ -92,7 +92,10 @@ class Checkpoint:
         Raises:
             CheckpointError: if there is no such value.
         """
-        return checked_counts(self.values, name)
+        counts = self.value(name, list)
+        if not all(type(count) is int for count in counts):
+            raise CheckpointError(f"its value {name!r} is not a list of integers")
+        return counts
 
 
 def state_arrays(state: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
@@ -148,18 +151,6 @@ def checked_value(values: Mapping[str, Json], name: str, kind: type[T]) -> T:
     if type(value) is not kind:
         raise CheckpointError(f"its value {name!r} is {value!r:.60}, not of type {kind.__name__}")
     return value
-
-
-def checked_counts(values: Mapping[str, Json], name: str) -> list[int]:
-    """Return a value that is a list of integers.
-
-    Raises:
-        CheckpointError: if there is no such value.
-    """
-    counts = checked_value(values, name, list)
-    if not all(type(count) is int for count in counts):
-        raise CheckpointError(f"its value {name!r} is not a list of integers")
-    return counts
 
 
 def to_parts(checkpoint: Checkpoint) -> list[bytes | memoryview]:

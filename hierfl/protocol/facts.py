@@ -10,13 +10,24 @@ import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, get_args
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import numpy.typing as npt
+from pydantic import Field, StrictInt
 
 from hierfl.errors import DataError, PayloadError
 from hierfl.protocol.names import ABSENT, class_key, distinct, merge_columns, places
+from hierfl.protocol.typed_json import (
+    MAX_COUNT,
+    Amount,
+    Count,
+    Many,
+    Number,
+    Text,
+    such_that,
+    typed,
+)
 
 Float64 = npt.NDArray[np.float64]
 
@@ -28,12 +39,11 @@ MAX_LABELS = 1 << 16
 MAX_NAME_CHARS = 200
 """The longest name of a label or a column."""
 
-MAX_COUNT = 2**63 - 1
-"""The largest number of samples."""
+_DTYPES = ("float32", "uint8", "int64", "bool", "complex64", "")
 
-_FLOATS = ("float32",)
-_DTYPES = (*_FLOATS, "uint8", "int64", "bool", "complex64", "")
-
+Name = Annotated[Text, such_that(lambda name: len(name) <= MAX_NAME_CHARS, "it is too long")]
+Dtype = Annotated[Text, such_that(_DTYPES.__contains__, "it is unknown")]
+Shape = Annotated[Many[Count], Field(max_length=16)]
 
 OTHERS = "the others"
 
@@ -71,9 +81,9 @@ class Moments:
         m2: the sum of squared deviations from the mean, for each feature.
     """
 
-    count: int
-    mean: tuple[float, ...]
-    m2: tuple[float, ...]
+    count: Annotated[Count, Field(gt=0)]
+    mean: Many[Number]
+    m2: Many[Amount]
 
     @classmethod
     def of(cls, values: Float64) -> Moments:
@@ -123,11 +133,11 @@ class Encoding:
         columns: of a table, the columns of texts.
     """
 
-    weights: str
-    size: int
-    shape: tuple[int, ...] = ()
-    dtype: str = ""
-    columns: tuple[str, ...] = ()
+    weights: Name
+    size: Count
+    shape: Shape
+    dtype: Dtype
+    columns: Many[Name]
 
     def names(self, column: str) -> list[str]:
         """Return the columns that a model gets for a column of texts."""
@@ -158,17 +168,17 @@ class Facts:
         encoding: how inputs have become vectors; None: there is no encoder.
     """
 
-    examples: int
-    shape: tuple[int, ...] | None = None
-    dtype: str = ""
-    columns: tuple[str, ...] = ()
-    labels: tuple[int, ...] | tuple[str, ...] = ()
-    highest: int | None = None
-    target_shape: tuple[int, ...] | None = None
+    examples: Count
+    shape: Shape | None = None
+    dtype: Dtype = ""
+    columns: Many[Name] = ()
+    labels: Many[Count] | Many[Name] = ()
+    highest: StrictInt | None = None
+    target_shape: Shape | None = None
     inputs: Moments | None = None
     targets: Moments | None = None
-    categories: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    counts: tuple[int, ...] = ()
+    categories: Mapping[Name, Many[Name]] = field(default_factory=dict)
+    counts: Many[Count] = ()
     input_kind: InputKind | None = None
     encoding: Encoding | None = None
 
@@ -264,13 +274,13 @@ class Facts:
 
     def to_bytes(self) -> bytes:
         """Serialize it as JSON."""
-        tree = {name: _to_json(value) for name, value in vars(self).items() if value is not None}
+        tree = {name: value for name, value in vars(self).items() if value is not None}
         for key in ("categories", "counts"):  # the first release does not know them
             if not tree[key]:
                 del tree[key]
         if self.input_kind == _implied_kind(self):  # earlier releases refuse keys that are new
             tree.pop("input_kind", None)
-        return json.dumps(tree, separators=(",", ":"), allow_nan=False).encode()
+        return json.dumps(tree, separators=(",", ":"), allow_nan=False, default=vars).encode()
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Facts:
@@ -280,9 +290,30 @@ class Facts:
             PayloadError: if the bytes are malformed.
         """
         try:
-            return _from_json(json.loads(data))
-        except (ValueError, TypeError, KeyError, RecursionError, OverflowError) as error:
+            tree = json.loads(data)
+            if not isinstance(tree, dict) or not tree.keys() <= cls.__dataclass_fields__.keys():
+                raise ValueError("unknown keys")
+            return _consistent(typed(cls, tree))
+        except (ValueError, RecursionError) as error:
             raise PayloadError(f"facts about data are malformed: {str(error)[:200]}") from None
+
+
+def _consistent(facts: Facts) -> Facts:
+    """Return facts if their parts fit each other, or raise ValueError."""
+    labels, columns, encoding = facts.labels, facts.columns, facts.encoding
+    if len(labels) > MAX_LABELS or list(labels) != sorted(set(labels)):
+        raise ValueError("labels that are too many, or not sorted")
+    if len(facts.counts) not in (0, len(labels)):
+        raise ValueError("counts that are not those of the labels")
+    if any(len(one.mean) != len(one.m2) for one in (facts.inputs, facts.targets) if one):
+        raise ValueError("invalid moments")
+    are_vectors = facts.shape is not None and len(facts.shape) == 1
+    widths = {len(columns), *(facts.shape or ()), _features(facts.inputs)} - {None}
+    if columns and are_vectors and len(widths) > 1:
+        raise ValueError("columns that are not those of the inputs")
+    if encoding and encoding.size * len(encoding.columns) > len(columns):
+        raise ValueError("an invalid encoding")
+    return facts
 
 
 def _implied_kind(facts: Facts) -> InputKind | None:
@@ -456,98 +487,3 @@ def _clock_difference(one: Facts, other: Facts, here: str, there: str) -> str:
                 f"{there}"
             )
     return ""
-
-
-def _to_json(value: Any) -> Any:
-    return vars(value) if isinstance(value, Moments | Encoding) else value
-
-
-def _from_json(tree: Any) -> Facts:
-    known = set(Facts.__dataclass_fields__)
-    if not isinstance(tree, dict) or not tree.keys() <= known:
-        raise ValueError("unknown keys")
-    labels = tuple(tree.get("labels", ()))
-    if len(labels) > MAX_LABELS or not (_all(labels, _is_count) or _all(labels, _is_name)):
-        raise ValueError("labels that are neither classes from 0 up nor names")
-    if list(labels) != sorted(set(labels)):
-        raise ValueError("labels that are not sorted")
-    columns = tuple(tree.get("columns", ()))
-    if not _all(columns, _is_name):
-        raise ValueError("columns that are not names")
-    if tree.get("dtype", "") not in _DTYPES:
-        raise ValueError("an unknown type of inputs")
-    if tree.get("input_kind") not in (None, *get_args(InputKind)):
-        raise ValueError("an unknown kind of inputs")
-    highest = tree.get("highest")
-    if not _is_count(tree["examples"]) or not (highest is None or type(highest) is int):
-        raise ValueError("an invalid count")
-    counts = tuple(tree.get("counts", ()))
-    if not _all(counts, _is_count) or len(counts) not in (0, len(labels)):
-        raise ValueError("counts that are not those of the labels")
-    shape, inputs = _shape(tree.get("shape")), _moments(tree.get("inputs"))
-    if columns and shape is not None and len(shape) == 1:
-        widths = {len(columns), *shape, *(() if inputs is None else (len(inputs.mean),))}
-        if len(widths) > 1:
-            raise ValueError("columns that are not those of the inputs")
-    return Facts(
-        tree["examples"], shape, tree.get("dtype", ""), columns, labels,
-        highest, _shape(tree.get("target_shape")), inputs, _moments(tree.get("targets")),
-        _categories(tree.get("categories", {})), counts, tree.get("input_kind"),
-        _encoding(tree.get("encoding"), len(columns)),
-    )  # fmt: skip
-
-
-def _encoding(value: Any, features: int) -> Encoding | None:
-    if value is None:
-        return None
-    weights, size, dtype, columns = (
-        value["weights"],
-        value["size"],
-        value["dtype"],
-        value["columns"],
-    )
-    fits = _all((weights, *columns), _is_name) and _is_count(size) and dtype in _DTYPES
-    if not fits or size * len(columns) > features:
-        raise ValueError("an invalid encoding")
-    return Encoding(weights, size, _shape(value["shape"]) or (), dtype, tuple(columns))
-
-
-def _categories(value: Any) -> Mapping[str, tuple[str, ...]]:
-    if not isinstance(value, dict) or not _all(tuple(value), _is_name):
-        raise ValueError("categories that are no mapping from names")
-    if not all(
-        isinstance(words, list) and _all(tuple(words), _is_name) for words in value.values()
-    ):
-        raise ValueError("categories that are not names")
-    return {name: tuple(words) for name, words in value.items()}
-
-
-def _all(values: tuple[Any, ...], fits: Any) -> bool:
-    return all(map(fits, values))
-
-
-def _is_count(value: object) -> bool:
-    return type(value) is int and 0 <= value <= MAX_COUNT
-
-
-def _is_name(value: object) -> bool:
-    return isinstance(value, str) and len(value) <= MAX_NAME_CHARS
-
-
-def _shape(value: Any) -> tuple[int, ...] | None:
-    if value is None:
-        return None
-    if not isinstance(value, list) or len(value) > 16 or not _all(tuple(value), _is_count):
-        raise ValueError("an invalid shape")
-    return tuple(value)
-
-
-def _moments(value: Any) -> Moments | None:
-    if value is None:
-        return None
-    mean, m2 = (np.array(value[key], np.float64) for key in ("mean", "m2"))
-    fits = mean.ndim == 1 and mean.shape == m2.shape and bool((m2 >= 0).all())
-    count = value["count"]
-    if not fits or not _is_count(count) or not count or not np.isfinite([mean, m2]).all():
-        raise ValueError("invalid moments")
-    return Moments(count, tuple(mean.tolist()), tuple(m2.tolist()))

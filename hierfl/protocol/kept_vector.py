@@ -10,7 +10,6 @@ import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 import numpy as np
 
@@ -22,17 +21,6 @@ from hierfl.protocol.vectors import F32
 BLOCK = 1 << 18  # coordinates
 
 
-class KeptVector(Protocol):
-    """A float32 vector."""
-
-    def read(self) -> Iterator[tuple[slice, Vector]]:
-        """Yield the places and the values of all blocks, in order.
-
-        Raises:
-            CheckpointError: if the vector is not what was kept. Earlier blocks may be wrong then.
-        """
-
-
 @dataclass(frozen=True)
 class InMemory:
     """A vector in memory, float32[d]."""
@@ -40,6 +28,7 @@ class InMemory:
     vector: Vector
 
     def read(self) -> Iterator[tuple[slice, Vector]]:
+        """Yield the places and the values of all blocks, in order."""
         for block in blocks(self.vector.size, BLOCK):
             yield block, self.vector[block]
 
@@ -61,6 +50,11 @@ class InCheckpoint:
     checksum: int
 
     def read(self) -> Iterator[tuple[slice, Vector]]:
+        """Yield the same as `InMemory.read`.
+
+        Raises:
+            CheckpointError: if the vector is not what was kept. Earlier blocks may be wrong then.
+        """
         found = 0
         try:
             with self.path.open("rb") as file:
@@ -75,3 +69,6 @@ class InCheckpoint:
             raise CheckpointError(f"cannot read {self.path}: {error.strerror}") from error
         if found != self.checksum:
             raise CheckpointError(f"{self.path} is damaged")
+
+
+KeptVector = InMemory | InCheckpoint

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
-import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, fields
-from typing import Any, TypeAlias, get_args
+from typing import Annotated, Any, Literal, TypeAlias, get_args
+
+from pydantic import AfterValidator, Field, PlainValidator, StrictBool
 
 from hierfl.config.tree import Tree
 from hierfl.errors import PayloadError, shortened
 from hierfl.link.traffic import FaultCounts
 from hierfl.protocol.tier_traffic import TierTraffic
+from hierfl.protocol.typed_json import Amount, Count, Many, Number, Text, typed
 
 MAX_TIME = 1e11
 """Times are below it, in seconds since 1970. `time.localtime` fails for much larger ones."""
@@ -21,6 +24,12 @@ STALE_S = 15.0
 
 FORMER_STATES = {"away": "late"}
 """States that nodes of 0.1.0 report, and what they are called now."""
+
+Time = Annotated[Amount, Field(lt=MAX_TIME)]
+State = Annotated[Text, AfterValidator(lambda state: FORMER_STATES.get(state, state))]
+Reason = Annotated[Text, AfterValidator(shortened)]
+Tiers = Annotated[Many[Count], AfterValidator(lambda n: tuple(TierTraffic.from_list(n).to_list()))]
+Faults = Annotated[Many[Count], AfterValidator(lambda n: tuple(FaultCounts.from_list(n).to_list()))]
 
 
 @dataclass(frozen=True)
@@ -33,9 +42,9 @@ class DevicesAttached:
         missing: the names of the children that are not connected, in the topology's order.
     """
 
-    devices: int
-    of: int
-    missing: tuple[str, ...] = ()
+    devices: Count
+    of: Count
+    missing: Many[Text] = ()
 
 
 @dataclass(frozen=True)
@@ -50,11 +59,11 @@ class StepDone:
         payload: bytes between the edge and its devices since the edge's process started.
     """
 
-    round: int
-    step: int
-    steps_per_s: float
-    voters: int
-    payload: int
+    round: Count
+    step: Count
+    steps_per_s: Amount
+    voters: Count
+    payload: Count
 
 
 @dataclass(frozen=True)
@@ -65,7 +74,7 @@ class DeviceStates:
         states: the fields of `ChildState` for each of them; see `hierfl.protocol.presence`.
     """
 
-    states: tuple[tuple[str, str, float, str], ...]
+    states: Many[tuple[Text, State, Time, Reason]]
 
 
 @dataclass(frozen=True)
@@ -80,25 +89,25 @@ class LinkTraffic:
         faults: `FaultCounts.to_list`, likewise.
     """
 
-    traffic: tuple[int, ...]
-    float32: tuple[int, ...] = ()
-    faults: tuple[int, ...] = ()
+    traffic: Tiers
+    float32: Tiers = ()
+    faults: Annotated[Faults, Field(validate_default=True)] = ()
 
 
 Cost: TypeAlias = Mapping[str, Any]
 """Those of `FIGURES` that are known of a node, for its last seconds."""
 
-FIGURES: dict[str, Callable[[Any], bool]] = {
-    "cpu": lambda value: _is_amount(value) and value <= 1,
-    "memory": lambda value: _is_count(value) and value > 0,
-    "celsius": lambda value: type(value) in (int, float) and -100 < value < 200,
-    "throttled": lambda value: value in ("", "heat", "voltage", "quota"),
-    "crowded": lambda value: type(value) is bool,
-    "watts": lambda value: _is_amount(value) and value < 1e9,
-    "source": lambda value: value in ("meter", "pmic", "rapl", "hwmon", "estimate"),
-    "devices": lambda value: _is_count(value) and value > 0,
-    "gradient_s": lambda value: _is_amount(value) and value < MAX_TIME,
-    "answer_s": lambda value: _is_amount(value) and value < MAX_TIME,
+FIGURES: dict[str, Any] = {
+    "cpu": Annotated[Amount, Field(le=1)],
+    "memory": Annotated[Count, Field(gt=0)],
+    "celsius": Annotated[Number, Field(gt=-100, lt=200)],
+    "throttled": Literal["", "heat", "voltage", "quota"],
+    "crowded": StrictBool,
+    "watts": Annotated[Amount, Field(lt=1e9)],
+    "source": Literal["meter", "pmic", "rapl", "hwmon", "estimate"],
+    "devices": Annotated[Count, Field(gt=0)],
+    "gradient_s": Time,
+    "answer_s": Time,
 }
 """What a node costs, and which values are valid; docs/watching.md says what they mean."""
 
@@ -109,8 +118,11 @@ def valid_cost(values: object) -> Cost:
     >>> valid_cost({"cpu": 0.5, "watts": "many", "lumen": 3})
     {'cpu': 0.5}
     """
-    known = values.items() if isinstance(values, dict) else ()
-    return {name: value for name, value in known if name in FIGURES and FIGURES[name](value)}
+    found = {}
+    for name, value in values.items() if isinstance(values, dict) else ():
+        with suppress(KeyError, ValueError):
+            found[name] = typed(FIGURES[name], value)
+    return found
 
 
 @dataclass(frozen=True)
@@ -121,7 +133,7 @@ class Costs:
         costs: the figures of the sender, and of its devices if it is an edge, by name.
     """
 
-    costs: dict[str, Cost]
+    costs: dict[str, Annotated[Cost, PlainValidator(valid_cost)]]
 
 
 NodeProgress: TypeAlias = DevicesAttached | StepDone | DeviceStates | LinkTraffic | Costs
@@ -163,15 +175,19 @@ def from_json(data: bytes) -> Progress:
         PayloadError: if the bytes are malformed, or a number is negative or not finite.
     """
     try:
-        values: Any = json.loads(data)
-    except (ValueError, RecursionError):
-        raise PayloadError(f"{len(data)} bytes that are not a progress message") from None
-    if isinstance(values, dict) and values.keys() == {"node", "progress"}:
-        inner = _from_values(values["progress"])
-        if type(values["node"]) is not str:
-            raise PayloadError(shortened(f"an invalid progress message: {values}"))
-        return Forwarded(values["node"], inner)
-    return _from_values(values)
+        values = json.loads(data)
+        if isinstance(values, dict) and values.keys() == {"node", "progress"}:
+            return Forwarded(typed(Text, values["node"]), _from_values(values["progress"]))
+        return _from_values(values)
+    except (ValueError, RecursionError) as error:
+        raise PayloadError(shortened(f"an invalid progress message: {error}")) from None
+
+
+def _from_values(values: object) -> NodeProgress:
+    """Return the message of the kind that has these keys, or raise ValueError."""
+    if not isinstance(values, dict) or (kind := _KINDS.get(frozenset(values))) is None:
+        raise ValueError(values)
+    return typed(kind, values)
 
 
 def received(child: str, data: bytes, tree: Tree) -> Forwarded:
@@ -189,64 +205,3 @@ def received(child: str, data: bytes, tree: Tree) -> Forwarded:
     if isinstance(told, Costs) and told.costs.keys() - {node, *tree.clusters.get(node, ())}:
         raise PayloadError("the costs of other nodes")
     return progress
-
-
-def _from_values(values: Any) -> NodeProgress:
-    kind = _KINDS.get(frozenset(values)) if isinstance(values, dict) else None
-    if kind is None:
-        raise PayloadError(shortened(f"an invalid progress message: {values}"))
-    for spec in fields(kind):
-        if spec.name in values and not _FITS[str(spec.type)](values[spec.name]):
-            raise PayloadError(shortened(f"{kind.__name__} with {spec.name} {values[spec.name]!r}"))
-    if kind is DevicesAttached:
-        values["missing"] = tuple(values["missing"])
-    if kind is LinkTraffic:
-        for name in values.keys() - {"faults"}:
-            values[name] = tuple(TierTraffic.from_list(values[name]).to_list())
-        values["faults"] = tuple(FaultCounts.from_list(values.get("faults", ())).to_list())
-    if kind is DeviceStates:
-        values["states"] = tuple(
-            (name, FORMER_STATES.get(state, state), float(since), shortened(why))
-            for name, state, since, why in values["states"]
-        )
-    if kind is Costs:
-        values["costs"] = {name: valid_cost(cost) for name, cost in values["costs"].items()}
-    return kind(**values)
-
-
-def _is_count(value: object) -> bool:
-    return type(value) is int and 0 <= value < 1 << 63
-
-
-def _is_amount(value: object) -> bool:
-    return math.isfinite(value) and value >= 0 if type(value) is float else _is_count(value)
-
-
-def _are_names(value: object) -> bool:
-    return isinstance(value, list) and all(type(name) is str for name in value)
-
-
-def _are_counts(value: object) -> bool:
-    return isinstance(value, list) and all(map(_is_count, value))
-
-
-def _are_states(value: object) -> bool:
-    return isinstance(value, list) and all(
-        isinstance(each, list)
-        and [type(item) for item in each if type(item) is not int] in ([str, str, float, str],
-                                                                       [str, str, str])
-        and len(each) == 4
-        and _is_amount(each[2])
-        and each[2] < MAX_TIME
-        for each in value
-    )  # fmt: skip
-
-
-_FITS: dict[str, Callable[[object], bool]] = {
-    "int": _is_count,
-    "float": _is_amount,
-    "tuple[int, ...]": _are_counts,
-    "tuple[str, ...]": _are_names,
-    "tuple[tuple[str, str, float, str], ...]": _are_states,
-    "dict[str, Cost]": lambda value: isinstance(value, dict),
-}

@@ -13,8 +13,9 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
-from hierfl.protocol.facts import MAX_COUNT, Facts, Moments, merge
+from hierfl.protocol.facts import Facts, Moments, merge
 from hierfl.protocol.names import class_key
+from hierfl.protocol.typed_json import MAX_COUNT
 
 Words = NDArray[np.uint64]
 
