@@ -33,11 +33,7 @@ from hierfl.protocol.checkpoint_files import Checkpoints, CheckpointStore
 from hierfl.protocol.facts import Facts, merge
 from hierfl.protocol.names import lookalikes, misspelled
 from hierfl.protocol.remarks import KEY_BYTES, heard, mark
-from hierfl.protocol.summaries import (
-    EnrolmentCollector,
-    FactsStore,
-    publish,
-)
+from hierfl.protocol.summaries import EnrolmentCollector, keep_facts, kept_facts, publish
 from hierfl.runs.repeated import facts_before
 from hierfl.runs.resume import LOST_METRICS
 
@@ -79,13 +75,12 @@ class InitialState:
             enrol: enrols all nodes, if devices have their own data; not called for a resumed run.
         """
         data = load_data(config)
-        folder, keys = out / "checkpoints", agreed(config)
-        store = CheckpointStore(folder, CLOUD, keys)
-        kept = FactsStore(CheckpointStore(folder, f"{CLOUD}.enrolment", keys))
+        store = CheckpointStore(out / "checkpoints", CLOUD, agreed(config))
+        kept = store.beside("enrolment")
         begun = store.current()
         run = begun or kept.current() or uuid.uuid4().hex
         faults = FaultCounts(lost=int((out / LOST_METRICS).exists()))
-        enrolled = None if enrol is None else kept.read(run)
+        enrolled = None if enrol is None else kept_facts(kept.join(run))
         facts = enrolled or (known(data) if enrol is None else enrol(data))
         if begun:  # the base is in the checkpoints
             config = config.model_copy(update={"start_from": None})
@@ -93,7 +88,7 @@ class InitialState:
         plan = make_plan(config, model.layout, model.buffer_layout.d)
         test = evaluation_samples(config, data, facts)
         if enrol is not None and enrolled is None:  # a model could be made of them
-            kept.write(run, facts)
+            keep_facts(kept.run(run), run, facts)
         common = common_of(config, data).of_model(model.options)
         return cls(data.task, model, plan, test, store.join(run), run, faults, common)
 
@@ -140,19 +135,12 @@ def prepare(
             address = enrolment.door.address
             observers.say(f"listening at {address}, waiting for {', '.join(edges)} to enrol")
             stack.enter_context(observers.enrolling(enrolment))
+            goes_on = config.repeat is not None
             gathering = EnrolmentCollector(
-                enrolment,
-                edges,
-                attendance.least,
-                lambda: observers.state.awaited,
-                goes_on=config.repeat is not None,
-                before=before,
-                common=common,
-                expected=attendance.expected,
-                fewest=attendance.fewest,
+                enrolment, edges, goes_on, before, common, lambda: observers.state.awaited
             )
             try:
-                found = gathering.facts(attendance.timeout, attendance.grace)
+                found = gathering.facts(attendance)
             except SitsOut as error:  # all of them, so there is no run
                 raise RunFailed(error.message, error.hint) from None
             attendance = attendance.of_enrolled(found)

@@ -27,12 +27,7 @@ from hierfl.protocol.facts import Facts, merge
 from hierfl.protocol.presence import enrolment_report
 from hierfl.protocol.progress import Progress, to_json
 from hierfl.protocol.remarks import heard
-from hierfl.protocol.summaries import (
-    EnrolmentCollector,
-    enrol,
-    publish,
-    sum_figures,
-)
+from hierfl.protocol.summaries import EnrolmentCollector, enrol, publish, sum_figures
 
 log = logging.getLogger(__name__)
 
@@ -87,19 +82,10 @@ def enrol_cluster(
             whole = Facts.from_bytes(known.facts)
         else:
             enrolment.is_new = goes_on = config.repeat is not None
-            gathering = EnrolmentCollector(
-                enrolment,
-                children,
-                attendance.least,
-                goes_on=goes_on,
-                before=before,
-                common=told.common,
-                expected=attendance.expected,
-                fewest=attendance.fewest,
-            )
+            gathering = EnrolmentCollector(enrolment, children, goes_on, before, told.common)
             with client.reporting(progress):
                 try:
-                    found = gathering.facts(attendance.timeout, attendance.grace)
+                    found = gathering.facts(attendance)
                 except SitsOut as error:
                     client.sit_out(f"{error.message}: {error.hint}")
                     raise

@@ -9,14 +9,16 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from hierfl.config.common import Common, hint
 from hierfl.errors import PayloadError, RunFailed, SitsOut
 from hierfl.link import link_pb2 as pb
 from hierfl.link.enrolment import EnrolClient, Enrolment
+from hierfl.protocol.attendance import Attendance
 from hierfl.protocol.checkpoint import Checkpoint
-from hierfl.protocol.checkpoint_files import CheckpointStore
+from hierfl.protocol.checkpoint_files import Checkpoints
 from hierfl.protocol.facts import OTHERS, Facts, FactsConflict, conflict, fitting, merge
 from hierfl.protocol.summed_facts import figures, with_figures
 from hierfl.secure import FEWEST
@@ -27,78 +29,57 @@ from hierfl.units import join_names
 log = logging.getLogger(__name__)
 
 
+@dataclass
 class EnrolmentCollector:
     """Collects the summaries of a parent's children.
 
-    Args:
+    Attributes:
         enrolment: the requests of the children.
         names: the names of all children.
-        least: the number of children that must enrol; None: all.
-        awaited: returns for whom the run waits, for the error when the time is over.
         goes_on: whether the run begins without children whose data do not fit: runs follow each
             other, and they can take part in the next.
         before: the facts about all data of the run before; None: unknown. If as many children have
             data like these as have others, the latter are refused.
         common: what the cloud has in common with all nodes, `Common.to_text`; children with
             something else are refused. "": unknown.
-        expected: the children that are waited for like the first `least`.
-        fewest: the number of children that is enough when the time is over; None: `least`.
+        awaited: returns for whom the run waits, for the error when the time is over.
     """
 
-    def __init__(
-        self,
-        enrolment: Enrolment,
-        names: Sequence[str],
-        least: int | None = None,
-        awaited: Callable[[], Sequence[str]] = list,
-        goes_on: bool = False,
-        before: Facts | None = None,
-        common: str = "",
-        expected: Collection[str] = (),
-        fewest: int | None = None,
-    ) -> None:
-        self._common = Common.from_text(common)
-        self._enrolment = enrolment
-        self._names = names
-        self._least = len(names) if least is None else least
-        self._fewest = fewest or self._least
-        self._coming = {*expected}
-        self._awaited = awaited
-        self._goes_on = goes_on
-        self._before = before
-        self._parsed: dict[bytes, Facts] = {}
+    enrolment: Enrolment
+    names: Sequence[str]
+    goes_on: bool = False
+    before: Facts | None = None
+    common: str = ""
+    awaited: Callable[[], Sequence[str]] = list
+    _parsed: dict[bytes, Facts] = field(default_factory=dict, init=False)
 
-    def facts(self, timeout: float, grace: float) -> dict[str, Facts]:
+    def facts(self, attendance: Attendance) -> dict[str, Facts]:
         """Wait for the children, and return their summaries by name.
 
-        Args:
-            timeout: seconds to wait for `least` children.
-            grace: seconds to wait for more children after that.
-
         Raises:
-            RunFailed: if fewer than `fewest` children enrol in time.
+            RunFailed: if fewer than `attendance.fewest` children enrol in time.
             SitsOut: if the data of no child fit.
         """
-        limit = deadline = time.monotonic() + timeout
+        limit = deadline = time.monotonic() + attendance.timeout
         compatible: dict[str, Facts] = {}
         while len(compatible) < self._expected():
-            summaries, refused = self._enrolment.summaries(), self._enrolment.refused()
+            summaries, refused = self.enrolment.summaries(), self.enrolment.refused()
             compatible = self._compatible(summaries)
             now = time.monotonic()
-            enough = len(compatible) >= min(self._least, self._expected())
-            enough &= self._coming <= summaries.keys() | refused.keys()
-            deadline = min(deadline, now + grace) if enough else limit
+            enough = len(compatible) >= min(attendance.least, self._expected())
+            enough &= attendance.expected <= summaries.keys() | refused.keys()
+            deadline = min(deadline, now + attendance.grace) if enough else limit
             if len(compatible) < self._expected() and not self._wait_for_change(
                 summaries, refused, deadline - now
             ):
                 break
         if not self._expected():
-            reasons = (f"{name}: {why}" for name, (_, why) in self._enrolment.refused().items())
+            reasons = (f"{name}: {why}" for name, (_, why) in self.enrolment.refused().items())
             raise SitsOut("no node below has data that fit", "\n".join(reasons))
-        if len(compatible) < min(self._fewest, self._expected()):
+        if len(compatible) < min(attendance.fewest, self._expected()):
             raise RunFailed(
-                f"{join_names(self.missing())} did not enrol within {timeout:g} s",
-                "\n".join(f"still waiting for {line}" for line in self._awaited())
+                f"{join_names(self.missing())} did not enrol within {attendance.timeout:g} s",
+                "\n".join(f"still waiting for {line}" for line in self.awaited())
                 or "Are they running, and can they reach this node? Its log has the reasons if "
                 "children were refused.",
             )
@@ -108,20 +89,20 @@ class EnrolmentCollector:
 
     def missing(self) -> list[str]:
         """Return the names of the children that have not enrolled."""
-        summaries = self._enrolment.summaries()
-        return [name for name in self._names if name not in summaries]
+        summaries = self.enrolment.summaries()
+        return [name for name in self.names if name not in summaries]
 
     def _wait_for_change(
         self, summaries: Mapping[str, bytes], refused: Mapping[str, object], seconds: float
     ) -> bool:
-        return self._enrolment.wait(
-            lambda now: now != summaries or self._enrolment.refused() != refused,
+        return self.enrolment.wait(
+            lambda now: now != summaries or self.enrolment.refused() != refused,
             max(0.0, seconds),
         )
 
     def _expected(self) -> int:
         """Return how many children can enrol; those whose data do not fit may sit out the run."""
-        return len(self._names) - (len(self._enrolment.refused()) if self._goes_on else 0)
+        return len(self.names) - (len(self.enrolment.refused()) if self.goes_on else 0)
 
     def _compatible(self, summaries: Mapping[str, bytes]) -> dict[str, Facts]:
         """Return the largest group of children with compatible data, and refuse the others.
@@ -129,31 +110,33 @@ class EnrolmentCollector:
         No child is refused before more than half of the children are in one group, or all have
         enrolled.
         """
-        requests = self._enrolment.requests()
+        requests, common = self.enrolment.requests(), Common.from_text(self.common)
         facts = {
             name: one
             for name in sorted(summaries)
-            if (one := self._parse(name, summaries[name], requests.get(name)))
+            if (one := self._parse(name, summaries[name], common, requests.get(name)))
         }
-        largest = fitting(facts, self._before)
-        if 2 * len(largest) > len(self._names) or len(facts) == self._expected():
+        largest = fitting(facts, self.before)
+        if 2 * len(largest) > len(self.names) or len(facts) == self._expected():
             for name in facts.keys() - largest.keys():
                 reason = str(conflict(name, facts[name], largest))
-                self._enrolment.refuse(name, summaries[name], reason)
+                self.enrolment.refuse(name, summaries[name], reason)
         return largest
 
-    def _parse(self, name: str, data: bytes, request: pb.EnrolRequest | None) -> Facts | None:
-        if request is not None and not self._common.tolerant:
+    def _parse(
+        self, name: str, data: bytes, common: Common, request: pb.EnrolRequest | None
+    ) -> Facts | None:
+        if request is not None and not common.tolerant:
             theirs = Common.from_text(request.hello.common)
-            if difference := self._common.difference(theirs, name):
-                self._enrolment.refuse(name, data, f"{difference}: {hint(difference)}")
+            if difference := common.difference(theirs, name):
+                self.enrolment.refuse(name, data, f"{difference}: {hint(difference)}")
                 return None
         try:
             if data not in self._parsed:
                 self._parsed[data] = Facts.from_bytes(data)
             return self._parsed[data]
         except PayloadError as error:
-            self._enrolment.refuse(name, data, f"it sent {error}")
+            self.enrolment.refuse(name, data, f"it sent {error}")
             return None
 
 
@@ -250,31 +233,15 @@ def incompatibility(name: str, data: bytes, merged: Facts) -> str:
     return ""
 
 
-class FactsStore:
-    """Stores the summary of all nodes' data at the cloud, so that a resumed run uses the same.
+def keep_facts(files: Checkpoints, run: str, facts: Facts) -> None:
+    """Store the summary of all nodes' data at the cloud, so that a resumed run uses the same.
 
-    Args:
-        store: the checkpoints, under a name that no node has.
+    Raises:
+        CheckpointError: if this fails.
     """
+    files.write(Checkpoint(run, 1, {}, {"data": facts.to_bytes().decode()}))
 
-    def __init__(self, store: CheckpointStore) -> None:
-        self._store = store
 
-    def current(self) -> str | None:
-        """Return the newest run with a stored summary, or None."""
-        return self._store.current()
-
-    def read(self, run: str) -> Facts | None:
-        """Return a run's summary, or None."""
-        return self._store.join(run).restore_last(
-            lambda stored: Facts.from_bytes(stored.value("data", str).encode())
-        )
-
-    def write(self, run: str, facts: Facts) -> None:
-        """Store a run's summary.
-
-        Raises:
-            CheckpointError: if this fails.
-        """
-        checkpoint = Checkpoint(run, 1, {}, {"data": facts.to_bytes().decode()})
-        self._store.join(run).write(checkpoint)
+def kept_facts(files: Checkpoints) -> Facts | None:
+    """Return what `keep_facts` has stored, or None."""
+    return files.restore_last(lambda kept: Facts.from_bytes(kept.value("data", str).encode()))

@@ -17,6 +17,7 @@ from hierfl.link.door import Door
 from hierfl.link.enrolment import METHOD, NOTHING, EnrolClient, Enrolment
 from hierfl.link.frames import PROTOCOL
 from hierfl.link.link_grid import LinkGrid
+from hierfl.protocol.attendance import Attendance
 from hierfl.protocol.facts import Facts, Moments, merge
 from hierfl.protocol.remarks import heard as told_by
 from hierfl.protocol.remarks import mark
@@ -28,6 +29,10 @@ from tests.link.nodes import Federation
 
 LIMIT_S = 20.0
 NAMES = ("pi-1", "pi-2", "pi-3")
+
+ALL = Attendance(3, frozenset(), LIMIT_S, LIMIT_S, 3)
+TWO = Attendance(2, frozenset(), LIMIT_S, 0.1, 2)
+BRIEFLY = Attendance(3, frozenset(), 0.2, 0.2, 3)
 
 
 def held(rows: int, *labels: str, columns: tuple[str, ...] = ("x", "y"), start: int = 0) -> Facts:
@@ -61,7 +66,7 @@ def start(pool: ThreadPoolExecutor, server: Enrolment, **facts: Facts) -> list[F
 def test_all_children_get_the_merged_summary(pool: ThreadPoolExecutor) -> None:
     with parent() as server:
         waiting = [pool.submit(enrol, client(server.door.address, n), FACTS[n]) for n in NAMES]
-        heard = EnrolmentCollector(server, NAMES).facts(LIMIT_S, LIMIT_S)
+        heard = EnrolmentCollector(server, NAMES).facts(ALL)
         assert heard == FACTS
         assert not any(one.done() for one in waiting)
         whole = merge(heard)
@@ -76,11 +81,8 @@ def test_one_of_several_runs_begins_without_children_whose_data_do_not_fit(
     """Two have the same number of votes: that of the last run decides. The third has no data."""
     other = held(9, columns=("x", "z"))
     with parent() as server:
-        heard = pool.submit(
-            EnrolmentCollector(
-                server, NAMES, goes_on=True, before=FACTS["pi-2"]
-            ).facts, LIMIT_S, LIMIT_S,
-        )  # fmt: skip
+        collector = EnrolmentCollector(server, NAMES, goes_on=True, before=FACTS["pi-2"])
+        heard = pool.submit(collector.facts, ALL)
         client(server.door.address, "pi-3").sit_out("its disk is broken")
         waiting = start(pool, server, pi_1=other, pi_2=FACTS["pi-2"])
         assert heard.result(LIMIT_S) == {"pi-2": FACTS["pi-2"]}
@@ -95,7 +97,7 @@ def test_a_parent_whose_children_all_sit_out_does_so_itself() -> None:
         for name in NAMES:
             client(server.door.address, name).sit_out("no data")
         with pytest.raises(SitsOut) as error:
-            EnrolmentCollector(server, NAMES, goes_on=True).facts(LIMIT_S, 0.0)
+            EnrolmentCollector(server, NAMES, goes_on=True).facts(ALL)
     assert error.value.hint is not None and "pi-2: no data" in error.value.hint
 
 
@@ -112,8 +114,8 @@ def test_a_request_without_a_summary_gets_a_reply_at_once(pool: ThreadPoolExecut
 def test_a_child_with_other_code_is_refused_before_its_data_count(pool: ThreadPoolExecutor) -> None:
     old, new = (Common({"load.py": version}).to_text() for version in ("1", "2"))
     with parent() as server:
-        collector = EnrolmentCollector(server, NAMES, least=2, common=new)
-        heard = pool.submit(collector.facts, LIMIT_S, 0.1)
+        collector = EnrolmentCollector(server, NAMES, common=new)
+        heard = pool.submit(collector.facts, TWO)
         wrong = pool.submit(enrol, client(server.door.address, "pi-1", common=old), FACTS["pi-1"])
         with pytest.raises(PeerRefused, match=r"load.py at pi-1 differs from the cloud's"):
             wrong.result(LIMIT_S)
@@ -133,7 +135,7 @@ def test_equal_data_are_found_and_told_to_the_parent(pool: ThreadPoolExecutor) -
         for name, digest in zip(NAMES, (b"a", b"b", b"a"), strict=True):
             pool.submit(join, name, digest)
         server.tell(pb.EnrolReply(key=b"k"))
-        EnrolmentCollector(server, NAMES).facts(LIMIT_S, LIMIT_S)
+        EnrolmentCollector(server, NAMES).facts(ALL)
         remarks, marks = told_by(server, NAMES)
         assert remarks[:3] == [f"{name}: 3 files" for name in NAMES]
         assert remarks[3].startswith("pi-1, pi-3 have the same data")
@@ -146,7 +148,7 @@ def test_equal_data_are_found_and_told_to_the_parent(pool: ThreadPoolExecutor) -
 def test_the_odd_one_out_is_named_and_may_come_again(pool: ThreadPoolExecutor) -> None:
     odd = held(3, columns=("x", "z"))
     with parent() as server:
-        heard = pool.submit(EnrolmentCollector(server, NAMES).facts, LIMIT_S, LIMIT_S)
+        heard = pool.submit(EnrolmentCollector(server, NAMES).facts, ALL)
         (wrong,) = start(pool, server, pi_1=odd)  # the first to come, and yet the odd one
         others = start(pool, server, pi_2=FACTS["pi-2"], pi_3=FACTS["pi-3"])
         with pytest.raises(PeerRefused, match=r"pi-1 and pi-2: the column 'y' is missing at pi-1"):
@@ -162,7 +164,7 @@ def test_missing_children_are_named_after_the_timeout(pool: ThreadPoolExecutor) 
     with pytest.raises(RunFailed, match="pi-1, pi-3 did not enrol"), parent() as server:  # noqa: PT012
         (waiting,) = start(pool, server, pi_2=FACTS["pi-2"])
         server.wait(lambda said: len(said) == 1, LIMIT_S)
-        EnrolmentCollector(server, NAMES).facts(0.2, 0.2)
+        EnrolmentCollector(server, NAMES).facts(BRIEFLY)
     with pytest.raises(ParentFailed, match="pi-1, pi-3 did not enrol"):
         waiting.result(LIMIT_S)
 
@@ -224,7 +226,7 @@ def test_what_are_no_facts_is_turned_away(pool: ThreadPoolExecutor) -> None:
         bad = pool.submit(client(server.door.address, "pi-1").enrol, b'{"examples": -1}')
         server.wait(lambda said: len(said) == 1, LIMIT_S)
         with pytest.raises(RunFailed):
-            EnrolmentCollector(server, NAMES).facts(0.2, 0.2)
+            EnrolmentCollector(server, NAMES).facts(BRIEFLY)
         with pytest.raises(PeerRefused, match="malformed"):
             bad.result(LIMIT_S)
 
@@ -297,7 +299,7 @@ def start_masked(pool: ThreadPoolExecutor, server: Enrolment, *names: str) -> li
 def test_a_parent_gets_the_sum_of_figures_and_none_of_a_device(pool: ThreadPoolExecutor) -> None:
     with parent() as server:
         waiting = start_masked(pool, server, *NAMES)
-        heard = EnrolmentCollector(server, NAMES).facts(LIMIT_S, LIMIT_S)
+        heard = EnrolmentCollector(server, NAMES).facts(ALL)
         assert {one.examples for one in heard.values()} == {1}
         own = sum_figures(server, NAMES, heard, LIMIT_S)
         publish(server, own)
@@ -310,7 +312,7 @@ def test_a_parent_gets_the_sum_of_figures_and_none_of_a_device(pool: ThreadPoolE
 def test_a_device_that_starts_again_meanwhile_changes_nothing(pool: ThreadPoolExecutor) -> None:
     with parent() as server:
         first = start_masked(pool, server, *NAMES)
-        heard = EnrolmentCollector(server, NAMES).facts(LIMIT_S, LIMIT_S)
+        heard = EnrolmentCollector(server, NAMES).facts(ALL)
         asked = server.ask
 
         def restarted(children: Sequence[str], request: pb.Sum) -> None:
@@ -329,7 +331,7 @@ def test_a_device_that_starts_again_meanwhile_changes_nothing(pool: ThreadPoolEx
 def test_the_figures_of_two_devices_are_not_added(pool: ThreadPoolExecutor) -> None:
     with parent() as server:
         waiting = start_masked(pool, server, "pi-1", "pi-2")
-        heard = EnrolmentCollector(server, NAMES, 2).facts(LIMIT_S, 0.1)
+        heard = EnrolmentCollector(server, NAMES).facts(TWO)
         with pytest.raises(RunFailed, match="at least 3 devices"):
             sum_figures(server, NAMES, heard, LIMIT_S)
         voters = to_bits([0, 1])

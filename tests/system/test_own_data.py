@@ -71,7 +71,7 @@ MOMENTS = {
         "east",
     ),
     "an edge has told": ("west", "hierfl.edge.enrolment:publish@1:after", "west"),
-    "the cloud has kept": ("cloud", "hierfl.protocol.summaries:FactsStore.write@1:after", "cloud"),
+    "the cloud has kept": ("cloud", "hierfl.cloud.initial_state:keep_facts@1:after", "cloud"),
     "an edge votes": ("east", "hierfl.edge.voting:Voting._take@11:after", "east"),
     "a device votes": ("west-0", "hierfl.clients.device:Device._ballot@7:after", "west-0"),
     "the cloud averages": (
