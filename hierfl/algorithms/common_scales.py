@@ -25,6 +25,7 @@ from hierfl.algorithms.ef_fedavg import EFFedAvg, EFFedAvgRound
 from hierfl.algorithms.ef_lion import EFLion, EFLionRound
 from hierfl.algorithms.ef_signsgd import EFSignRound, EFSignSGD
 from hierfl.algorithms.opening import NoOpening
+from hierfl.codecs.scales import Means
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.numerics.bit_planes import from_planes, to_planes
 from hierfl.numerics.buffers import Bits
@@ -43,49 +44,6 @@ UNIT = 2.0**-16
 F32, F64 = np.dtype("<f4"), np.dtype("<f8")
 
 
-class CommonScales:
-    """The scales of one layout.
-
-    Attributes:
-        size: the number of means that determine the scales.
-    """
-
-    def __init__(self, layout: Layout) -> None:
-        self._layout = layout
-        self._shapes = [
-            (shape[0], size // shape[0]) if len(shape) > 1 and size else None
-            for shape, size in zip(layout.shapes, layout.sizes, strict=True)
-        ]
-        self.size = sum(1 if shape is None else sum(shape) for shape in self._shapes)
-
-    def measure(self, magnitudes: np.ndarray) -> np.ndarray:
-        """Return the means, float32[size], that determine the scales of magnitudes, float32[d]."""
-        parts = []
-        for tensor, shape in zip(self._layout.slices, self._shapes, strict=True):
-            part = magnitudes[tensor]
-            if shape is None:
-                parts.append(part.mean(keepdims=True) if part.size else np.zeros(1, np.float32))
-            else:
-                parts += [part.reshape(shape).mean(axis=axis) for axis in (1, 0)]
-        return np.concatenate(parts).astype(np.float32)
-
-    def spread(self, means: np.ndarray) -> np.ndarray:
-        """Return the scales, float32[d], of the means that `measure` has returned."""
-        scales = np.empty(self._layout.d, np.float32)
-        start = 0
-        for tensor, shape in zip(self._layout.slices, self._shapes, strict=True):
-            if shape is None:
-                scales[tensor] = means[start]
-                start += 1
-                continue
-            middle, end = start + shape[0], start + sum(shape)
-            r, c = means[start:middle], means[middle:end]
-            c = c / max(c.mean(), np.finfo(np.float32).tiny)
-            np.outer(r, c, out=scales[tensor].reshape(shape))
-            start = end
-        return scales
-
-
 class Summed(Algorithm, NoOpening):
     """Makes ballots integers; it stands before an algorithm with error feedback in the bases.
 
@@ -99,7 +57,7 @@ class Summed(Algorithm, NoOpening):
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)
-        self.common = CommonScales(layout)
+        self.common = Means(layout)
         self.levels = max(1, MOST // max(1, settings.summed))
         if (method := settings.options.get("aggregation", "clip")) not in ("clip", "mean"):
             raise ConfigError(

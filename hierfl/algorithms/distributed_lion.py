@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hierfl.algorithms.base import State, Step
+from hierfl.algorithms.base import Algorithm, State, Step
 from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.algorithms.mean import update_momentum
 from hierfl.algorithms.mean_vote import MeanVote
@@ -24,38 +24,30 @@ from hierfl.algorithms.mean_vote import MeanVote
 BETA_1, BETA_2 = np.float32(0.9), 0.99
 
 
-class DistributedLion(HierSignSGD):
+class _Lion(Algorithm):
+    """The devices of both variants."""
+
+    def device_state(self) -> State:
+        """Return the momentum m_k, float32[d]."""
+        return {"momentum": np.zeros(self.layout.d, np.float32)}
+
+    def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
+        """Return the packed signs of Lion's update."""
+        update = BETA_1 * state["momentum"]
+        update += (1 - BETA_1) * gradient
+        update_momentum(state["momentum"], gradient, BETA_2)
+        return at.signs(update).tobytes()
+
+
+class DistributedLion(_Lion, HierSignSGD):
     """Devices run Lion and send the sign of its step; the majority moves the cluster.
 
     Has the payloads of HierSignSGD and ignores `algorithm.momentum`.
     """
 
-    def device_state(self) -> State:
-        """Return the momentum m_k, float32[d]."""
-        return {"momentum": np.zeros(self.layout.d, np.float32)}
 
-    def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
-        """Return the packed signs of Lion's update."""
-        return _lion(state["momentum"], gradient, at)
-
-
-class DistributedLionMean(MeanVote):
+class DistributedLionMean(_Lion, MeanVote):
     """Like `distributed-lion`, with the mean vote instead of the majority.
 
     Has the payloads of `mean_vote` and ignores `algorithm.momentum` and `algorithm.tie`.
     """
-
-    def device_state(self) -> State:
-        """Return the momentum m_k, float32[d]."""
-        return {"momentum": np.zeros(self.layout.d, np.float32)}
-
-    def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
-        """Return the packed signs of Lion's update."""
-        return _lion(state["momentum"], gradient, at)
-
-
-def _lion(momentum: np.ndarray, gradient: np.ndarray, at: Step) -> bytes:
-    update = BETA_1 * momentum
-    update += (1 - BETA_1) * gradient
-    update_momentum(momentum, gradient, BETA_2)
-    return at.signs(update).tobytes()

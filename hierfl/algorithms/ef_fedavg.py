@@ -37,7 +37,7 @@ import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.base import Change, EdgeRound, Settings, State, Step, WeightedReport
-from hierfl.algorithms.ef_signsgd import EFSignSGD, ScaledSigns
+from hierfl.algorithms.ef_signsgd import EFSignRound, EFSignSGD
 from hierfl.algorithms.local_steps import LocalSteps
 from hierfl.algorithms.mean import mean_change, update_momentum
 from hierfl.codecs import FactoredSign, error_feedback
@@ -116,35 +116,21 @@ class EFFedAvg(EFSignSGD, LocalSteps):
         return mean_change(reports, self.reports.decode, self.layout.d, -1.0)
 
 
-class EFFedAvgRound(EdgeRound):
-    """One round at one edge."""
+class EFFedAvgRound(EFSignRound):
+    """One round at one edge; it differs from that of `ef-signsgd` in the decision."""
 
     def __init__(self, algorithm: EFFedAvg, state: State, examples: Sequence[int]) -> None:
-        self._algorithm = algorithm
-        self._state = state
-        self._signs = ScaledSigns(algorithm, state, examples)
+        super().__init__(algorithm, state, examples)
+        self._outer_momentum = algorithm.outer_momentum
         self._undecided = np.zeros(algorithm.layout.d, np.float32)
-
-    def add(self, device: int, ballot: bytes) -> None:
-        """Store a ballot until the step is closed."""
-        self._signs.add(device, ballot)
-
-    def combine(self, at: Step) -> np.ndarray:
-        """Return the mean of the step's ballots, float32[d]."""
-        return self._signs.combine(at)
 
     def decide(self, at: Step) -> bytes:
         """Return S(p_q)."""
         mean, momentum = self.combine(at), self._state["momentum"]
-        momentum *= self._algorithm.outer_momentum
+        momentum *= self._outer_momentum
         momentum += mean
-        move = self._algorithm.outer_momentum * momentum
+        move = self._outer_momentum * momentum
         move += mean
         self._undecided += move
         self._state["unreported"] += move
         return error_feedback.send(self._algorithm.codec, self._undecided)[0]
-
-    def report(self, at: Step) -> bytes:
-        """Return Q(r_q)."""
-        codec, residual = self._algorithm.reports, self._state["unreported"]
-        return error_feedback.send_with(codec, residual, at.draw("report"))[0]

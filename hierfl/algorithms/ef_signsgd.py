@@ -136,14 +136,8 @@ class EFSignSGD(Algorithm):
         )
 
 
-class ScaledSigns:
-    """The ballots of an open step.
-
-    Args:
-        algorithm: the algorithm of the ballots.
-        state: the edge's state.
-        examples: the number of samples of each device; may change until `combine`.
-    """
+class EFSignRound(EdgeRound):
+    """One round at one edge; see `Algorithm.edge_round` for the arguments."""
 
     def __init__(self, algorithm: EFSignSGD, state: State, examples: Sequence[int]) -> None:
         self._algorithm = algorithm
@@ -175,23 +169,6 @@ class ScaledSigns:
         total = sum(self._examples[k] for k in trusted)
         weights = [self._examples[k] / total for k in trusted]
         return aggregation.combine(d, weights, [vectors[k] for k in trusted])
-
-
-class EFSignRound(EdgeRound):
-    """One round at one edge."""
-
-    def __init__(self, algorithm: EFSignSGD, state: State, examples: Sequence[int]) -> None:
-        self._algorithm = algorithm
-        self._state = state
-        self._signs = ScaledSigns(algorithm, state, examples)
-
-    def add(self, device: int, ballot: bytes) -> None:
-        """Store a ballot until the step is closed."""
-        self._signs.add(device, ballot)
-
-    def combine(self, at: Step) -> np.ndarray:
-        """Return the mean of the step's ballots, float32[d]."""
-        return self._signs.combine(at)
 
     def decide(self, at: Step) -> bytes:
         """Return S(e_q)."""

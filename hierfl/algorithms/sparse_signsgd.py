@@ -16,10 +16,8 @@ out among the tensors by their sizes, unless `algorithm.largest_only` is set.
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Mapping, Sequence
-from fractions import Fraction
 from typing import ClassVar
 
 import numpy as np
@@ -28,7 +26,7 @@ from hierfl.algorithms import options
 from hierfl.algorithms.base import EdgeRound, PayloadLengths, Settings, State, Step
 from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.algorithms.mean import update_momentum
-from hierfl.codecs.topk import shared_out
+from hierfl.codecs.topk import kept_count, shared_out
 from hierfl.errors import PayloadError
 from hierfl.numerics import sparse, tally
 from hierfl.numerics.accelerator import move_beside, to_host
@@ -60,8 +58,7 @@ class SparseSignSGD(HierSignSGD):
         super().__init__(layout, settings)
         chosen = options.read(settings.options, fraction=0.1, error_feedback=False)
         options.check_range("fraction", chosen["fraction"], 1e-6, 1.0)
-        # A decimal fraction: in binary floating point, 0.07 * 100 is greater than 7.
-        self.k = math.ceil(Fraction(str(chosen["fraction"])) * layout.d)
+        self.k = kept_count(chosen["fraction"], layout.d)
         self.error_feedback = chosen["error_feedback"]
 
     # -- device ----------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 from hierfl.codecs.base import Codec, PayloadSizes
 from hierfl.codecs.payload_checks import FLOAT, check_finite, check_length, decode_scales
+from hierfl.codecs.scales import matrices
 from hierfl.numerics.accelerator import move_beside, sum_float64
 from hierfl.numerics.bit_planes import check_planes, from_planes, to_planes
 from hierfl.numerics.buffers import Bits, BytesLike, Vector
@@ -53,10 +54,7 @@ class FactoredSign(Codec):
         self.thresholds = PLUS
         self._d = layout.d
         self._tensors = layout.slices
-        self._shapes = [
-            (shape[0], size // shape[0]) if len(shape) > 1 and size else None
-            for shape, size in zip(layout.shapes, layout.sizes, strict=True)
-        ]
+        self._shapes = matrices(layout)
         self._codes = sum(sum(shape) for shape in self._shapes if shape)
 
     def encode(self, x: Vector) -> bytes:

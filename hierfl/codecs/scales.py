@@ -8,6 +8,8 @@ smaller have codes. A vector has one float32 scale.
 
 from __future__ import annotations
 
+from itertools import accumulate, pairwise
+
 import numpy as np
 
 from hierfl.codecs.payload_checks import FLOAT, check_length, decode_scales
@@ -46,6 +48,52 @@ def _exponent(largest: np.float32) -> np.int8:
     return np.int8(np.clip(np.frexp(largest)[1], -127, 127))
 
 
+def matrices(layout: Layout) -> list[tuple[int, int] | None]:
+    """Return the numbers of rows and columns of each tensor; None if it is no matrix."""
+    return [
+        (shape[0], size // shape[0]) if len(shape) > 1 and size else None
+        for shape, size in zip(layout.shapes, layout.sizes, strict=True)
+    ]
+
+
+class Means:
+    """The means that determine the scales of one layout: r and c of a matrix, one of a vector.
+
+    Attributes:
+        shapes: see `matrices`.
+        places: of each tensor's means.
+        size: their number in all.
+    """
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout, self.shapes = layout, matrices(layout)
+        ends = [0, *accumulate(sum(shape) if shape else 1 for shape in self.shapes)]
+        self.places, self.size = [slice(*pair) for pair in pairwise(ends)], ends[-1]
+
+    def measure(self, x: Vector) -> Vector:
+        """Return the means, float32[size], of magnitudes, float32[d]."""
+        means = np.zeros(self.size, np.float32)
+        for tensor, shape, place in zip(self._layout.slices, self.shapes, self.places, strict=True):
+            if shape:
+                matrix = x[tensor].reshape(shape)
+                means[place] = np.concatenate([to_host(matrix.mean(axis=axis)) for axis in (1, 0)])
+            elif len(x[tensor]):
+                means[place] = float(x[tensor].mean())
+        return means
+
+    def spread(self, means: Vector) -> Vector:
+        """Return the scales, float32[d], of the means that `measure` has returned."""
+        scales = np.empty(self._layout.d, np.float32)
+        for tensor, shape, place in zip(self._layout.slices, self.shapes, self.places, strict=True):
+            if shape:
+                r, c = np.split(means[place], [shape[0]])
+                c = c / max(c.mean(), np.finfo(np.float32).tiny)
+                np.outer(r, c, out=scales[tensor].reshape(shape))
+            else:
+                scales[tensor] = means[place]
+        return scales
+
+
 class Scales:
     """Encodes and decodes the scales of one layout.
 
@@ -58,25 +106,18 @@ class Scales:
     """
 
     def __init__(self, layout: Layout) -> None:
-        self._layout = layout
-        self._shapes = [
-            (shape[0], size // shape[0]) if len(shape) > 1 and size else None
-            for shape, size in zip(layout.shapes, layout.sizes, strict=True)
-        ]
-        self.size = sum(4 if shape is None else 1 + sum(shape) for shape in self._shapes)
+        self._means = Means(layout)
+        self.size = sum(1 + sum(shape) if shape else 4 for shape in self._means.shapes)
 
     def encode(self, x: Vector) -> bytes:
         """Return the scales' payload, `size` bytes, for the magnitudes `x`, float32[d]."""
-        parts = []
-        for tensor, shape in zip(self._tensors(x), self._shapes, strict=True):
-            if shape is None:
-                mean = float(tensor.mean()) if len(tensor) else 0.0
-                parts.append(np.array([mean], FLOAT).tobytes())
+        means, parts = self._means.measure(x), []
+        for shape, place in zip(self._means.shapes, self._means.places, strict=True):
+            if shape:
+                exponent = _exponent(means[place].max())
+                parts += [exponent.tobytes(), to_codes(np.ldexp(means[place], -exponent)).tobytes()]
             else:
-                matrix = tensor.reshape(shape)
-                means = np.concatenate([to_host(matrix.mean(axis=axis)) for axis in (1, 0)])
-                exponent = _exponent(means.max())
-                parts.append(exponent.tobytes() + to_codes(np.ldexp(means, -exponent)).tobytes())
+                parts.append(means[place].astype(FLOAT).tobytes())
         return b"".join(parts)
 
     def decode(self, payload: BytesLike) -> Vector:
@@ -86,24 +127,15 @@ class Scales:
             PayloadError: if the length is wrong or a scale is not finite.
         """
         data = check_length(as_bytes(payload), self.size, "scales")
-        scales = np.empty(self._layout.d, np.float32)
-        start = 0
-        for tensor, shape in zip(self._tensors(scales), self._shapes, strict=True):
-            if shape is None:
-                tensor[:] = decode_scales(data[start : start + 4])
-                start += 4
-                continue
-            rows, columns = shape
-            exponent, start = data[start].view(np.int8), start + 1
-            r = from_codes(data[start : start + rows])
-            c = from_codes(data[start + rows : start + rows + columns])
-            start += rows + columns
-            with np.errstate(over="ignore"):
-                r = np.ldexp(r, exponent)
-                np.outer(r, c / max(c.mean(), np.finfo(np.float32).tiny), out=tensor.reshape(shape))
+        means = np.empty(self._means.size, np.float32)
+        with np.errstate(over="ignore"):
+            for shape, place in zip(self._means.shapes, self._means.places, strict=True):
+                part, data = np.split(data, [1 + sum(shape) if shape else 4])
+                means[place] = from_codes(part[1:]) if shape else decode_scales(part)
+                if shape:  # the exponent of c cancels in c / mean(c)
+                    r = means[place][: shape[0]]
+                    r[:] = np.ldexp(r, part[0].view(np.int8))
+            scales = self._means.spread(means)
         if not np.isfinite(scales).all():
             raise PayloadError("a scale that is not finite")
         return scales
-
-    def _tensors(self, flat: Vector) -> list[Vector]:
-        return [flat[tensor] for tensor in self._layout.slices]

@@ -27,14 +27,14 @@ def from_bytes(data: bytes, size: int) -> np.ndarray:
 
 
 def whole_from_bytes(data: bytes, size: int) -> np.ndarray:
-    """Return a whole model, float32[size], read-only: the bytes are not copied.
+    """Return a whole model or ballot, float32[size], read-only: the bytes are not copied.
 
     Raises:
         PayloadError: if the number of bytes is wrong, or a value is not finite.
     """
     values = _view(data, size)
     if not is_finite(values):
-        raise PayloadError("a model with values that are not finite")
+        raise PayloadError("a vector with values that are not finite")
     return values
 
 

@@ -10,12 +10,12 @@ import pytest
 from hierfl.algorithms.base import Algorithm, Settings, Step
 from hierfl.algorithms.common_scales import (
     VARIANTS,
-    CommonScales,
     Summed,
     SummedEFFedAvg,
     SummedEFLion,
     SummedEFSignSGD,
 )
+from hierfl.codecs.scales import Means
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.numerics.bit_planes import from_planes, to_planes
 from hierfl.numerics.layout import Layout
@@ -69,7 +69,7 @@ def test_what_is_not_in_a_sum_is_in_later_ones(kind: type[Summed]) -> None:
 
 
 def test_scales_are_the_products_of_the_means_of_rows_and_columns() -> None:
-    common = CommonScales(Layout(("w", "b"), ((2, 2), (2,))))
+    common = Means(Layout(("w", "b"), ((2, 2), (2,))))
     magnitudes = np.array([1, 1, 3, 3, 0.5, 1.5], np.float32)
     assert common.spread(common.measure(magnitudes)).tolist() == [1, 1, 3, 3, 1, 1]
     assert not common.spread(np.zeros(common.size, np.float32)).any()
