@@ -301,7 +301,7 @@ class Facts:
 def _consistent(facts: Facts) -> Facts:
     """Return facts if their parts fit each other, or raise ValueError."""
     labels, columns, encoding = facts.labels, facts.columns, facts.encoding
-    if len(labels) > MAX_LABELS or list(labels) != sorted(set(labels)):
+    if len(labels) > MAX_LABELS or list(labels) != sorted(set[Any](labels)):
         raise ValueError("labels that are too many, or not sorted")
     if len(facts.counts) not in (0, len(labels)):
         raise ValueError("counts that are not those of the labels")
