@@ -22,8 +22,15 @@ from hierfl.learning.pictures import FILES, OF_PHONES
 from hierfl.learning.readers.dialect import places_of
 from hierfl.learning.readers.files import files_below, visible
 from hierfl.learning.readers.images import PARTS
-from hierfl.learning.readers.records import CsvFile, have_words, renaming, sample_of
-from hierfl.learning.readers.table import UNNAMED, readable
+from hierfl.learning.readers.records import (
+    CsvFile,
+    have_words,
+    open_all,
+    readable,
+    renaming,
+    sample_of,
+)
+from hierfl.learning.readers.table import UNNAMED
 from hierfl.learning.tables import Columns, Words, are_categories, are_texts
 from hierfl.protocol.names import ABSENT, distinct
 from hierfl.units import plural
@@ -213,7 +220,7 @@ def _devices(root: Path, names: set[str]) -> list[str]:
 
 def _columns(root: Path, files: Sequence[Path]) -> Roles:
     """Return what the reader of CSV files makes of their columns."""
-    tables = readable(files, lambda path: CsvFile(path, Csv()), {})
+    tables = open_all(files, Csv(), {})
     tables = [table for table in tables if table.sample[0]] or tables
     names = [*Counter(tuple(table.names) for table in tables).most_common(1)[0][0]]
     # Files that have hardly any of these are of other firmware; their device is asked about later.

@@ -69,6 +69,11 @@ class Dialect:
     unusual: tuple[str, ...] = ()
     decimal: str | None = None
 
+    def begin_of(self, lines: Sequence[str]) -> tuple[Sequence[str], list[bool]]:
+        """Return the lines above the rows, and which cells of the first row have data."""
+        first = next(records_in(lines[self.start :], self.separator), Record(0, 0, []))
+        return lines[: self.start], [*map(is_data, first.cells)]
+
     def __str__(self) -> str:
         """Return what is not plain about it."""
         separated = [f"separated by {SIGNS.get(self.separator, self.separator)}"]
@@ -154,6 +159,11 @@ class _Split:
         for row, data, is_comment in zip(self.rows, self.data, self.comments, strict=True):
             widths[len(row)] += (data + (len(row) > 1)) * (1 if is_comment else len(lines))
         self.width = widths.most_common(1)[0][0]
+        below = next((i for i, is_comment in enumerate(self.comments) if not is_comment), 0)
+        if below and self.data[below] == self.width:  # NumPy's `header` has any separator
+            parts = re.split("[,; ]+", " ".join(header := self.rows[below - 1]))
+            if len(parts) == self.width and (len(header) == 1 or separator == " "):
+                header[:] = parts
         body = [row for row in self.rows if len(row) == self.width]
         self.is_single = max(map(filled, body), default=1) == 1
         self.numbers = {

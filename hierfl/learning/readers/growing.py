@@ -12,13 +12,13 @@ from pathlib import Path
 from hierfl.config.data_section import Csv
 from hierfl.errors import DataError
 from hierfl.learning.readers.dialect import is_data
-from hierfl.learning.readers.records import Block, CsvFile, Groups, decoding
+from hierfl.learning.readers.records import SAMPLE, Block, CsvFile, Groups, decoding
 from hierfl.learning.tables import Columns
 
 log = logging.getLogger(__name__)
 
-TITLES = 20
-"""So many lines without numbers may arrive before the names, as from a board that starts."""
+ROWS = 4
+"""From so many rows on, names that have not arrived are an error; fewer lines can be titles."""
 
 
 class GrowingCsv:
@@ -77,8 +77,7 @@ class GrowingCsv:
                 return None
             self._read = self._begin(file)
         except DataError:
-            cells = re.split("[,;\t|]", "".join(lines[-1:]).strip())
-            if last or len(lines) > TITLES or any(map(is_data, cells)):
+            if last or len(lines) > SAMPLE or _are_rows(lines[-ROWS:]):
                 raise
             return None
         return file
@@ -95,3 +94,9 @@ class GrowingCsv:
             log.warning("%s", error.message)
             return []
         return [block] if block.lines else []
+
+
+def _are_rows(lines: Sequence[str]) -> bool:
+    """Return whether `ROWS` lines have numbers in the same places."""
+    forms = [[*map(is_data, re.split("[,;\t| ]+", line.strip()))] for line in lines]
+    return forms == forms[:1] * ROWS and any(map(any, forms))

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import csv
 import logging
+import os
 import re
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain, islice, repeat, zip_longest
 from pathlib import Path
 from sys import intern
-from typing import Any, TextIO
+from typing import Any, TextIO, TypeVar
 
 import numpy as np
 
@@ -75,6 +77,8 @@ _SWAPS = {".": {}, ",": str.maketrans(".,", ",."), None: str.maketrans(".\1", "\
 
 Groups = Sequence[Sequence[int]]
 
+T = TypeVar("T")
+
 _TOLD: set[tuple[Path, str]] = set()
 
 
@@ -130,6 +134,7 @@ class CsvFile:
         path: the file.
         keys: the settings of the reader.
         lines: its first lines, if they are not to be read from `path`.
+        like: another file, whose dialect it has if they begin alike; see `Dialect.begin_of`.
 
     Attributes:
         dialect: how it is written.
@@ -141,7 +146,9 @@ class CsvFile:
         Unreadable: if the file has no names of columns, or is no table.
     """
 
-    def __init__(self, path: Path, keys: Csv, lines: Sequence[str] | None = None) -> None:
+    def __init__(
+        self, path: Path, keys: Csv, lines: Sequence[str] | None = None, like: CsvFile | None = None
+    ) -> None:
         self.path, self._keys = path, keys
         self.usual: str | None = None
         if lines is None:
@@ -150,7 +157,11 @@ class CsvFile:
         lines = self._decoded(lines[:SAMPLE])
         wanted = (*(keys.target or ()), *(keys.features or ()))
         try:
-            dialect = find_dialect(lines, keys.delimiter, wanted, keys.names or ())
+            is_alike = like and like.dialect.start and like.dialect.begin_of(lines) == like._begin
+            dialect = (
+                like.dialect if like and is_alike
+                else find_dialect(lines, keys.delimiter, wanted, keys.names or ())
+            )  # fmt: skip
         except csv.Error:
             raise Unreadable(f"{path}: a quote is not closed, or it is no table") from None
         if dialect is None:
@@ -169,6 +180,7 @@ class CsvFile:
         gaps = [one if isinstance(one, str) else f"{one:.15g}" for one in keys.missing_values or ()]
         self._gaps = dict.fromkeys(gaps, "")
         self._faults = [value for one in gaps if (value := number(one)) is not None]
+        self._begin = dialect.begin_of(lines)
         self._widths = len(self.names), dialect.width
         above = (one.cells for one in records_in(lines[: dialect.start], dialect.separator))
         self._above = [cells for cells in above if not all(map(is_data, cells))]
@@ -501,6 +513,33 @@ class CsvFile:
 def _is_comment(cells: Sequence[str]) -> bool:
     """Return whether a record has no numbers, and a `#` that is no part of a cell, as in #1."""
     return cells[0][:2] in ("#", "# ") and not any(map(is_data, cells))
+
+
+def open_all(paths: Sequence[Path], keys: Csv, unread: dict[str, str]) -> list[CsvFile]:
+    """Return the files of a data set, whose dialect the largest one decides; see `readable`."""
+    largest = None
+    with suppress(Unreadable):
+        largest = CsvFile(max(paths, key=os.path.getsize), keys) if len(paths) > 1 else None
+    return readable(paths, partial(CsvFile, keys=keys, like=largest), unread)
+
+
+def readable(files: Sequence[Any], read: Callable[[Any], T], unread: dict[str, str]) -> list[T]:
+    """Return what is read of each file; `unread` gets why others cannot be read.
+
+    Raises:
+        DataError: if none can.
+    """
+    found, errors = [], []
+    for file in files:
+        try:
+            found.append(read(file))
+        except Unreadable as error:
+            errors.append(error)
+            reason = error.message.removeprefix(str(file)).lstrip(":, ")
+            unread[str(file)] = f"{reason}. {error.hint or ''}".strip(" .")
+    if not found:
+        raise DataError(errors[0].message, errors[0].hint)
+    return found
 
 
 def sample_of(files: Iterable[CsvFile], name: str) -> list[str]:

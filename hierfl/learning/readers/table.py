@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -25,6 +24,8 @@ from hierfl.learning.readers.records import (
     CsvFile,
     Unreadable,
     have_words,
+    open_all,
+    readable,
     sample_of,
     share_decimal,
     tell,
@@ -47,8 +48,6 @@ LARGEST = float(np.finfo(np.float32).max)
 
 UNNAMED = re.compile(r"(Unnamed: \d+(\.\d+)?)?")
 """Columns without a name, such as row numbers, and what pandas calls them when it saves them."""
-
-T = TypeVar("T")
 
 
 def read_csv(
@@ -76,7 +75,7 @@ def read_csv(
         raise DataError(f"{KEY}.target has {len(keys.target or ())} columns, but classes need one")
     paths = [half for half in halves(root, keys.files, keys.test, lambda _: "") if half]
     unread: dict[str, str] = {}
-    files = [readable(half, partial(CsvFile, keys=keys), unread) for half in paths]
+    files = [open_all(half, keys, unread) for half in paths]
     every = [file for half in files for file in half]
     features, columns = _columns(every, keys, classes, window, texts)
     count, path = len(features.names), root / keys.files
@@ -109,25 +108,6 @@ def read_csv(
         *made, labels=labels, columns=names, categories=categories,
         raw=True, remarks=[told] if told else (),
     )  # fmt: skip
-
-
-def readable(files: Sequence[Any], read: Callable[[Any], T], unread: dict[str, str]) -> list[T]:
-    """Return what is read of each file; `unread` gets why others cannot be read.
-
-    Raises:
-        DataError: if none can.
-    """
-    found, errors = [], []
-    for file in files:
-        try:
-            found.append(read(file))
-        except Unreadable as error:
-            errors.append(error)
-            reason = error.message.removeprefix(str(file)).lstrip(":, ")
-            unread[str(file)] = f"{reason}. {error.hint or ''}".strip(" .")
-    if not found:
-        raise DataError(errors[0].message, errors[0].hint)
-    return found
 
 
 def _columns(

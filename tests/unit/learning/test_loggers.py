@@ -19,9 +19,12 @@ from hierfl.errors import DataError
 from hierfl.learning import kept_model
 from hierfl.learning.loaded import load_all
 from hierfl.learning.predict_tables import Tables
+from hierfl.learning.readers import records
+from hierfl.learning.readers.growing import GrowingCsv
 from hierfl.learning.readers.table import read_csv
 from hierfl.learning.samples import as_samples
 from hierfl.learning.setup import make_trainer
+from hierfl.learning.tables import Columns
 from hierfl.protocol.facts import Facts
 from tests.unit.learning.test_window import First, follow, windows
 
@@ -151,6 +154,28 @@ def test_faults_of_sensors_are_told(tmp_path, caplog, faults):
     (told,) = caplog.messages
     assert "load has" in told and told.endswith(f"missing_values: {faults}")
     assert len(rows(tmp_path, missing_values=faults, missing="drop")[0]) == 26
+
+
+def test_files_that_begin_like_the_largest_have_its_dialect(tmp_path, monkeypatch):
+    decided = []
+    find = records.find_dialect
+    monkeypatch.setattr(records, "find_dialect", lambda *a: decided.append(a[0][0]) or find(*a))
+    units = day(3).replace("wet\n", "wet\n,kW,%\n")
+    put(tmp_path, {0: day(0), 1: day(1), 2: day(2).replace(",", ";"), 3: units, 9: day(9)})
+    assert [load for load, _ in rows(tmp_path)[0]] == [*range(96), *range(216, 240)]
+    assert decided == ["time,load,wet\n", "time;load;wet\n", "time,load,wet\n"]
+
+
+def test_titles_with_numbers_can_arrive_before_the_names():
+    def fed(text):
+        keys, columns = Csv(features=["load"]), Columns(["load"], {})
+        table = GrowingCsv(Path("pipe"), keys, lambda file: file.places(["load"]) and (columns, ()))
+        blocks = [block for line in text.splitlines(True) for block in table.feed(line.encode())]
+        return [block.rows[0, 0] for block in blocks]
+
+    assert fed("Model,TBS\nSerial,1234\n2024-01-15\n" + day(0)) == [*range(24)]
+    with pytest.raises(DataError, match="there is no column 'load'"):
+        fed(day(0, names="time,power,wet"))
 
 
 def test_other_files_decide_the_decimal_sign(tmp_path):

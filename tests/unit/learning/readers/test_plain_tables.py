@@ -32,6 +32,8 @@ NUMBERS: dict[str, tuple[str, Rows]] = {
     "pandas, large integers": ("x,y\n16777217,3\n16777219,5\n", [[16777217, 3], [16777219, 5]]),
     "NumPy": ("# x y\n1.500e+00 4.0e+01\n2.250e+00 4.1e+01\n", XY),
     "NumPy, commas": ("# x,y\n1.5,40\n2.25,41\n", XY),
+    "NumPy, commas below spaces": ("# x y\n1.5,40\n2.25,41\n", XY),
+    "NumPy, spaces below commas": ("# x, y\n1.5 40\n2.25 41\n", XY),
     "NumPy, two lines of comments": ("# made today\n# x y\n1.5 40\n2.25 41\n", XY),
     "Excel, English": ("Date,x,y\r\n1/15/2024,1.5,40\r\n1/16/2024,2.25,41\r\n", XY),
     "Excel, Macintosh": ("x,y\r1.5,40\r2.25,41\r", XY),
