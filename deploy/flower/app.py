@@ -8,13 +8,9 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import sys
-import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
-from pathlib import Path
 
 from flwr.app import Context, Error, Message
 from flwr.clientapp import ClientApp
@@ -44,7 +40,7 @@ def main(grid: Grid, context: Context) -> None:
             case "stream", _:
                 from hierfl.deploy.flower.edge import edge
 
-                edge(grid, own, home())
+                edge(grid, own)
             case _, "cloud":
                 from hierfl.deploy.flower.polling import run
 
@@ -52,73 +48,59 @@ def main(grid: Grid, context: Context) -> None:
             case _:
                 from hierfl.deploy.flower.polling import run
 
-                run.edge(grid, own, home())
+                run.edge(grid, own)
+
+
+def _replying(handle: Callable[[Message, Context], bytes]) -> Callable[[Message, Context], Message]:
+    """Make a reply of a function's result; an expected error is logged and sent to the parent."""
+
+    def reply(message: Message, context: Context) -> Message:
+        try:
+            with errors_printed():
+                from hierfl.deploy.flower.polling.grid import to_content
+
+                return Message(to_content(handle(message, context)), reply_to=message)
+        except HierflError as error:
+            return Message(Error(FAILED, str(error)), reply_to=message)
+
+    return reply
 
 
 @client.query("join")
-def join(message: Message, context: Context) -> Message:
+@_replying
+def join(message: Message, context: Context) -> bytes:
     """Run the edge or device of the SuperNode's node config until the run is over."""
+    from hierfl.deploy.flower.invitation import Invitation, Node
 
-    def do() -> bytes:
-        from hierfl.deploy.flower.invitation import Invitation, Node
+    invitation = Invitation.from_message(message)
+    node = Node.of(context, invitation.registered)
+    if "superlink" in node.config:
+        from hierfl.deploy.flower.submission import submit
 
-        invitation = Invitation.from_message(message)
-        node = Node.of(context, invitation.registered)
-        if "superlink" in node.config:
-            from hierfl.deploy.flower.edge import submit
+        submit(node, invitation, "stream")
+    else:
+        from hierfl.deploy.flower.device import device
 
-            submit(node, invitation, project(), "stream")
-        else:
-            from hierfl.deploy.flower.device import device
-
-            device(node, invitation, home())
-        return node.name.encode()
-
-    return _reply(message, do)
+        device(node, invitation)
+    return node.name.encode()
 
 
 @client.query("who")
-def who(message: Message, context: Context) -> Message:
+@_replying
+def who(message: Message, context: Context) -> bytes:
     """Reply with this node's name and children; the first message with `link = "flower"`."""
+    from hierfl.deploy.flower.polling import run
 
-    def do() -> bytes:
-        from hierfl.deploy.flower import edge
-        from hierfl.deploy.flower.invitation import Invitation, Node
-        from hierfl.deploy.flower.polling import run
-
-        run_id = str(
-            message.metadata.run_id
-        )  # without a link, the node polls the status of this run
-        invitation = replace(Invitation.from_message(message), address=run_id)
-        node = Node.of(context, invitation.registered)
-        facts = run.who(node, invitation, lambda n, i: edge.submit(n, i, project(), "flower"))
-        return json.dumps(facts).encode()
-
-    return _reply(message, do)
+    return json.dumps(run.who(message, context)).encode()
 
 
 @client.query("frame")
-def frame(message: Message, context: Context) -> Message:
+@_replying
+def frame(message: Message, context: Context) -> bytes:
     """Answer one request of a run with `link = "flower"`."""
+    from hierfl.deploy.flower.polling import run
 
-    def do() -> bytes:
-        from hierfl.deploy.flower.polling import run
-        from hierfl.deploy.flower.polling.grid import from_content
-
-        return run.frame(context, from_content(message.content), home())
-
-    return _reply(message, do)
-
-
-def _reply(message: Message, do: Callable[[], bytes]) -> Message:
-    """Return the reply; an expected error is logged as one line here, and sent to the parent."""
-    try:
-        with errors_printed():
-            from hierfl.deploy.flower.polling.grid import to_content
-
-            return Message(to_content(do()), reply_to=message)
-    except HierflError as error:
-        return Message(Error(FAILED, str(error)), reply_to=message)
+    return run.frame(message, context)
 
 
 @contextmanager
@@ -128,35 +110,10 @@ def errors_printed() -> Iterator[None]:
     try:
         yield
     except (HierflError, ImportError) as error:
-        expected = error if isinstance(error, HierflError) else _missing(error)
+        missing = f"a package is missing on this node: {error}", "Install hierfl's dependencies."
+        expected = error if isinstance(error, HierflError) else ConfigError("", *missing)
         print(render(expected), file=sys.stderr, flush=True)
         raise expected from None
-
-
-def _missing(error: ImportError) -> ConfigError:
-    return ConfigError(
-        "", f"a package is missing on this node: {error}", "Install hierfl's dependencies."
-    )
-
-
-def home() -> Path:
-    """Return FLWR_HOME, Flower's folder on this machine."""
-    return Path(os.environ.get("FLWR_HOME", Path.home() / ".flwr"))
-
-
-def project() -> Path:
-    """Return the folder of the running app, which Flower adds to `sys.path`.
-
-    Raises:
-        ConfigError: if there is none.
-    """
-    for entry in sys.path:
-        file = Path(entry) / "pyproject.toml"
-        if file.is_file() and "app" in tomllib.loads(file.read_text(encoding="utf-8")).get(
-            "tool", {}
-        ).get("flwr", {}):
-            return file.parent
-    raise ConfigError("", "no folder on the path has a pyproject.toml with [tool.flwr.app]")
 
 
 def _log() -> None:

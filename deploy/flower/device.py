@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from hierfl.clients.main import run
 from hierfl.deploy.flower.invitation import PATIENCE_S, Invitation, Node, state_folder
 from hierfl.learning.torch_settings import configure_torch
 
 
-def device(node: Node, invitation: Invitation, home: Path) -> None:
+def device(node: Node, invitation: Invitation) -> None:
     """Run the device of the edge that has sent the invitation.
 
     Args:
         node: the device; its node config may name the folder of its data (`data-root`).
         invitation: the edge's invitation.
-        home: FLWR_HOME on this machine.
 
     Raises:
         HierflError: for any expected error.
@@ -28,7 +25,7 @@ def device(node: Node, invitation: Invitation, home: Path) -> None:
     run(
         config,
         [name],
-        state_folder(home, config),
+        state_folder(config),
         token=invitation.token,
         patience=PATIENCE_S,
         own_name=node.name,

@@ -28,12 +28,12 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from hierfl.config import CLOUD
-from hierfl.deploy.flower.app import FAILED, errors_printed, project
+from hierfl.deploy.flower.app import FAILED, errors_printed
 from hierfl.deploy.flower.invitation import Node
 from hierfl.deploy.flower.node_dispatcher import gather
 from hierfl.deploy.flower.polling.relay import Relay, ask, is_open, place
 from hierfl.deploy.flower.polling.run_monitor import RunMonitor
-from hierfl.deploy.flower.submission import own_superlink, start_run
+from hierfl.deploy.flower.submission import own_superlink, project, start_run
 from hierfl.deploy.flower.tier_settings import Cluster, Tier
 from hierfl.deploy.stock_app.app import load_part, modules
 from hierfl.deploy.stock_app.cluster_strategy import cluster_strategy
@@ -115,8 +115,7 @@ def _start(node: Node, context: Context, folder: Path, tier: Tier, token: str) -
         copy = Path(place_) / folder.name
         shutil.copytree(folder, copy, ignore=shutil.ignore_patterns("__pycache__"))
         tier.write(copy, cluster)
-        superlink = own_superlink(node)
-        return start_run(copy, superlink, node.name, context.run_config, until_its_end=False)
+        return start_run(copy, node, context.run_config, until_its_end=False)
 
 
 def _await(socket: Path, superlink: str, run: int) -> None:

@@ -31,6 +31,11 @@ LOCK, PARTS = "up.lock", "up.txt"
 """Files in FLWR_HOME: the lock of the process of `hierfl flower up`, and what it has started."""
 
 
+def flower_home() -> Path:
+    """Return FLWR_HOME, Flower's folder on this machine."""
+    return Path(os.environ.get("FLWR_HOME", Path.home() / ".flwr"))
+
+
 @contextmanager
 def owned(home: Path, what: Sequence[str]) -> Iterator[None]:
     """Create and lock the folder, and write there what runs with it.

@@ -11,6 +11,7 @@ from typing import Any
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 
 from hierfl.config import Config, read_config
+from hierfl.deploy.flower.home import flower_home
 from hierfl.deploy.flower.subtree import Subtree
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.link import link_pb2 as pb
@@ -169,6 +170,6 @@ class Node:
         )
 
 
-def state_folder(home: Path, config: Config) -> Path:
+def state_folder(config: Config) -> Path:
     """Return the folder of a federation's checkpoints on this machine."""
-    return home / "hierfl" / config.name
+    return flower_home() / "hierfl" / config.name

@@ -7,20 +7,26 @@ grid is used only in this thread.
 from __future__ import annotations
 
 import logging
+import secrets
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import zip_longest
+from typing import Generic, TypeVar
 
-from flwr.app import Message
+from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
-from hierfl.config import read_config
+from hierfl.config import CLOUD, read_config
 from hierfl.deploy.flower.invitation import Invitation
+from hierfl.deploy.flower.subtree import Subtree, reported
 from hierfl.errors import RunFailed, shortened
 from hierfl.link.flower_compat import on_engine_exit
 from hierfl.link.link_grid import LinkGrid
+from hierfl.link.rendezvous import Rendezvous
+from hierfl.tls.identity import Identity
 
 log = logging.getLogger(__name__)
 
@@ -39,22 +45,27 @@ FAREWELL_S = 30.0
 """Seconds in which the nodes must reply after the end of the run."""
 
 
+T = TypeVar("T")
+
+
 class NodeDispatcher:
-    """Sends messages to the nodes until the run is over.
+    """A context that sends messages to the nodes, from `meet` or `invite` until the run is over.
 
     Args:
         grid: Flower's grid.
-        invitation: the first invitation.
+        parent: the name of the SuperLink's node.
+        wait: seconds to wait for its children.
 
     Attributes:
         invitation: the invitation that is sent now.
     """
 
-    def __init__(self, grid: Grid, invitation: Invitation) -> None:
-        self.invitation = invitation
+    def __init__(self, grid: Grid, parent: str, wait: float) -> None:
+        self.invitation = Invitation(parent, "", secrets.token_hex(16), wait)
+        self._rendezvous: Rendezvous | None = None
         self._grid = grid
         self._attached = 0
-        self._asked: dict[str, tuple[int, float]] = {}
+        self._asked = Outstanding[tuple[int, float]](grid)  # the node, and since when
         self._failures: Counter[int] = Counter()
         self._is_open = False  # whether nodes may leave
         self._dropped: set[int] = set()
@@ -64,13 +75,50 @@ class NodeDispatcher:
         self._watched: LinkGrid | None = None
         self._thread = threading.Thread(target=self._run, name="node-dispatcher", daemon=True)
 
-    def towards(self, address: str) -> NodeDispatcher:
-        """Set the address to which nodes connect."""
+    def meet(
+        self, address: str, least: int, identity: Identity | None
+    ) -> tuple[str, dict[str, Subtree | None]]:
+        """Invite the nodes to a rendezvous, where they wait until the configuration is `known`.
+
+        Args:
+            address: where it listens.
+            least: the least number of nodes to wait for.
+            identity: the parent's; None: plain text.
+
+        Returns:
+            The address with its port, and what is below each node; see `reported`.
+
+        Raises:
+            RunFailed: if nodes are missing or fail.
+        """
+        what, wait = (
+            "edges" if self.invitation.parent == CLOUD else "children",
+            self.invitation.wait,
+        )
+        attached = gather(self._grid, least, wait, what)
+        rendezvous = Rendezvous(address, self.invitation.token, attached, identity)
+        self._rendezvous = rendezvous.__enter__()
+        self.invite(rendezvous.address)
+        if (entries := rendezvous.wait(lambda: self.awaited(least), wait)) is None:
+            here = rendezvous.names()
+            raise RunFailed(
+                f"{len(here)} of {self.awaited(least)} {what} joined within {wait:g} s: "
+                f"{', '.join(here) or 'none'}",
+                "The logs of their SuperNodes say what they are waiting for; an edge may wait for "
+                "its own SuperLink, its devices, or its parent's link-address.",
+            )
+        return rendezvous.address, reported(entries)
+
+    def invite(self, address: str) -> None:
+        """Begin to invite the nodes to an address."""
         self.invitation = replace(self.invitation, address=address)
-        return self
+        self._thread.start()
 
     def known(self, config: str) -> None:
         """Set the configuration; nodes that join later get it without the rendezvous."""
+        if self._rendezvous is not None:
+            self._rendezvous.answer(config)
+            self._rendezvous.close()
         self._is_open = self.invitation.parent in read_config(config).tree.least
         self.invitation = replace(self.invitation, config=config)
 
@@ -80,13 +128,15 @@ class NodeDispatcher:
         on_engine_exit(lambda: grid.close("the run was stopped"))
 
     def __enter__(self) -> NodeDispatcher:
-        self._thread.start()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._farewell = FAREWELL_S if kind is None else 0.0  # a failed run ends immediately
         self._over.set()
-        self._thread.join(FAREWELL_S + EVERY_S)
+        if self._thread.is_alive():
+            self._thread.join(FAREWELL_S + EVERY_S)
+        if self._rendezvous is not None:
+            self._rendezvous.close()
 
     def awaited(self, least: int) -> int:
         """Return the number of nodes to wait for: those that are attached, and at least `least`.
@@ -105,40 +155,36 @@ class NodeDispatcher:
         try:
             while not self._over.is_set():
                 self._invite_all()
-                self._hear(self._again)
+                self._hear()
                 self._over.wait(EVERY_S)
             deadline = time.monotonic() + self._farewell
-            while self._asked and time.monotonic() < deadline:
-                self._hear(lambda node_id, reason: None)
+            while self._asked.notes and time.monotonic() < deadline:
+                self._asked.replies()
                 time.sleep(EVERY_S)
         except Exception as error:  # the error must not be lost with the thread
             self._give_up(f"Flower's SuperLink: {type(error).__name__}: {error}")
 
     def _invite_all(self) -> None:
         """Send a message to every node without one."""
-        busy = {node_id for node_id, _ in self._asked.values()} | self._dropped
+        busy = {node_id for node_id, _ in self._asked.notes.values()} | self._dropped
         names = nodes(self._grid)
         self._attached = len(names)
-        messages = [
-            replace(self.invitation, registered=names[node_id]).to_message(node_id)
-            for node_id in names.keys() - busy
-        ]
-        for message, message_id in zip(messages, push(self._grid, messages), strict=True):
-            if message_id:
-                self._asked[message_id] = message.metadata.dst_node_id, time.monotonic()
-            else:
-                self._again(message.metadata.dst_node_id, REFUSED)
+        invitations = {
+            (node_id, time.monotonic()): replace(self.invitation, registered=name).to_message(
+                node_id
+            )
+            for node_id, name in names.items()
+            if node_id not in busy
+        }
+        self._asked.send([*invitations.items()])
 
-    def _hear(self, failed: Callable[[int, str], None]) -> None:
+    def _hear(self) -> None:
         """Process the replies that have arrived."""
-        if not self._asked:
-            return
-        for reply in self._grid.pull_messages(list(self._asked)):
-            node_id, since = self._asked.pop(reply.metadata.reply_to_message_id)
+        for (node_id, since), reply in self._asked.replies():
             if time.monotonic() - since > AT_ONCE_S:
                 self._failures.pop(node_id, None)
-            if reply.has_error():
-                failed(node_id, shortened(str(reply.error.reason)))
+            if isinstance(reply, str):
+                self._again(node_id, reply)
 
     def _again(self, node_id: int, reason: str) -> None:
         self._failures[node_id] += 1
@@ -157,15 +203,37 @@ class NodeDispatcher:
             self._watched.abort(reason)
 
 
-def push(grid: Grid, messages: Sequence[Message]) -> list[str]:
-    """Send messages; return their ids, with "" for each that the SuperLink refuses.
+class Outstanding(Generic[T]):
+    """The messages to the nodes of a SuperLink that have no reply yet, each with a note.
 
-    It returns no ids at all if the request is too large; then each message is sent alone.
+    Attributes:
+        notes: the id of each message that the SuperLink has taken -> its note.
     """
-    ids = [*grid.push_messages(messages)] if messages else []
-    if len(ids) == len(messages):
-        return [message_id or "" for message_id in ids]
-    return [""] if len(messages) == 1 else [push(grid, [message])[0] for message in messages]
+
+    def __init__(self, grid: Grid) -> None:
+        self._grid = grid
+        self._refused: list[T] = []
+        self.notes: dict[str, T] = {}
+
+    def send(self, messages: Sequence[tuple[T, Message]]) -> None:
+        """Send messages. If the request is too large, it gets no ids, and each is sent alone."""
+        ids = [*self._grid.push_messages([one for _, one in messages])] if messages else []
+        for (note, message), message_id in zip_longest(messages, ids):
+            if len(messages) > 1 and len(ids) != len(messages):
+                self.send([(note, message)])
+            elif message_id:
+                self.notes[message_id] = note
+            else:
+                self._refused.append(note)
+
+    def replies(self) -> list[tuple[T, RecordDict | str]]:
+        """Return the note of each message that is settled, and its reply or why it has failed."""
+        settled: list[tuple[T, RecordDict | str]] = [(note, REFUSED) for note in self._refused]
+        self._refused.clear()
+        for reply in self._grid.pull_messages([*self.notes]) if self.notes else ():
+            answer = shortened(str(reply.error.reason)) if reply.has_error() else reply.content
+            settled.append((self.notes.pop(reply.metadata.reply_to_message_id), answer))
+        return settled
 
 
 def nodes(grid: Grid) -> dict[int, str]:
@@ -183,7 +251,7 @@ def gather(
     Raises:
         RunFailed: after `timeout` seconds.
     """
-    deadline, pause = time.monotonic() + timeout, threading.Event()
+    deadline = time.monotonic() + timeout
     while (here := len(nodes(grid))) < number:
         look()
         if time.monotonic() > deadline:
@@ -191,5 +259,5 @@ def gather(
                 f"{here} of {number} {what} are attached to this SuperLink after {timeout:g} s",
                 f"Check that the SuperNodes of all {what} are running and use this SuperLink.",
             )
-        pause.wait(EVERY_S)
+        time.sleep(EVERY_S)
     return here

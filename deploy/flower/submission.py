@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
+import sys
 import tempfile
+import tomllib
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -15,7 +16,8 @@ from typing import Any
 import tomli_w
 
 from hierfl.deploy.flower.commands import script
-from hierfl.deploy.flower.invitation import Node
+from hierfl.deploy.flower.home import flower_home
+from hierfl.deploy.flower.invitation import Invitation, Node
 from hierfl.deploy.flower.warm import folder_of
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.link.flower_compat import run_status
@@ -24,6 +26,54 @@ STARTED = re.compile(r"started run (\d+)")
 LAST_LINES = 8
 FRAME = " \n│╭╮╰╯─"
 """The characters with which the flwr command frames its errors."""
+
+
+def submit(node: Node, invitation: Invitation, link: str) -> None:
+    """Submit the same app to the edge's own SuperLink; with `link = "stream"`, wait for its end.
+
+    Args:
+        node: the edge or region; docs/flower.md lists the keys of its node config.
+        invitation: its parent's invitation.
+        link: "stream", or "flower", where the submitted run continues by itself.
+
+    Raises:
+        ConfigError: if the node config does not name the SuperLink.
+        RunFailed: if the run fails, with the end of its log.
+    """
+    run_config = {
+        "tier": "edge",
+        "link": link,
+        "upstream": invitation.address,
+        "token": invitation.token,
+        "node": node.name,
+        "certs": str(node.certs or ""),
+        "wait": invitation.wait,
+        "devices": node.number("edges") or node.number("devices"),
+        "link-address": str(node.config.get("link-address", "127.0.0.1:0")),
+        "parent": invitation.parent,
+        "rounds": node.number("rounds"),
+        "reserve": node.number("reserve"),
+        "later": str(node.config.get("later", "")),
+        "config": invitation.config,
+    }
+    start_run(project(), node, run_config, until_its_end=link == "stream")
+
+
+def project() -> Path:
+    """Return the folder of the running app, which Flower adds to `sys.path`.
+
+    Raises:
+        ConfigError: if there is none.
+    """
+    for file in (Path(entry) / "pyproject.toml" for entry in sys.path):
+        tools = (
+            tomllib.loads(file.read_text(encoding="utf-8")).get("tool", {})
+            if file.is_file()
+            else {}
+        )
+        if "app" in tools.get("flwr", {}):
+            return file.parent
+    raise ConfigError("", "no folder on the path has a pyproject.toml with [tool.flwr.app]")
 
 
 def own_superlink(node: Node) -> str:
@@ -43,22 +93,21 @@ def own_superlink(node: Node) -> str:
     return str(superlink)
 
 
-def start_run(
-    app: Path, superlink: str, name: str, run_config: Mapping[str, Any], *, until_its_end: bool
-) -> int:
+def start_run(app: Path, node: Node, run_config: Mapping[str, Any], *, until_its_end: bool) -> int:
     """Submit an app to an edge's own SuperLink; return the run id.
 
     Args:
         app: the app's folder.
-        superlink: the name of the connection to the SuperLink.
-        name: the edge's name, for log messages.
+        node: the edge.
         run_config: values that override the app's run config.
         until_its_end: whether to wait for the end of the run and log its output.
 
     Raises:
+        ConfigError: see `own_superlink`.
         RunFailed: if the run cannot be started or, with `until_its_end`, fails; with the end of its
             log.
     """
+    name, superlink = node.name, own_superlink(node)
     with _toml(run_config) as file:
         command = [_flwr(), "run", str(app), superlink]
         command += ["--stream"] if until_its_end else []
@@ -76,7 +125,7 @@ def start_run(
 
 def _flwr() -> str:
     """Return the path of `flwr`: the faster one of `hierfl flower up`, if it exists."""
-    made = folder_of(Path(os.environ.get("FLWR_HOME", ""))) / "flwr"
+    made = folder_of(flower_home()) / "flwr"
     return str(made) if made.exists() else script("flwr")
 
 

@@ -43,7 +43,7 @@ def subtree(
     return node | edges_below(own, edges) | {"rounds": own.rounds}
 
 
-def below(entries: Sequence[pb.Entry]) -> dict[str, Subtree | None]:
+def reported(entries: Sequence[pb.Entry]) -> dict[str, Subtree | None]:
     """Return the subtrees that children have reported, by name; None for a device.
 
     Raises:

@@ -20,7 +20,7 @@ IMPORTS = (
     "flwr.cli.app", "flwr.supercore.cli", "flwr.supernode.cli", "flwr.superlink.cli",
     "flwr.app", "flwr.clientapp", "flwr.serverapp", "flwr.serverapp.strategy",
     "grpc", "httpcore", "numpy.ma", "pydantic", "yaml", "safetensors.numpy",
-    "hierfl.deploy.flower.app", "hierfl.deploy.flower.edge",
+    "hierfl.deploy.flower.app", "hierfl.deploy.flower.edge", "hierfl.deploy.flower.submission",
 )  # fmt: skip
 """Modules that the warm process imports, if they are installed."""
 

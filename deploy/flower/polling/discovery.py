@@ -12,7 +12,7 @@ from flwr.serverapp import Grid
 
 from hierfl.deploy.flower.invitation import Invitation
 from hierfl.deploy.flower.node_dispatcher import gather, nodes
-from hierfl.deploy.flower.polling.grid import ask_all, from_content
+from hierfl.deploy.flower.polling.grid import ask_all
 from hierfl.deploy.flower.subtree import Subtree
 from hierfl.errors import RunFailed
 from hierfl.version import __version__
@@ -57,10 +57,10 @@ def call(
     begin = time.monotonic()
     replies = ask_all(grid, messages, invitation.wait, look)
     seconds = time.monotonic() - begin
-    found: dict[str, tuple[int, dict[str, Any]]] = {}
-    for reply in replies:
-        facts = json.loads(from_content(reply.content))
-        if facts["name"] in found:
+    found = Found({}, {}, seconds)
+    told = {node_id: json.loads(reply) for node_id, reply in replies.items()}
+    for node_id, facts in sorted(told.items(), key=lambda item: item[1]["name"]):
+        if facts["name"] in found.facts:
             raise RunFailed(
                 f"two nodes are called {facts['name']}", "Give each SuperNode a name of its own."
             )
@@ -70,10 +70,5 @@ def call(
                 "run in Flower's messages",
                 f'Install hierfl {__version__} there, or set link = "stream".',
             )
-        found[facts["name"]] = reply.metadata.src_node_id, facts
-    ordered = sorted(found.items())
-    return Found(
-        {name: node_id for name, (node_id, _) in ordered},
-        {name: facts for name, (_, facts) in ordered},
-        seconds,
-    )
+        found.node_ids[facts["name"]], found.facts[facts["name"]] = node_id, facts
+    return found

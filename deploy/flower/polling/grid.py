@@ -5,15 +5,15 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from queue import Empty, SimpleQueue
 
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
 
 from hierfl.deploy.flower.invitation import TTL_S
-from hierfl.deploy.flower.node_dispatcher import REFUSED, push
-from hierfl.errors import LinkError, RunFailed, shortened
+from hierfl.deploy.flower.node_dispatcher import Outstanding
+from hierfl.errors import LinkError, RunFailed
 from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import Batch
 from hierfl.link.frames import WireFrame
@@ -35,8 +35,13 @@ def to_content(data: bytes) -> RecordDict:
     return RecordDict({"tunnel": ConfigRecord({"data": data})})
 
 
+def to_request(asked: pb.Tunnelled, node_id: int) -> Message:
+    """Return the message that takes a request to a node."""
+    return Message(to_content(asked.SerializeToString()), node_id, TYPE, ttl=TTL_S)
+
+
 def from_content(content: RecordDict) -> bytes:
-    """Undo `to_content`.
+    """Return the bytes in what `to_content` has made.
 
     Raises:
         LinkError: if the content has another form.
@@ -92,11 +97,10 @@ class Tunnel(CallerGrid):
         facts: bytes = b"",
     ) -> None:
         super().__init__(Roster([*children], quorum))
-        self._flower = grid
         self._flower_ids = dict(children)
         self._common = pb.Tunnelled(config=config, run=run, token=token, facts=facts)
-        self._outbox: SimpleQueue[tuple[str, pb.Tunnelled, int]] = SimpleQueue()
-        self._under_way: dict[str, tuple[str, pb.Tunnelled, int]] = {}
+        self._outbox = deque[tuple[pb.Tunnelled, int]]()  # each with the number of its failures
+        self._under_way = Outstanding[tuple[pb.Tunnelled, int]](grid)
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._carry, name="tunnel", daemon=True)
 
@@ -125,88 +129,65 @@ class Tunnel(CallerGrid):
             what.frame = frame.data
             what.payloads.extend(frame.payloads)
         what.MergeFrom(self._common)
-        self._outbox.put((name, what, 0))
+        self._outbox.append((what, 0))
 
     # -- in the thread ---------------------------------------------------------------------------
 
     def _carry(self) -> None:
         try:
-            while not self._over.is_set() or not self._outbox.empty() or self._goodbyes():
-                self._push(self._waiting())
-                self._pull()
+            while not self._over.is_set() or self._outbox or self._goodbyes():
+                waiting = [self._outbox.popleft() for _ in range(len(self._outbox))]
+                self._under_way.send([(one, self._request(one[0])) for one in waiting])
+                for (what, failures), reply in self._under_way.replies():
+                    if not what.over:
+                        self._hear(what, failures, reply)
                 time.sleep(EVERY_S)
         except Exception as error:  # raised in the thread that waits for replies
             self.abort(f"Flower's SuperLink: {type(error).__name__}: {error}")
 
     def _goodbyes(self) -> bool:
-        return any(what.over for _, what, _ in self._under_way.values())
+        return any(what.over for what, _ in self._under_way.notes.values())
 
-    def _waiting(self) -> list[tuple[str, pb.Tunnelled, int]]:
-        waiting = []
-        while True:
-            try:
-                waiting.append(self._outbox.get_nowait())
-            except Empty:
-                return waiting
+    def _request(self, what: pb.Tunnelled) -> Message:
+        return to_request(what, self._flower_ids[what.name])
 
-    def _push(self, waiting: list[tuple[str, pb.Tunnelled, int]]) -> None:
-        if not waiting:
+    def _hear(self, what: pb.Tunnelled, failures: int, reply: RecordDict | str) -> None:
+        """Pass a reply on; if the frame has failed, send it again or suspend its child."""
+        if isinstance(reply, str):
+            log.warning("%s has failed: %s", what.name, reply)
+            if failures + 1 < MOST_FAILURES:
+                self._outbox.append((what, failures + 1))
+            else:
+                self.protocol_violated(what.name, reply)
             return
-        messages = [
-            Message(to_content(what.SerializeToString()), self._flower_ids[name], TYPE, ttl=TTL_S)
-            for name, what, _ in waiting
-        ]
-        for message_id, sent in zip(push(self._flower, messages), waiting, strict=True):
-            if message_id:
-                self._under_way[message_id] = sent
-            elif not sent[1].over:
-                self._failed(*sent, REFUSED)
-
-    def _pull(self) -> None:
-        if not self._under_way:
-            return
-        for reply in self._flower.pull_messages(list(self._under_way)):
-            name, what, failures = self._under_way.pop(reply.metadata.reply_to_message_id)
-            if what.over:
-                continue
-            if reply.has_error():
-                self._failed(name, what, failures, shortened(str(reply.error.reason)))
-                continue
-            try:
-                self.frame_received(name, from_reply(from_content(reply.content)))
-            except LinkError as error:
-                self.protocol_violated(name, f"it sent {error}")
-
-    def _failed(self, name: str, what: pb.Tunnelled, failures: int, reason: str) -> None:
-        """Send a frame again, or suspend its child if it has failed too often."""
-        log.warning("%s has failed: %s", name, reason)
-        if failures + 1 < MOST_FAILURES:
-            self._outbox.put((name, what, failures + 1))
-        else:
-            self.protocol_violated(name, reason)
+        try:
+            self.frame_received(what.name, from_reply(from_content(reply)))
+        except LinkError as error:
+            self.protocol_violated(what.name, f"it sent {error}")
 
 
 def ask_all(
-    grid: Grid, messages: Sequence[Message], timeout: float, look: Callable[[], object]
-) -> list[Message]:
-    """Return the replies to all messages; call `look` about twice a second while waiting.
+    grid: Grid, messages: Sequence[Message], timeout: float, look: Callable[[], object] = bool
+) -> dict[int, bytes]:
+    """Return each node's reply to its message; call `look` about twice a second while waiting.
 
     Raises:
         RunFailed: if a reply is an error, or is missing after `timeout` seconds.
     """
-    deadline = time.monotonic() + timeout
-    pending, replies = set(push(grid, messages)), []
-    if "" in pending:
-        raise RunFailed(REFUSED)
-    while pending:
+    deadline, asked, replies = (
+        time.monotonic() + timeout,
+        Outstanding[int](grid),
+        dict[int, bytes](),
+    )
+    asked.send([(message.metadata.dst_node_id, message) for message in messages])
+    while len(replies) < len(messages):
         look()
-        for reply in grid.pull_messages(list(pending)):
-            pending.discard(reply.metadata.reply_to_message_id)
-            if reply.has_error():
-                raise RunFailed(shortened(str(reply.error.reason)))
-            replies.append(reply)
-        if pending and time.monotonic() > deadline:
-            raise RunFailed(f"{len(pending)} of {len(messages)} nodes did not answer in "
-                            f"{timeout:g} s")  # fmt: skip
+        for node_id, reply in asked.replies():
+            if isinstance(reply, str):
+                raise RunFailed(reply)
+            replies[node_id] = from_content(reply)
+        if asked.notes and time.monotonic() > deadline:
+            late = f"{len(asked.notes)} of {len(messages)} nodes"
+            raise RunFailed(f"{late} did not answer in {timeout:g} s")
         time.sleep(EVERY_S)
     return replies

@@ -11,36 +11,32 @@ from __future__ import annotations
 
 import json
 import secrets
-import sys
 import threading
 from collections.abc import Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
-from flwr.app import Context, RecordDict
+from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid
 
 from hierfl.clients.device import Device
 from hierfl.clients.device import client_app as device_app
-from hierfl.cloud.exporters.factory import export
 from hierfl.cloud.initial_state import InitialState
 from hierfl.cloud.main import train
-from hierfl.cloud.views.lines import Plain
-from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD, Config, read_config
 from hierfl.config.digest import agreed
-from hierfl.deploy.flower.cloud import discovered, run_folder
+from hierfl.deploy.flower.cloud import begun, discovered
 from hierfl.deploy.flower.invitation import Invitation, Node, state_folder
 from hierfl.deploy.flower.polling.discovery import Found, call
-from hierfl.deploy.flower.polling.grid import Tunnel, to_reply
+from hierfl.deploy.flower.polling.grid import Tunnel, from_content, to_reply
 from hierfl.deploy.flower.polling.relay import Relay, ask, place
 from hierfl.deploy.flower.polling.run_monitor import RunMonitor
 from hierfl.deploy.flower.polling.summaries import enrol
 from hierfl.deploy.flower.settings import DiscoverySettings, Value, check
+from hierfl.deploy.flower.submission import submit
 from hierfl.deploy.flower.subtree import edges_of, subtree
 from hierfl.edge.inner_node import client_app as edge_app
 from hierfl.edge.inner_node import make_inner_node
@@ -83,8 +79,7 @@ def cloud(grid: Grid, own: DiscoverySettings, run_config: Mapping[str, Value]) -
         )
     configure_torch()
     quorum, text = config.quorum.edges, config.to_yaml()
-    with ExitStack() as stack:
-        folder = stack.enter_context(run_folder(config, own))
+    with begun(config, own) as (folder, state):
 
         def enrolled(own: Loaded) -> Facts:
             edges = enrol(grid, found.node_ids, text, token, config.quorum.round_timeout)
@@ -93,14 +88,11 @@ def cloud(grid: Grid, own: DiscoverySettings, run_config: Mapping[str, Value]) -
         initial = InitialState.of(config, folder, enrolled if config.data.is_own else None)
         facts = initial.task.facts.to_bytes() if config.data.is_own else b""
         print(_warning(config, max(facts["seconds"] for facts in found.facts.values())), flush=True)
-        state = stack.enter_context(closing(RunState(config)))
-        state.add(Plain(state, folder, sys.stdout))
-        export(state, folder)
-        tunnel = stack.enter_context(
-            Tunnel(grid, found.node_ids, quorum, text, initial.run, token, facts)
-        )
-        stack.callback(tunnel.goodbye)
-        train(config, folder, state, initial, tunnel)
+        with Tunnel(grid, found.node_ids, quorum, text, initial.run, token, facts) as tunnel:
+            try:
+                train(config, folder, state, initial, tunnel)
+            finally:
+                tunnel.goodbye()
 
 
 def _warning(config: Config, seconds: float) -> str:
@@ -114,29 +106,27 @@ def _warning(config: Config, seconds: float) -> str:
     )
 
 
-def edge(grid: Grid, own: DiscoverySettings, home: Path) -> None:
+def edge(grid: Grid, own: DiscoverySettings) -> None:
     """Run an edge or region: handle its parent's messages, which ClientApps here forward.
 
     Raises:
         HierflError: for a failure that the user can correct.
     """
     with ExitStack() as stack:
-        serving = _Serving(grid, own, home, stack)
+        serving = _Serving(grid, own, stack)
         stack.enter_context(Relay(place(own.token, own.node), serving.answer))
-        serving.gather()
-        serving.wait()
+        serving.serve()
 
 
 class _Serving:
     """An edge or region. Its `Below` is created with the first request, which has the config.
 
-    The ServerApp's main thread calls `gather` and `wait`; requests are handled in another thread.
+    The ServerApp's main thread calls `serve`; requests are handled in another thread.
     """
 
-    def __init__(self, grid: Grid, own: DiscoverySettings, home: Path, stack: ExitStack) -> None:
+    def __init__(self, grid: Grid, own: DiscoverySettings, stack: ExitStack) -> None:
         self._grid = grid
         self._own = own
-        self._home = home
         self._stack = stack
         self._above = RunMonitor(int(own.upstream), own.parent)
         self._token = secrets.token_hex(16)
@@ -144,11 +134,12 @@ class _Serving:
         self._child: Responder | None = None
         self._over = threading.Event()
 
-    def gather(self) -> None:
-        """Find the children; if that fails, `answer` raises the same error.
+    def serve(self) -> None:
+        """Find the children, and wait for the end of the run.
 
         Raises:
-            RunFailed: if children are missing.
+            RunFailed: if children are missing, which `answer` then raises too; or if the cloud's
+                run has failed or was stopped.
         """
         own = self._own
         invitation = Invitation(own.node, "", self._token, own.wait)
@@ -158,13 +149,6 @@ class _Serving:
         except BaseException as error:
             self._found.set_exception(error)
             raise
-
-    def wait(self) -> None:
-        """Wait for the end of the run.
-
-        Raises:
-            RunFailed: if the cloud's run has failed or was stopped.
-        """
         while not self._over.wait(LOOK_S) and not self._above.over():
             pass
 
@@ -206,38 +190,36 @@ class _Serving:
         self._stack.enter_context(tunnel)
         if name not in config.tree.clusters:
             self._stack.callback(tunnel.goodbye)  # edges wait for it, devices do not
-        store = CheckpointStore(state_folder(self._home, config), name, agreed(config))
+        store = CheckpointStore(state_folder(config), name, agreed(config))
         node = make_inner_node(config, name, tunnel, lambda news: None, store)
         node.join(asked.run)
         return _child(edge_app(node), name)
 
 
-def who(node: Node, invitation: Invitation, start: Any) -> dict[str, Any]:
-    """Return this node's name and, for an edge, its devices; start the edge's own run first.
-
-    Args:
-        node: this node.
-        invitation: the parent's invitation.
-        start: submits the app to an edge's own SuperLink.
-    """
+def who(message: Message, context: Context) -> dict[str, Any]:
+    """Return this node's name and, for an edge, its devices; start the edge's own run first."""
+    invitation = Invitation.from_message(message)
+    node = Node.of(context, invitation.registered)
     own = {"name": node.name, "revision": REVISION}
     if "superlink" not in node.config:
         return own
-    start(node, invitation)
+    # Without a link, the edge polls the status of its parent's run.
+    submit(node, replace(invitation, address=str(message.metadata.run_id)), "flower")
     facts = ask(place(invitation.token, node.name), b"", invitation.wait)
     return {**own, **json.loads(facts)}
 
 
-def frame(context: Context, data: bytes, home: Path) -> bytes:
+def frame(message: Message, context: Context) -> bytes:
     """Handle a frame; return the reply."""
+    data = from_content(message.content)
     asked = pb.Tunnelled.FromString(data)
     node = Node.of(context, asked.name)
     if "superlink" in node.config:
         return ask(place(asked.token, node.name), data, 0.0)
-    return device_frame(node, asked, home)
+    return device_frame(node, asked)
 
 
-def device_frame(node: Node, asked: pb.Tunnelled, home: Path) -> bytes:
+def device_frame(node: Node, asked: pb.Tunnelled) -> bytes:
     """Restore the state that the previous process has saved, handle one frame, save the state."""
     if asked.over:
         return b""
@@ -248,7 +230,7 @@ def device_frame(node: Node, asked: pb.Tunnelled, home: Path) -> bytes:
         return known(data).to_bytes()
     facts = Facts.from_bytes(asked.facts) if asked.facts else known(data)
     trainer = make_trainer(config, node.name, data, facts)
-    folder = state_folder(home, config)
+    folder = state_folder(config)
     model = trainer.model
     plan = make_plan(config, model.layout, model.buffer_layout.d)
     store = CheckpointStore(folder, node.name, agreed(config))

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from flwr.app import Message
 from flwr.serverapp import Grid
 
-from hierfl.deploy.flower.invitation import TTL_S
-from hierfl.deploy.flower.polling.grid import TYPE, ask_all, from_content, to_content
+from hierfl.deploy.flower.polling.grid import ask_all, to_request
 from hierfl.link import link_pb2 as pb
 from hierfl.protocol.facts import Facts
 
@@ -29,13 +27,9 @@ def enrol(
         RunFailed: a child has failed, or does not answer in time.
         PayloadError: a child's answer is not a summary.
     """
-    names = {node_id: name for name, node_id in children.items()}
     messages = [
-        Message(to_content(asked.SerializeToString()), children[asked.name], TYPE, ttl=TTL_S)
-        for asked in (pb.Tunnelled(config=config, token=token, name=name) for name in children)
+        to_request(pb.Tunnelled(config=config, token=token, name=name), node_id)
+        for name, node_id in children.items()
     ]
-    replies = ask_all(grid, messages, timeout, bool)
-    return {
-        names[reply.metadata.src_node_id]: Facts.from_bytes(from_content(reply.content))
-        for reply in replies
-    }
+    replies = ask_all(grid, messages, timeout)
+    return {name: Facts.from_bytes(replies[node_id]) for name, node_id in children.items()}

@@ -77,7 +77,7 @@ def test_a_nameless_node_is_one_line_at_its_parent() -> None:
 
 
 def test_a_missing_package_is_one_line_at_the_parent(monkeypatch: pytest.MonkeyPatch) -> None:
-    def missing(node: Node, invitation: Invitation, home: Path) -> None:
+    def missing(node: Node, invitation: Invitation) -> None:
         raise ModuleNotFoundError("No module named 'torch'")
 
     monkeypatch.setattr("hierfl.deploy.flower.device.device", missing)

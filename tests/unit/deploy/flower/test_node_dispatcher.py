@@ -10,7 +10,7 @@ from flwr.proto.node_pb2 import NodeInfo
 
 from hierfl.deploy.flower import node_dispatcher
 from hierfl.deploy.flower.invitation import Invitation
-from hierfl.deploy.flower.node_dispatcher import NodeDispatcher
+from hierfl.deploy.flower.node_dispatcher import REFUSED, NodeDispatcher, Outstanding
 from hierfl.deploy.flower.polling import grid as polling
 from hierfl.errors import RunFailed
 from hierfl.link.flower_compat import assume_identity
@@ -53,15 +53,17 @@ def test_refused_messages_fail_one_by_one(monkeypatch: pytest.MonkeyPatch) -> No
     invitation = Invitation("east", "127.0.0.1:1", "", 1.0)
     messages = [invitation.to_message(node) for node in grid.listed]
     assert messages[0].metadata.ttl > 365 * 86_400  # the reply comes at the end of the run
-    assert node_dispatcher.push(grid, messages) == ["1", "", "3", ""]
-    assert node_dispatcher.push(grid, []) == []
+    asked = Outstanding[int](grid)
+    asked.send([])
+    asked.send([*zip(grid.listed, messages, strict=True)])
+    assert asked.notes == {"1": 1, "3": 3}
+    assert asked.replies() == [(2, REFUSED), (9, REFUSED)] and not asked.replies()
     with pytest.raises(RunFailed, match="refuses the message"):
-        polling.ask_all(grid, messages, 60.0, bool)
-    with (
-        pytest.raises(RunFailed, match="refuses the message"),
-        NodeDispatcher(grid, invitation) as dispatcher,
-    ):
-        wait_until(lambda: dispatcher.awaited(2) == 0)
+        polling.ask_all(grid, messages, 60.0)
+    with NodeDispatcher(grid, "east", 1.0) as dispatcher:
+        dispatcher.invite("127.0.0.1:1")
+        with pytest.raises(RunFailed, match="refuses the message"):
+            wait_until(lambda: dispatcher.awaited(2) == 0)
 
 
 def test_a_frame_that_is_refused_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,7 +79,8 @@ def test_a_node_that_is_gone_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(node_dispatcher, "EVERY_S", 0.01)
     monkeypatch.setattr(node_dispatcher, "FAREWELL_S", 0.0)
     grid: Any = Busy(1, 2, 3)
-    with NodeDispatcher(grid, Invitation("east", "127.0.0.1:1", "", 1.0)) as dispatcher:
+    with NodeDispatcher(grid, "east", 1.0) as dispatcher:
+        dispatcher.invite("127.0.0.1:1")
         wait_until(lambda: dispatcher.awaited(2) == 3)
         grid.listed = 2, 3
         wait_until(lambda: dispatcher.awaited(2) == 2)

@@ -45,7 +45,7 @@ def test_who_cannot_be_told_apart_is_refused(names: list[tuple[str, str]], words
 
 
 def test_a_node_of_the_first_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "who", lambda node, *_: {"name": node.name})
+    monkeypatch.setattr(run, "who", lambda *_: {"name": "pi-7"})
     with pytest.raises(RunFailed, match=r"pi-7 has hierfl 0\.1\.0") as caught:
         call(nodes(("", "pi-7")), INVITATION, 1, "devices")
     assert "stream" in str(caught.value.hint)

@@ -53,15 +53,14 @@ class Edges:
         self.runs: dict[str, Future[None]] = {}
         self.began = threading.Event()
         self._threads = ThreadPoolExecutor(len(tree))
-        self._home = home
         monkeypatch.setattr(run_monitor, "EVERY_S", 0.0)
         monkeypatch.setattr(run_monitor, "run_status", lambda superlink, run_id: lambda: self.state)
         monkeypatch.setattr(run, "LOOK_S", 0.05)
         monkeypatch.setattr(grid, "EVERY_S", 0.01)
-        monkeypatch.setattr("hierfl.deploy.flower.edge.submit", self._submit)
+        monkeypatch.setattr(run, "submit", self._submit)
         monkeypatch.setenv("FLWR_HOME", str(home))
 
-    def _submit(self, node: Node, invitation: Invitation, app: Path, link: str) -> None:
+    def _submit(self, node: Node, invitation: Invitation, link: str) -> None:
         children = self._tree[node.name]
         own = replace(
             gathering(RUN_CONFIG), tier="edge", link=link, upstream=invitation.address,
@@ -70,7 +69,7 @@ class Edges:
             later=str(node.config.get("later", "")),
         )  # fmt: skip
         below = superlink(self._tree, node.name)
-        self.runs[node.name] = self._threads.submit(run.edge, below, own, self._home)
+        self.runs[node.name] = self._threads.submit(run.edge, below, own)
 
 
 def superlink(tree: dict[str, list[str]], parent: str) -> LocalSuperLink:
