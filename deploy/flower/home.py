@@ -1,4 +1,4 @@
-"""The folder of a `hierfl flower up`, which is also Flower's FLWR_HOME."""
+"""The folder of a `hierfl flower up`, Flower's FLWR_HOME: lock, connections, programs and app."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 import tomli_w
 
 from hierfl.config import CLOUD
-from hierfl.deploy.flower import warm
-from hierfl.deploy.flower.commands import SuperLink, SuperNode
+from hierfl.deploy.flower.commands import SuperLink, SuperNode, script
 from hierfl.errors import ConfigError
+from hierfl.home import SOURCE
 from hierfl.runs.owner import holder, owner
 
 DOWN_S = 90.0
@@ -56,7 +57,7 @@ def owned(home: Path, what: Sequence[str]) -> Iterator[None]:
 
 def environment(home: Path) -> dict[str, str]:
     """Return environment variables for Flower's programs."""
-    places = [warm.folder_of(home), Path(sys.executable).parent, os.environ.get("PATH", "")]
+    places = [folder_of(home), Path(sys.executable).parent, os.environ.get("PATH", "")]
     return {
         "FLWR_HOME": str(home),
         "FLWR_DISABLE_UPDATE_CHECK": "1",
@@ -99,3 +100,68 @@ def down(home: Path) -> None:
         pass
     parts = (home / PARTS).read_text(encoding="utf-8")
     print(f"down: {parts}")
+
+
+PROGRAMS = ("flower-superexec", "flwr", "flwr-clientapp", "flwr-serverapp")
+
+
+def folder_of(home: Path) -> Path:
+    """Return the folder of the replaced programs in a FLWR_HOME."""
+    return home / "programs"
+
+
+def write_programs(home: Path) -> Path:
+    """Write programs that call the warm process, under the names of Flower's; return the folder.
+
+    Flower starts a process for each message to an app. The process imports Flower and usually
+    PyTorch, which takes seconds of processor time and some hundred megabytes. These programs are
+    first in PATH, and let the warm process fork Flower's own program. If that one does not run,
+    they execute Flower's own program themselves.
+    """
+    folder = folder_of(home)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    caller = Path(__file__).with_name("warm_call.py")
+    for name in PROGRAMS:
+        words = [sys.executable, "-IS", str(caller), str(folder), script(name)]
+        program = folder / name
+        program.write_text(f'#!/bin/sh\nexec {" ".join(map(quote, words))} "$@"\n')
+        program.chmod(0o700)
+    return folder
+
+
+PROJECT = """\
+# The Flower app of hierfl, written by `hierfl flower up`. To add own modules, copy this folder.
+[build-system]
+requires = ["hatchling"]
+build-backend = "hatchling.build"
+
+[project]
+name = "hierfl-app"
+version = "1.0.0"
+license = "Apache-2.0"
+
+"""
+
+
+def write_app(home: Path) -> Path:
+    """Write hierfl's own app into a FLWR_HOME, for machines that have hierfl; return its folder.
+
+    It contains only a pyproject.toml. `flwr run` reads all files below an app's folder, which takes
+    seconds in a clone of the repository with an environment in it.
+    """
+    folder = home / "app"
+    folder.mkdir(exist_ok=True)
+    ours = (SOURCE / "pyproject.toml").read_text(encoding="utf-8")
+    text = PROJECT + "".join(_sections(ours))
+    (folder / "pyproject.toml").write_text(text, encoding="utf-8")
+    return folder
+
+
+def _sections(project: str) -> Iterator[str]:
+    """Yield the lines of the sections that belong to Flower."""
+    is_flower = False
+    for line in project.splitlines(keepends=True):
+        if line.startswith("["):
+            is_flower = line.startswith("[tool.flwr.")
+        if is_flower:
+            yield line

@@ -16,16 +16,37 @@ from pathlib import Path
 
 from hierfl.config import CLOUD, Config, Edge
 from hierfl.config.addresses import split
-from hierfl.deploy.flower import warm
 from hierfl.deploy.flower.commands import SuperLink, SuperNode
-from hierfl.deploy.flower.home import add_connections, environment, owned
-from hierfl.deploy.flower.own_app import write_app
+from hierfl.deploy.flower.home import (
+    add_connections,
+    environment,
+    folder_of,
+    owned,
+    write_app,
+    write_programs,
+)
 from hierfl.deploy.flower.settings import Value
 from hierfl.deploy.launcher.supervisor import Supervisor
 from hierfl.errors import LINUX, ConfigError, only_on
 from hierfl.link.bind import wait_for_address
 from hierfl.process.ports import Ports
 from hierfl.process.processes import Processes
+
+IMPORTS = (
+    "flwr.cli.app", "flwr.supercore.cli", "flwr.supernode.cli", "flwr.superlink.cli",
+    "flwr.app", "flwr.clientapp", "flwr.serverapp", "flwr.serverapp.strategy",
+    "grpc", "httpcore", "numpy.ma", "pydantic", "yaml", "safetensors.numpy",
+    "hierfl.deploy.flower.app", "hierfl.deploy.flower.edge", "hierfl.deploy.flower.submission",
+)  # fmt: skip
+"""Modules that the warm process imports, if they are installed."""
+
+TORCH_IMPORTS = (
+    "torch",
+    "torch._dynamo",
+    "hierfl.deploy.flower.cloud",
+    "hierfl.deploy.flower.device",
+)
+"""More modules for the cloud and devices, where apps use torch; edges do not need it."""
 
 REGISTER_S = 60.0
 """Seconds within which a SuperLink must accept a registration."""
@@ -95,11 +116,11 @@ def up(home: Path, links: Sequence[SuperLink], nodes: Sequence[SuperNode]) -> No
     what = [f"SuperLink {link.name}" for link in links]
     what += [f"SuperNode {node.name}" for node in nodes]
     computes = any(link.name == CLOUD for link in links) or any(n.role == "device" for n in nodes)
-    imports = (*warm.IMPORTS, *(warm.TORCH_IMPORTS if computes else ()))
+    imports = (*IMPORTS, *(TORCH_IMPORTS if computes else ()))
     with owned(home, what), Processes(imports, environment(home)) as processes, Ports() as ports:
         for link in links:  # another SuperLink there would be taken for this one
             wait_for_address(link.address, say=partial(print, flush=True))
-        processes.prepare({"listen": str(warm.write_programs(home))})
+        processes.prepare({"listen": str(write_programs(home))})
         add_connections(home, links, nodes)
         logs, state = home / "logs", home / "state"
         shutil.rmtree(state, ignore_errors=True)  # it can be that of other nodes
@@ -137,7 +158,7 @@ def _await(address: str) -> None:
 
 def _register(home: Path, link: str, key: Path) -> None:
     """Register a child's key, unless it is registered already."""
-    flwr = str(warm.folder_of(home) / "flwr")
+    flwr = str(folder_of(home) / "flwr")
     command = [flwr, "supernode", "register", str(key), link, "--name", key.stem]
     deadline = time.monotonic() + REGISTER_S
     while True:

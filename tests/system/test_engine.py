@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from hierfl.config import load_config
-from hierfl.deploy.flower import own_app
 from hierfl.deploy.flower.commands import SuperLink
 from hierfl.deploy.flower.home import add_connections
+from hierfl.deploy.flower.home import write_app as write_own_app
 from hierfl.process.ports import Ports
 from tests.system.engine import (
     LIMIT_S,
@@ -89,7 +89,7 @@ class Smooth(hierfl.Classification):
 
 def app_with(folder: Path, files: Mapping[str, str]) -> Path:
     """Return the folder of an app that is hierfl's, with modules of one's own."""
-    app = own_app.write_app(folder)
+    app = write_own_app(folder)
     for name, text in files.items():
         (app / name).write_text(text)
     return app

@@ -1,10 +1,10 @@
-"""Discovery over Flower's messages: asks each node of a SuperLink for its name."""
+"""Discovery and enrolment over Flower's messages: each node is asked for its name and its data."""
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -12,9 +12,11 @@ from flwr.serverapp import Grid
 
 from hierfl.deploy.flower.invitation import Invitation
 from hierfl.deploy.flower.node_dispatcher import gather, nodes
-from hierfl.deploy.flower.polling.grid import ask_all
+from hierfl.deploy.flower.polling.grid import ask_all, to_request
 from hierfl.deploy.flower.subtree import Subtree
 from hierfl.errors import RunFailed
+from hierfl.link import link_pb2 as pb
+from hierfl.protocol.facts import Facts
 from hierfl.version import __version__
 
 TYPE = "query.who"
@@ -72,3 +74,27 @@ def call(
             )
         found.node_ids[facts["name"]], found.facts[facts["name"]] = node_id, facts
     return found
+
+
+def enrol(
+    grid: Grid, children: Mapping[str, int], config: str, token: str, timeout: float
+) -> dict[str, Facts]:
+    """Return what each child's data, or that of an edge's devices together, is like.
+
+    Args:
+        grid: Flower's own.
+        children: Flower's node id by name.
+        config: the federation's configuration, YAML.
+        token: the run's secret.
+        timeout: seconds within which all must answer.
+
+    Raises:
+        RunFailed: a child has failed, or does not answer in time.
+        PayloadError: a child's answer is not a summary.
+    """
+    messages = [
+        to_request(pb.Tunnelled(config=config, token=token, name=name), node_id)
+        for name, node_id in children.items()
+    ]
+    replies = ask_all(grid, messages, timeout)
+    return {name: Facts.from_bytes(replies[node_id]) for name, node_id in children.items()}

@@ -1,7 +1,8 @@
-"""Forwards requests from an edge's ClientApp to its ServerApp, over a Unix socket.
+"""How an edge's own run, which has no link, gets its parent's requests and learns of their end.
 
 Flower starts a new process at the edge for each of the cloud's messages, while the edge's state is
-in the process of its ServerApp.
+in the process of its ServerApp. So requests are forwarded over a Unix socket, and the status of the
+parent's run is polled.
 """
 
 from __future__ import annotations
@@ -9,16 +10,18 @@ from __future__ import annotations
 import socket as sockets
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 
 import grpc
 
+from hierfl.config import CLOUD
 from hierfl.errors import HierflError, LinkError, RunFailed
 from hierfl.link.bind import bind, serve
+from hierfl.link.flower_compat import run_status
 
 METHOD = "/hierfl.link.v1.Relay/Ask"
 EXPECTED = grpc.StatusCode.FAILED_PRECONDITION
@@ -105,3 +108,58 @@ def ask(socket: Path, request: bytes, patience: float) -> bytes:
             if error.code() is EXPECTED:
                 raise RunFailed(error.details()) from None
             raise LinkError(f"the edge's own run does not answer: {error.details()}") from None
+
+
+EVERY_S = 5.0
+"""Seconds between two status requests."""
+
+IDLE_S = 600.0
+"""Seconds without a status or a request after which an edge's run ends."""
+
+
+class RunMonitor:
+    """Monitors the parent's run, through a connection in Flower's configuration.
+
+    Args:
+        run_id: the id of the run.
+        parent: the parent's name, which is also that of the connection to its SuperLink.
+    """
+
+    def __init__(self, run_id: int, parent: str = CLOUD) -> None:
+        self._ask = run_status(parent, run_id)
+        self._run = "the cloud's run" if parent == CLOUD else f"the run of {parent}"
+        self._asked = 0.0
+        self._heard = time.monotonic()
+        self._busy = False
+
+    @contextmanager
+    def heard_of(self) -> Iterator[None]:
+        """Mark the run as alive while one of its requests is handled, which may take long."""
+        self._busy = True
+        try:
+            yield
+        finally:
+            self._heard = time.monotonic()
+            self._busy = False
+
+    def over(self) -> bool:
+        """Return whether the run has completed; the status is requested every `EVERY_S` seconds.
+
+        Raises:
+            RunFailed: if it has failed or was stopped, or its status is unknown for `IDLE_S`.
+        """
+        now = time.monotonic()
+        if now - self._asked < EVERY_S:
+            return False
+        self._asked = now
+        status = self._ask()
+        if status is None:
+            if not self._busy and now - self._heard > IDLE_S:
+                raise RunFailed(f"the status of {self._run} is unknown for {IDLE_S:.0f} s")
+            return False
+        self._heard = now
+        if status.status != "finished":
+            return False
+        if status.sub_status != "completed":
+            raise RunFailed(f"{self._run} has {status.sub_status}")
+        return True

@@ -30,11 +30,9 @@ from hierfl.config import CLOUD, Config, read_config
 from hierfl.config.digest import agreed
 from hierfl.deploy.flower.cloud import begun, discovered
 from hierfl.deploy.flower.invitation import Invitation, Node, state_folder
-from hierfl.deploy.flower.polling.discovery import Found, call
+from hierfl.deploy.flower.polling.discovery import Found, call, enrol
 from hierfl.deploy.flower.polling.grid import Tunnel, from_content, to_reply
-from hierfl.deploy.flower.polling.relay import Relay, ask, place
-from hierfl.deploy.flower.polling.run_monitor import RunMonitor
-from hierfl.deploy.flower.polling.summaries import enrol
+from hierfl.deploy.flower.polling.relay import Relay, RunMonitor, ask, place
 from hierfl.deploy.flower.settings import DiscoverySettings, Value, check
 from hierfl.deploy.flower.submission import submit
 from hierfl.deploy.flower.subtree import edges_of, subtree

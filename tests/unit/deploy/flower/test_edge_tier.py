@@ -12,7 +12,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 from hierfl.deploy.flower import edge_tier
-from hierfl.deploy.flower.tier_settings import SERVER, Cluster, Tier
+from hierfl.deploy.flower.edge_tier import SERVER, Cluster, Tier
 from hierfl.errors import ConfigError, render
 from hierfl.link.flower_compat import assume_identity
 from tests.system.flower_apps import EMPTY, write_app

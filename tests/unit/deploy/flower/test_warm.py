@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import hierfl
-from hierfl.deploy.flower import warm
+from hierfl.deploy.flower.home import write_programs
 from hierfl.process.processes import Processes
 from hierfl.process.warm import SOCKET
 
@@ -43,10 +43,10 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     real.write_text(PROGRAM.format(python=sys.executable))
     real.chmod(0o700)
     home = tmp_path / ("long" * 30)  # a socket's path has 107 bytes at most
-    monkeypatch.setattr(warm, "script", lambda name: str(real))
+    monkeypatch.setattr("hierfl.deploy.flower.home.script", lambda name: str(real))
     imports = "flwr.app", "numpy.random", "torch", "hierfl.deploy.flower.edge"
     with Processes(imports) as processes:
-        folder = warm.write_programs(home)
+        folder = write_programs(home)
         processes.prepare({"listen": str(folder)})
         until = time.monotonic() + 60
         while not (folder / SOCKET).exists() and time.monotonic() < until:

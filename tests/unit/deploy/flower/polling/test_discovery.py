@@ -8,9 +8,9 @@ import pytest
 from flwr.supercore.run import RunStatus
 
 from hierfl.deploy.flower.invitation import Invitation
-from hierfl.deploy.flower.polling import run, run_monitor
+from hierfl.deploy.flower.polling import relay, run
 from hierfl.deploy.flower.polling.discovery import call
-from hierfl.deploy.flower.polling.run_monitor import RunMonitor
+from hierfl.deploy.flower.polling.relay import RunMonitor
 from hierfl.errors import RunFailed
 from hierfl.link.flower_compat import run_status
 from hierfl.link.frames import REVISION
@@ -66,8 +66,8 @@ def status(state: str, end: str = "") -> RunStatus:
 def follow(monkeypatch: pytest.MonkeyPatch, *known: str) -> RunMonitor:
     """Follow a run of which this is known, one after the other; "": nothing."""
     states = [status(*words.split(":")) if words else None for words in known]
-    monkeypatch.setattr(run_monitor, "EVERY_S", 0.0)
-    monkeypatch.setattr(run_monitor, "run_status", lambda superlink, run_id: lambda: states.pop(0))
+    monkeypatch.setattr(relay, "EVERY_S", 0.0)
+    monkeypatch.setattr(relay, "run_status", lambda superlink, run_id: lambda: states.pop(0))
     return RunMonitor(7)
 
 
@@ -79,7 +79,7 @@ def test_a_run_ends_with_the_one_above(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_silence_counts_where_nothing_can_be_known(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_monitor, "IDLE_S", -1.0)
+    monkeypatch.setattr(relay, "IDLE_S", -1.0)
     followed = follow(monkeypatch, "running:", "", "")
     assert not followed.over()
     with followed.heard_of():

@@ -12,7 +12,7 @@ import pytest
 from flwr.supercore.run import RunStatus
 
 from hierfl.deploy.flower.invitation import Invitation, Node
-from hierfl.deploy.flower.polling import grid, run, run_monitor
+from hierfl.deploy.flower.polling import grid, relay, run
 from hierfl.deploy.flower.settings import gathering
 from hierfl.errors import RunFailed
 from tests.system.harness import summary
@@ -53,8 +53,8 @@ class Edges:
         self.runs: dict[str, Future[None]] = {}
         self.began = threading.Event()
         self._threads = ThreadPoolExecutor(len(tree))
-        monkeypatch.setattr(run_monitor, "EVERY_S", 0.0)
-        monkeypatch.setattr(run_monitor, "run_status", lambda superlink, run_id: lambda: self.state)
+        monkeypatch.setattr(relay, "EVERY_S", 0.0)
+        monkeypatch.setattr(relay, "run_status", lambda superlink, run_id: lambda: self.state)
         monkeypatch.setattr(run, "LOOK_S", 0.05)
         monkeypatch.setattr(grid, "EVERY_S", 0.01)
         monkeypatch.setattr(run, "submit", self._submit)
