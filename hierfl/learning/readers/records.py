@@ -157,11 +157,8 @@ class CsvFile:
         lines = self._decoded(lines[:SAMPLE])
         wanted = (*(keys.target or ()), *(keys.features or ()))
         try:
-            is_alike = like and like.dialect.start and like.dialect.begin_of(lines) == like._begin
-            dialect = (
-                like.dialect if like and is_alike
-                else find_dialect(lines, keys.delimiter, wanted, keys.names or ())
-            )  # fmt: skip
+            known = like._dialect_for(lines) if like else None
+            dialect = known or find_dialect(lines, keys.delimiter, wanted, keys.names or ())
         except csv.Error:
             raise Unreadable(f"{path}: a quote is not closed, or it is no table") from None
         if dialect is None:
@@ -312,6 +309,11 @@ class CsvFile:
                 rows[:, place] = np.fromiter(map(words.__getitem__, cells[column]), np.float64)
         found = [joined([cells[i] for i in group], len(rows)) for group in texts]
         return Block(self.path, numbered, rows, found)
+
+    def _dialect_for(self, lines: Sequence[str]) -> Dialect | None:
+        """Return this file's dialect if another one begins like it, with a line of names."""
+        is_alike = self.dialect.start and self.dialect.begin_of(lines) == self._begin
+        return self.dialect if is_alike else None
 
     def _open(self) -> TextIO:
         with self.path.open("rb") as stream:
