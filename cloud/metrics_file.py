@@ -13,6 +13,7 @@ from typing import Any
 from hierfl.cloud.write_file import write_file, writing
 from hierfl.process.replace_file import move
 from hierfl.process.retry import retry
+from hierfl.runs.lines import line as parse_line
 
 log = logging.getLogger(__name__)
 
@@ -47,8 +48,23 @@ class MetricsFile:
         Raises:
             HierflError: if the file cannot be written.
         """
+        lines, kept, end, place = list[dict[str, Any]](), list[bytes](), 0, 0
         with writing(self._path):
-            lines = self._keep(done)
+            for text in self._path.read_bytes().splitlines(keepends=True):
+                place += len(text)
+                line = parse_line(text) if text.endswith(b"\n") else None  # else it was cut off
+                if line and (lines[-1]["round"] if lines else 0) < line["round"] <= done:
+                    lines.append(line)
+                    kept.append(text)
+                    end = place
+            if sum(map(len, kept)) == end:
+                os.truncate(self._path, end)  # this does not rewrite the lines that are kept
+            else:
+                aside = self._path.with_name("metrics.damaged.jsonl")
+                said = "%s is damaged: it was renamed to %s, and its undamaged lines are kept"
+                log.warning(said, self._path, aside)
+                move(self._path, aside)
+                write_file(self._path, b"".join(kept))
         self.count = len(lines)
         self.last = lines[-1] if lines else {}
         return lines
@@ -64,33 +80,6 @@ class MetricsFile:
             retry(lambda: _append(self._path, text), f"write {self._path}")
         self.count += 1
         self.last = line
-
-    def _keep(self, done: int) -> list[dict[str, Any]]:
-        """Truncate the file to the lines of `done` rounds, and return them.
-
-        Raises:
-            OSError: if that fails.
-        """
-        lines, kept, end, place = list[dict[str, Any]](), list[bytes](), 0, 0
-        for text in self._path.read_bytes().splitlines(keepends=True):
-            place += len(text)
-            line = _parsed(text)
-            if line and (lines[-1]["round"] if lines else 0) < line["round"] <= done:
-                lines.append(line)
-                kept.append(text)
-                end = place
-        if sum(map(len, kept)) == end:
-            os.truncate(self._path, end)  # truncating does not rewrite the lines that are kept
-        else:
-            aside = self._path.with_name("metrics.damaged.jsonl")
-            log.warning(
-                "%s is damaged: it was renamed to %s, and its undamaged lines are kept",
-                self._path,
-                aside,
-            )
-            move(self._path, aside)
-            write_file(self._path, b"".join(kept))
-        return lines
 
 
 def _append(path: Path, line: bytes) -> None:
@@ -109,16 +98,3 @@ def _append(path: Path, line: bytes) -> None:
             with suppress(OSError):
                 os.truncate(path, end)
             raise
-
-
-def _parsed(line: bytes) -> dict[str, Any] | None:
-    """Return a line of metrics.jsonl; None if it was cut off."""
-    if not line.endswith(b"\n"):
-        return None
-    try:
-        data = json.loads(line)
-    except (ValueError, RecursionError):
-        return None
-    if not isinstance(data, dict) or type(data.get("round")) is not int:
-        return None
-    return data if isinstance(data.get("wall_s"), int | float) else None

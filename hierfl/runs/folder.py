@@ -77,7 +77,8 @@ def claimed(
         with writing(place):
             if out is None:
                 place = make_new(place)
-            _make(place)
+            place.parent.mkdir(parents=True, exist_ok=True)
+            place.mkdir(mode=0o700, exist_ok=True)
             if not launched:
                 stack.enter_context(owner(place / LOCK, str(place)))
                 _clear(config, place, keep_same=resume)
@@ -114,17 +115,7 @@ def change(place: Path, sets: Sequence[str], accept_loss: bool = False) -> list[
     with writing(place), owner(place / LOCK, str(place)):
         config, changed = load_config(file), load_config(file, list(sets))
         done, rounds = config.algorithm.rounds, changed.algorithm.rounds
-        problem = next(
-            (
-                text for text, is_so in {
-                    f"the run has {done} rounds already": rounds <= done,
-                    "a run with runtime: memory has no checkpoints": config.runtime == "memory",
-                    "a Flower app decides itself how many rounds it has": config.app is not None,
-                }.items() if is_so
-            ),
-            "",
-        )  # fmt: skip
-        if problem and adds_rounds(sets):
+        if adds_rounds(sets) and (problem := _why_not_longer(config, rounds)):
             given = shell(f"start_from={place}")
             raise ConfigError(ROUNDS, problem, f"Start a new run from its model: --set {given}")
         before, now = ({**agreed(one), "runtime": one.runtime} for one in (config, changed))
@@ -152,6 +143,15 @@ def change(place: Path, sets: Sequence[str], accept_loss: bool = False) -> list[
         f"algorithm.schedule is {schedule}: the learning rate is that of {rounds} rounds from now "
         f"on, so the result differs from {rounds} rounds in one run"
     ]
+
+
+def _why_not_longer(config: Config, rounds: int) -> str:
+    """Return why a run cannot get a number of rounds; "" if it can."""
+    if rounds <= config.algorithm.rounds:
+        return f"the run has {config.algorithm.rounds} rounds already"
+    if config.runtime == "memory":
+        return "a run with runtime: memory has no checkpoints"
+    return "" if config.app is None else "a Flower app decides itself how many rounds it has"
 
 
 def _refuse_results(place: Path, resume: bool) -> None:
@@ -190,7 +190,7 @@ def _clear(config: Config, place: Path, *, keep_same: bool) -> None:
         return
     for path in (*kept, *(place / name for name in UNFINISHED if name != states.name), file):
         path.unlink(missing_ok=True)
-    for folder in sorted((path for path in states.rglob("*")), reverse=True):
+    for folder in sorted(states.rglob("*"), reverse=True):
         folder.rmdir()
     with suppress(FileNotFoundError):
         states.rmdir()
@@ -261,11 +261,6 @@ def make_new(place: Path) -> Path:
     return place.with_name(name)
 
 
-def _make(place: Path) -> None:
-    place.parent.mkdir(parents=True, exist_ok=True)
-    place.mkdir(mode=0o700, exist_ok=True)
-
-
 PERMANENT = {errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL, errno.ENOENT}
 """Errors that are caused by the name, not by the state of the disk."""
 
@@ -312,9 +307,7 @@ def _write_config(config: Config, file: Path, source: Path | None) -> None:
 def is_finished(config: Config, place: Path) -> bool:
     """Return whether a folder has a finished run of this configuration."""
     file = place / "config.yaml"
-    if not ((place / "summary.json").exists() and file.exists()):
-        return False
-    return not _changes(config, file)
+    return (place / "summary.json").exists() and file.exists() and not _changes(config, file)
 
 
 def _changes(config: Config, file: Path) -> list[str]:

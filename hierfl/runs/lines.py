@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
 from typing import Annotated, Any, NoReturn
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field
 
 Count = Annotated[int, Field(ge=0, lt=1 << 63)]
 Number = Annotated[float, Field(allow_inf_nan=False)]
@@ -70,7 +69,7 @@ def _parse(data: bytes, kind: type[_Strict]) -> dict[str, Any] | None:
     try:
         parsed = json.loads(data, parse_constant=_refuse)
         kind.model_validate(parsed)
-    except (ValueError, RecursionError, ValidationError):
+    except (ValueError, RecursionError):
         return None
     assert isinstance(parsed, dict)
     return parsed
@@ -93,12 +92,3 @@ def _with_all_links(data: dict[str, Any] | None) -> dict[str, Any] | None:
 def _refuse(word: str) -> NoReturn:
     """Refuse NaN and Infinity, which are not valid JSON."""
     raise ValueError(word)
-
-
-def in_order(rows: list[dict[str, Any]]) -> tuple[list[Mapping[str, Any]], bool]:
-    """Return one line per round, sorted, and whether `rows` was already in this form."""
-    first: dict[int, Mapping[str, Any]] = {}
-    for row in rows:
-        first.setdefault(row["round"], row)
-    ordered = [first[round_] for round_ in sorted(first)]
-    return ordered, ordered == rows

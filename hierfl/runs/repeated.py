@@ -147,7 +147,8 @@ class NextRun:
 def last_model(folder: Path) -> Path | None:
     """Return the weights that the nodes keep: those of the last run that was not worse, if any."""
     for run in reversed(runs_in(folder)):
-        if (run / "summary.json").exists() and (run / MODEL).exists() and not _worse(run):
+        has_model = (run / "summary.json").exists() and (run / MODEL).exists()
+        if has_model and not _summary(run).get("worse_than_former"):
             return model_of(run)
     return None
 
@@ -157,11 +158,11 @@ def model_of(run: Path) -> Path:
     return run / (BEST if (run / BEST).exists() else MODEL)
 
 
-def _worse(run: Path) -> Mapping[str, Any] | None:
-    """Return how the model of a finished run is worse than the one before; None: it is not."""
+def _summary(run: Path) -> Mapping[str, Any]:
+    """Return the summary of a run; it is empty if there is none, or if it cannot be read."""
     with suppress(HierflError):
-        return (read_summary(run / "summary.json") or {}).get("worse_than_former")
-    return None
+        return read_summary(run / "summary.json") or {}
+    return {}
 
 
 def worse_text(worse: Mapping[str, Any]) -> str:
@@ -197,14 +198,9 @@ def history(folder: Path) -> list[str]:
     """Return a line for each finished run, with its main metric."""
     lines = []
     for run in runs_in(folder):
-        try:
-            summary = read_summary(run / "summary.json") or {}
-        except HierflError:
-            continue
-        shown = [
-            f"{name} {summary[name]:.4g}" for name in (*MAIN_METRICS, "loss") if name in summary
-        ]
-        if summary:
+        if summary := _summary(run):
+            names = [name for name in (*MAIN_METRICS, "loss") if name in summary]
+            shown = [f"{name} {summary[name]:.4g}" for name in names]
             worse = summary.get("worse_than_former")
             what = worse_text(worse) if worse else ", ".join(shown[:2]) or "done"
             lines.append(f"run {run.name}, {moment(_began(run))}: {what}")

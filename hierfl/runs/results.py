@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, overload
 
@@ -79,9 +79,6 @@ class Metrics(Sequence[Row]):
     def __len__(self) -> int:
         return len(self._rows)
 
-    def __iter__(self) -> Iterator[Row]:
-        return iter(self._rows)
-
     def __repr__(self) -> str:
         """Return the numeric columns as a table; of many rounds, the first and the last ones."""
         names, rows = self.names(), self._rows
@@ -94,10 +91,7 @@ class Metrics(Sequence[Row]):
 
     def names(self) -> list[str]:
         """Return the names of the numeric columns, in the order of their first appearance."""
-        found: dict[str, None] = {}
-        for row in self._rows:
-            found.update(dict.fromkeys(name for name, value in row.items() if _is_number(value)))
-        return list(found)
+        return [*dict.fromkeys(name for row in self._rows for name in row if _is_number(row[name]))]
 
     def column(self, name: str) -> list[float | None]:
         """Return one value per round; None for rounds without it, such as an evaluation.
@@ -166,8 +160,8 @@ class RunResult:
     config: Config
     metrics: Metrics
     summary: Mapping[str, Any] | None
-    damaged: tuple[str, ...] = field(default=())
-    events: tuple[Row, ...] = field(default=())
+    damaged: tuple[str, ...] = ()
+    events: tuple[Row, ...] = ()
     label: str = ""
 
     @property
@@ -292,8 +286,9 @@ def read_metrics(file: Path) -> tuple[list[Row], list[str]]:
         HierflError: if it cannot be read.
     """
     found, damaged = _lines(file, lines.line)
-    rows, ordered = lines.in_order(found)
-    if not ordered:
+    first = {row["round"]: row for row in reversed(found)}
+    rows = [first[round_] for round_ in sorted(first)]
+    if rows != found:
         damaged.append(f"the rounds of {file.name} were not in order, and are sorted")
     return rows, damaged
 
@@ -305,32 +300,26 @@ def read_summary(file: Path) -> Mapping[str, Any] | None:
         ConfigError: if it is damaged.
         HierflError: if it cannot be read.
     """
-    try:
-        summary = lines.summary(file.read_bytes())
-    except FileNotFoundError:
+    if (data := _read(file)) is None:
         return None
-    except OSError as error:
-        raise HierflError(f"cannot read {file}: {error.strerror}") from None
-    if summary is None:
+    if (summary := lines.summary(data)) is None:
         raise ConfigError("", f"{file} is damaged", "Remove it to read the run without it.")
     return summary
 
 
-def _lines(
-    file: Path, parse: Callable[[bytes], dict[str, Any] | None]
-) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return the valid lines of a file, and descriptions of the damaged ones.
-
-    Raises:
-        HierflError: if it cannot be read.
-    """
+def _read(file: Path) -> bytes | None:
+    """Return the content of a file, or None if it does not exist."""
     try:
-        texts = file.read_bytes().splitlines()
+        return file.read_bytes()
     except FileNotFoundError:
-        return [], []
+        return None
     except OSError as error:
         raise HierflError(f"cannot read {file}: {error.strerror}") from None
-    found = [parse(text) for text in texts]
+
+
+def _lines(file: Path, parse: Callable[[bytes], Row | None]) -> tuple[list[Row], list[str]]:
+    """Return the valid lines of a file, and descriptions of the damaged ones."""
+    found = [parse(text) for text in (_read(file) or b"").splitlines()]
     bad = [number for number, row in enumerate(found, start=1) if row is None]
     damaged = []
     if len(bad) == 1:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.digest import agreed
 from hierfl.errors import ConfigError, HierflError
 from hierfl.protocol.checkpoint_files import Checkpoints, CheckpointStore
-from hierfl.runs.recovery import find_lost
+from hierfl.runs.results import read_metrics
 
 METRICS = "metrics.jsonl"
 LOST_METRICS = "metrics.lost.jsonl"
@@ -52,7 +52,7 @@ def check(config: Config, folder: Path, nodes: Collection[str], accept_loss: boo
     last = files.read(max(files.valid_rounds()))
     assert last is not None
     before, now = dict(last.config), agreed(config)
-    if before.get(ROUNDS, 0) < now.get(ROUNDS, 0):  # `folder.extend` has allowed more
+    if before.get(ROUNDS, 0) < now.get(ROUNDS, 0):  # `folder.change` has allowed more
         before[ROUNDS] = now[ROUNDS]
     if changed := differences(before, now):
         raise ConfigError(
@@ -92,10 +92,10 @@ def _lost_nodes(
     """Return the nodes whose state is lost."""
     tree, always = config.tree, _always_there(config)
     names = [name for name in tree.roles if name in nodes and name != CLOUD]
-    states = {name: CheckpointStore(folder / "checkpoints", name).run(run) for name in names}
-    rounds = {name: frozenset(state.valid_rounds()) for name, state in states.items()}
     if not names:
         return []
+    states = {name: CheckpointStore(folder / "checkpoints", name).run(run) for name in names}
+    rounds = {name: frozenset(state.valid_rounds()) for name, state in states.items()}
     # Other nodes may have old checkpoints or none, because they were not connected.
     lost = {name for name in names if states[name].rounds() and not rounds[name]} - always
     if tree.has_regions:  # below them, round numbers differ from the cloud's
@@ -111,6 +111,46 @@ def _lost_nodes(
     return [name for name in names if name in lost]
 
 
+def find_lost(
+    tree: Mapping[str, Sequence[str]],
+    cloud: int,
+    rounds: Mapping[str, Set[int]],
+    decided: Set[tuple[str, int]] = frozenset(),
+) -> list[str]:
+    """Return the nodes whose state is lost, in the tree's order, if all took part in all rounds.
+
+    A node can resume from a checkpoint of its parent's round or of the round before, or repeat the
+    last round with its parent's decisions. Otherwise it gets the whole model from its parent, and
+    its momentum or residual is lost. In round 1 there is no such state.
+
+    Args:
+        tree: the devices of each edge.
+        cloud: the round from which the cloud resumes.
+        rounds: those with a valid checkpoint, of all edges and devices.
+        decided: the edges that have the decisions of a round on disk, and this round.
+    """
+    lost = []
+    for edge, devices in tree.items():
+        at = _resume_round(cloud, rounds[edge])
+        if at is None:
+            lost.append(edge)
+            continue
+        late = {device for device in devices if at > 1 and at not in rounds[device]}
+        able = {device for device in devices if at - 1 in rounds[device]}
+        if (edge, at - 1) not in decided:  # the whole cluster repeats the last round, if it can
+            able = able if at - 1 in rounds[edge] else set()
+            late = set(devices) if late & able and at - 1 > 1 else late
+        out = late - able
+        lost += [device for device in devices if device in out]
+    return lost
+
+
+def _resume_round(parent: int, rounds: Set[int]) -> int | None:
+    """Return the round from which a node can resume with its parent, or None."""
+    first = 1 if parent == 1 else None
+    return next((at for at in (parent, parent - 1) if at in rounds), first)
+
+
 def _always_there(config: Config) -> set[str]:
     """Return the nodes that take part in all rounds, because their parents wait for them."""
     tree, found = config.tree, {CLOUD}
@@ -123,8 +163,7 @@ def _always_there(config: Config) -> set[str]:
 def _start_again(store: CheckpointStore, folder: Path, accept_loss: bool) -> list[str]:
     """Prepare a start at round 1; if a run had begun here, only with `accept_loss`."""
     metrics = folder / METRICS
-    done = _rounds(metrics)
-    if not (damaged := store.runs()) and not done:
+    if not (damaged := store.runs()) and not read_metrics(metrics)[0]:
         return []
     problem = f"all checkpoints of the cloud are {'damaged' if damaged else 'missing'}"
     if not accept_loss:
@@ -144,7 +183,7 @@ def _check_metrics(metrics: Path, done: int, checkpoints: Sequence[int]) -> list
 
     The rounds after the last line are evaluated again, if the next round has a checkpoint.
     """
-    written = _rounds(metrics)
+    written = {row["round"] for row in read_metrics(metrics)[0]}
     again = {next_ - 1 for next_ in checkpoints if next_ - 1 > max(written, default=0)}
     missing = sorted(set(range(1, done + 1)) - written - again)
     if not missing:
@@ -152,21 +191,6 @@ def _check_metrics(metrics: Path, done: int, checkpoints: Sequence[int]) -> list
     numbers = ", ".join(map(str, missing[:10])) + (", ..." if len(missing) > 10 else "")
     what = "1 round is" if len(missing) == 1 else f"{len(missing)} rounds are"
     return [f"{metrics} is damaged: the lines of {what} lost ({numbers})"]
-
-
-def _rounds(metrics: Path) -> set[int]:
-    """Return the rounds that have a line in metrics.jsonl."""
-    found = set()
-    try:
-        text = metrics.read_bytes()
-    except OSError:
-        return set()
-    for line in text.splitlines():
-        try:
-            found.add(json.loads(line)["round"])
-        except (ValueError, KeyError, TypeError, RecursionError):
-            continue
-    return {round_ for round_ in found if type(round_) is int}
 
 
 def _refused(folder: Path, problem: str, consequence: str) -> ConfigError:

@@ -30,7 +30,7 @@ from hierfl.protocol.messages import BaseAck, Report
 from hierfl.protocol.vectors import model_hash
 from hierfl.rounds.rounds import StateWriter
 from hierfl.rounds.state import ParentState
-from hierfl.runs.recovery import find_lost
+from hierfl.runs.resume import find_lost
 from tests.federation.test_recovery import RUN, SETS, TREE, _context
 from tests.federation.toy import LAYOUT, ToyTrainer, cloud_rounds, schedule, toy_device
 

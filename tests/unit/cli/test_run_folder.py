@@ -170,7 +170,8 @@ def test_a_run_that_cannot_be_made_longer_stays_as_it_is(
     with pytest.raises(ConfigError) as refused:
         change(place, ["algorithm.rounds=1"])
     assert str(refused.value.hint).endswith(f"--set 'start_from={place}'")
-    (place / "metrics.jsonl").write_text('{"round": 1}\n')
+    line = {"round": 1, "steps": 1, "wall_s": 1.0, "bytes": dict.fromkeys(LINKS, 0)}
+    (place / "metrics.jsonl").write_text(json.dumps(line))
     with pytest.raises(ConfigError, match="all checkpoints of the cloud are missing"):
         change(place, ["algorithm.rounds=80"])
     (place / "metrics.jsonl").unlink()

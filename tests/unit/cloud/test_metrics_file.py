@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from hierfl.cloud.metrics_file import MetricsFile
+from hierfl.runs.lines import LINKS
 
-WHOLE = [json.dumps({"round": round_, "wall_s": 2.0 * round_}) + "\n" for round_ in range(1, 4)]
+REST = {"steps": 1, "wall_s": 2.0, "bytes": dict.fromkeys(LINKS, 0)}
+WHOLE = [json.dumps({"round": round_, **REST}) + "\n" for round_ in range(1, 4)]
 
 
 @contextmanager

@@ -20,13 +20,18 @@ from hierfl.planning.plan import resolve
 from hierfl.protocol.checkpoint import Checkpoint, to_parts
 from hierfl.protocol.checkpoint_files import CheckpointStore
 from hierfl.runs.folder import LOCK, claimed, owned
-from hierfl.runs.recovery import find_lost
-from hierfl.runs.resume import check
+from hierfl.runs.lines import LINKS
+from hierfl.runs.resume import check, find_lost
 from hierfl.version import __version__
 
 CONFIG = resolve(load_config(None, ["edges.0.devices=2", "edges.1.devices=1"]))
 NODES = list(CONFIG.tree.roles)
 TREE = {"one": ("one-0",), "two": ("two-0", "two-1")}
+
+
+def line(round_: int) -> str:
+    row = {"round": round_, "steps": round_, "wall_s": 1.0, "bytes": dict.fromkeys(LINKS, 0)}
+    return json.dumps(row) + "\n"
 
 
 def wrote(folder: Path, name: str, rounds: tuple[int, ...], config: Config = CONFIG) -> None:
@@ -39,7 +44,7 @@ def half(folder: Path, done: int = 3) -> None:
     """Write the files of a run that was interrupted at the start of a round."""
     for name in NODES:
         wrote(folder, name, (done, done + 1))
-    lines = [json.dumps({"round": round_, "wall_s": 1.0}) + "\n" for round_ in range(1, done + 1)]
+    lines = [line(round_) for round_ in range(1, done + 1)]
     (folder / "metrics.jsonl").write_text("".join(lines))
     (folder / "config.yaml").write_text(CONFIG.to_yaml())
 
@@ -148,7 +153,7 @@ def test_files_below_a_region_that_are_gone_are_a_loss(tmp_path: Path) -> None:
     region = "edges=[{name: r, rounds: 2, edges: [{name: a, devices: 2}]}]"
     config = resolve(load_config(None, [region]))
     (tmp_path / "config.yaml").write_text(config.to_yaml())
-    (tmp_path / "metrics.jsonl").write_text('{"round": 1, "wall_s": 1.0}\n')
+    (tmp_path / "metrics.jsonl").write_text(line(1))
     for name in config.tree.roles:
         wrote(tmp_path, name, (1, 2) if name == CLOUD else (2, 3), config)
     assert go_on(tmp_path, config=config, nodes=[*config.tree.roles]) == []
@@ -220,7 +225,7 @@ def test_a_run_that_had_not_begun_has_lost_nothing(tmp_path: Path) -> None:
     ("text", "said"),
     [
         ("", "1 round is lost (1)"),  # of the others there are checkpoints
-        ('{"round": 1}\nx\n{"round": 3}\n', "1 round is lost (2)"),
+        (f"{line(1)}x\n{line(3)}", "1 round is lost (2)"),
     ],
 )
 def test_damaged_metrics_are_said_to_be(text: str, said: str, tmp_path: Path) -> None:
@@ -329,7 +334,7 @@ def test_another_node_may_make_its_checkpoints_folder_meanwhile(
 
 
 def test_a_flower_apps_cloud_keeps_replies_and_no_checkpoints(tmp_path: Path) -> None:
-    (tmp_path / "metrics.jsonl").write_text('{"round": 1, "wall_s": 1.0}\n')
+    (tmp_path / "metrics.jsonl").write_text(line(1))
     config = load_config(None, [f"app={tmp_path}"])
     with pytest.raises(ConfigError, match="all checkpoints of the cloud are missing"):
         check(CONFIG, tmp_path, ["cloud"], accept_loss=False)
