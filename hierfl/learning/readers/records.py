@@ -23,6 +23,7 @@ from hierfl.errors import DataError
 from hierfl.learning.cells import OTHER, are_words, number, numbers, value_of
 from hierfl.learning.readers.dialect import (
     BLANK,
+    Dialect,
     Record,
     TwoReadings,
     filled,
