@@ -36,7 +36,7 @@ def common_of(config: Config, data: Loaded | None = None) -> Common:
 
 
 def _halves(data: Loaded) -> dict[str, Half]:
-    names, labels = [str(name) for name in data.data.labels or ()], known(data).labels
-    number = number_by(names, labels) if names else None
+    names = data.data.labels
+    number = number_by(names, known(data).labels) if names else None
     halves = {"training": data.train, "evaluation": data.test}
     return {name: half_of(Prepared(half, None, number)) for name, half in halves.items() if half}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -12,14 +11,14 @@ import numpy.typing as npt
 import torch
 
 from hierfl.config import Config
-from hierfl.errors import ConfigError, DataError, pip_install
+from hierfl.errors import DataError, pip_install
 from hierfl.learning.data import Data, Node, Targets
 from hierfl.learning.idx import read_idx
 from hierfl.learning.prepare import Standard
 from hierfl.learning.readers import read
 from hierfl.learning.sources import IDX_STEMS, SOURCES, Source, find, idx_file
 from hierfl.learning.torch_compat import import_torchvision
-from hierfl.learning.user_code import call_own, is_own
+from hierfl.learning.user_code import call_own, is_own, not_built_in
 
 _KEY = "data.dataset"
 
@@ -92,10 +91,7 @@ def known_source(name: str) -> Source:
     """
     if name in SOURCES:
         return SOURCES[name]
-    known = [*SOURCES, "digits"]
-    near = difflib.get_close_matches(name, known, n=1)
-    hint = f"did you mean {near[0]}?" if near else "for your own, use my_package.data:load"
-    raise ConfigError(_KEY, f"no data set {name!r}; built in are {', '.join(known)}", hint)
+    raise not_built_in(_KEY, "data set", name, [*SOURCES, "digits"], "my_package.data:load")
 
 
 def _idx(source: Source, folder: Path) -> Data:

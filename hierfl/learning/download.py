@@ -76,11 +76,8 @@ def obtain(name: str, root: Path | None, report: Report) -> Path:
             continue
         report(f"{name} is in {target}")
         return target
-    raise DataError(_failed(source, failures), _hint(source, target))
-
-
-def _failed(source: Source, failures: list[str]) -> str:
-    return "\n".join([f"{source.name} cannot be downloaded here:", *failures])
+    message = "\n".join([f"{name} cannot be downloaded here:", *failures])
+    raise DataError(message, _hint(source, target))
 
 
 def _hint(source: Source, target: Path) -> str:

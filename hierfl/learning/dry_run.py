@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -104,8 +104,10 @@ def _try(config: Config) -> DryRun:
         held, facts = dict.fromkeys(halves, cloud), known(cloud)
     holdings = {name: _holding(held[name], halves[name]) for name in held}
     remarks = remarks_on({**held, CLOUD: cloud}) if config.data.is_own else ()
-    checked = _check(config, cloud, held, facts, holdings)
-    return replace(checked, holdings=holdings, remarks=remarks)
+    least = min(holdings, key=lambda name: holdings[name].samples)
+    trainer = make_trainer(config, least, held[least], facts)
+    metrics = _try_evaluation(config, trainer, cloud, held.values(), facts)
+    return DryRun(trainer.model, metrics, holdings, trainer, remarks)
 
 
 def _holding(loaded: Loaded, halves: Sequence[Samples]) -> Holding:
@@ -121,32 +123,25 @@ def _holding(loaded: Loaded, halves: Sequence[Samples]) -> Holding:
     return Holding(sum(map(len, halves)), counts)
 
 
-def _check(
-    config: Config,
-    cloud: Loaded,
-    held: Mapping[str, Loaded],
-    facts: Facts,
-    holdings: Mapping[str, Holding],
-) -> DryRun:
-    """Process one batch of the device with the fewest samples, and evaluate."""
-    least = min(holdings, key=lambda name: holdings[name].samples)
-    trainer = make_trainer(config, least, held[least], facts)
+def _try_evaluation(
+    config: Config, trainer: Trainer, cloud: Loaded, held: Iterable[Loaded], facts: Facts
+) -> int:
+    """Evaluate a trainer's model as the run would; return `DryRun.metrics`."""
     test = evaluation_samples(config, cloud, facts)
-    # The cloud's own data can be on another machine:
     elsewhere = config.data.is_own and config.data.root is not None
     if test is None and elsewhere and config.evaluate.at == "cloud":
-        return DryRun(trainer.model, trainer=trainer)
-    if evaluates_at_devices(config, test):
-        judge = next((loaded for loaded in held.values() if loaded.test is not None), None)
-        if judge is not None:  # the device with the fewest samples may hold out none
-            trainer.test = evaluation_samples(config, judge, facts)
-            trainer.check_metrics(config.evaluate)
-        elif config.evaluate.compares:
-            raise no_evaluation_data()
-        return DryRun(trainer.model, trainer.metrics_bytes, trainer=trainer)
-    if test is not None:
-        check_metrics(trainer.task, trainer.model, test, config.evaluate)
-    return DryRun(trainer.model, trainer=trainer)
+        return 0  # the cloud's own data can be on another machine
+    if not evaluates_at_devices(config, test):
+        if test is not None:
+            check_metrics(trainer.task, trainer.model, test, config.evaluate)
+        return 0
+    judge = next((loaded for loaded in held if loaded.test is not None), None)
+    if judge is not None:  # the device with the fewest samples may hold out none
+        trainer.test = evaluation_samples(config, judge, facts)
+        trainer.check_metrics(config.evaluate)
+    elif config.evaluate.compares:
+        raise no_evaluation_data()
+    return trainer.metrics_bytes
 
 
 def _lacks_built_in_data(config: Config) -> bool:

@@ -18,6 +18,7 @@ from torch.utils.data import default_collate
 from hierfl.config.digest import LENGTH
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.first import one_goes_first
+from hierfl.learning.flat_model import bytes_of
 from hierfl.learning.pretrained import KEY, Network, folder_of, hash_of, load_network, local
 from hierfl.learning.samples import drawing
 from hierfl.learning.torch_compat import declare_operators
@@ -123,9 +124,9 @@ def _hash(module: nn.Module) -> str:
     found = hashlib.sha256()
     for name, tensor in sorted(module.state_dict().items()):
         if isinstance(tensor, torch.Tensor):  # quantized layers have settings there, too
-            values = tensor.dequantize() if tensor.is_quantized else tensor.detach()
+            values = tensor.dequantize() if tensor.is_quantized else tensor
             found.update(name.encode())
-            found.update(values.cpu().contiguous().flatten().view(torch.uint8).numpy().data)
+            found.update(bytes_of(values).data)
     return found.hexdigest()
 
 

@@ -69,7 +69,7 @@ class FlatModel:
         if not parameters:
             raise ConfigError("model", f"{type(module).__name__} has no trainable parameters")
         for name, parameter in parameters.items():
-            if parameter.dtype != torch.float32 or parameter.device.type != "cpu":
+            if parameter.dtype != torch.float32:
                 kind = f"{parameter.dtype} on {parameter.device}"
                 raise ConfigError(
                     "model", f"parameter {name} is {kind}; float32 on cpu is needed",
@@ -177,11 +177,7 @@ class FlatModel:
         Raises:
             ConfigError: if the module has replaced one by a tensor of another shape.
         """
-        flat = np.empty(self.buffer_layout.d, np.float32)
-        current = self._current_buffers()
-        for name, part in self.buffer_layout.views(flat).items():
-            part[...] = current[name].detach().float().cpu().numpy()
-        return flat
+        return _flat(self.buffer_layout, self._current_buffers())
 
     def set_buffers(self, flat: Float32) -> None:
         """Set the persistent buffers from float32 [b]; values of integer buffers are rounded.
@@ -197,18 +193,11 @@ class FlatModel:
 
     def personal(self) -> Float32:
         """Return a copy of the personal parameters, float32 [p]."""
-        return self._flat({name: p.detach() for name, p in self._personal.items()})
+        return _flat(self.personal_layout, self._personal)
 
     def personal_gradient(self) -> Float32:
         """Return a copy of their gradient, float32 [p]."""
-        return self._flat({name: p.grad for name, p in self._personal.items()})
-
-    def _flat(self, parts: Mapping[str, torch.Tensor | None]) -> Float32:
-        flat = np.zeros(self.personal_layout.d, np.float32)
-        for name, place in self.personal_layout.views(flat).items():
-            if (part := parts[name]) is not None:
-                place[...] = part.cpu().numpy()
-        return flat
+        return _flat(self.personal_layout, {name: p.grad for name, p in self._personal.items()})
 
     def set_personal(self, flat: Float32) -> None:
         """Set the personal parameters from float32 [p]."""
@@ -316,6 +305,15 @@ def _check_finite(layout: Layout, weights: Float32) -> None:
 
 def _layout(tensors: Mapping[str, torch.Tensor]) -> Layout:
     return Layout(tuple(tensors), tuple(tuple(t.shape) for t in tensors.values()))
+
+
+def _flat(layout: Layout, parts: Mapping[str, torch.Tensor | None]) -> Float32:
+    """Return a copy of tensors as one vector; None stands for zeros."""
+    flat = np.zeros(layout.d, np.float32)
+    for name, place in layout.views(flat).items():
+        if (part := parts[name]) is not None:
+            place[...] = part.detach().float().cpu().numpy()
+    return flat
 
 
 def dtype_name(tensor: torch.Tensor) -> str:

@@ -33,7 +33,7 @@ from hierfl.learning.samples import (
     with_texts,
 )
 from hierfl.learning.sources import FORMS
-from hierfl.learning.survey import class_counts, labels_of, number_by, survey
+from hierfl.learning.survey import class_counts, labels_of, number_by, parts_of, survey
 from hierfl.learning.task import Task
 from hierfl.learning.tasks import make_task
 from hierfl.learning.transforms import make_transform, transformed
@@ -383,9 +383,7 @@ def _channels_first(config: Config, samples: Samples) -> Samples:
 def _first_input(samples: Samples) -> torch.Tensor | None:
     """Return the input of the first sample, [1, ...]; None if it is not a tensor."""
     with drawing(0, user_code=samples.reads):
-        first = samples.batch(slice(0, 1))
-    inputs = first[0] if isinstance(first, tuple | list) and first else first
-    return inputs if isinstance(inputs, torch.Tensor) else None
+        return parts_of(samples.batch(slice(0, 1)))[0]
 
 
 def _wants_moments(config: Config, data: Data, samples: Samples) -> bool:
@@ -450,9 +448,7 @@ def prepared(config: Config, loaded: Loaded, samples: Samples, facts: Facts) -> 
     standard = loaded.data.standard if mode is None else None
     if standard is None and mode != "none" and moments is not None and facts.shape is not None:
         standard = Standard.of(moments, facts.shape, facts.dtype)
-    number = None
-    if facts.labels:
-        number = number_by([str(n) for n in loaded.data.labels or ()], facts.labels)
+    number = number_by(loaded.data.labels, facts.labels) if facts.labels else None
     return Prepared(samples, standard, number, _columns(loaded.data, facts))
 
 

@@ -19,6 +19,7 @@ from hierfl.config.folder import model_at
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.flat_model import FlatModel, bytes_of, dtype_name
 from hierfl.protocol.safetensors_format import Tensor, to_parts
+from hierfl.units import join_names
 
 KEY = "start_from"
 """The configuration key of the initial model's file."""
@@ -75,15 +76,17 @@ def start_from(model: FlatModel, path: Path, key: str = KEY) -> None:
     """
     path, own = model_at(path), state_of(model.module)
     tensors = _chosen(_read(path, key), own, path, key)
-    aliases = _aliases(own)
-    missing = [n for n in own if n not in tensors and not aliases[n] & tensors.keys()]
+    # A tensor with several names needs only one of them in the file.
+    places = {name: (t.data_ptr(), t.shape) if t.numel() else name for name, t in own.items()}
+    given = {places[name] for name in own if name in tensors}
+    missing = [name for name in own if places[name] not in given]
     excess = [n for n in tensors if n not in own]
     if missing or excess:
-        problems = [_listed("has no tensor", missing)] if missing else []
-        problems += [_listed("has unknown tensors:", excess)] if excess else []
+        problems = [f"has no tensor {join_names(missing, 5)}"] if missing else []
+        problems += [f"has unknown tensors: {join_names(excess, 5)}"] if excess else []
         raise ConfigError(key, f"{path} {' and '.join(problems)}", _HINT)
-    frozen = {name for name, p in model.module.named_parameters() if not p.requires_grad}
-    frozen |= {other for name in frozen for other in aliases[name]}
+    fixed = {places.get(name) for name, p in model.module.named_parameters() if not p.requires_grad}
+    frozen = {name for name in own if places[name] in fixed}
     for name, tensor in tensors.items():
         if tensor.shape != own[name].shape:
             shapes = f"{tuple(tensor.shape)}, not {tuple(own[name].shape)}"
@@ -162,22 +165,6 @@ def _unwrapped(names: Collection[str]) -> Iterator[dict[str, str]]:
         if len({name.partition(".")[0] for name in short}) != 1 or not all("." in n for n in short):
             return
         short = {name.partition(".")[2]: full for name, full in short.items()}
-
-
-def _aliases(state: State) -> dict[str, set[str]]:
-    """Return the other names of each tensor that has several."""
-    places = {name: (t.data_ptr(), t.shape) if t.numel() else name for name, t in state.items()}
-    return {
-        name: {
-            other for other, other_place in places.items() if other_place == place and other != name
-        }
-        for name, place in places.items()
-    }
-
-
-def _listed(what: str, names: list[str]) -> str:
-    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
-    return f"{what} {', '.join(names[:5])}{more}"
 
 
 def _read(path: Path, key: str) -> object:

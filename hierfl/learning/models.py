@@ -18,7 +18,7 @@ from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data import Form
 from hierfl.learning.flat_model import type_hint
 from hierfl.learning.samples import drawing
-from hierfl.learning.user_code import call_own, is_own, load_own, place_of, takes_any
+from hierfl.learning.user_code import call_own, is_own, load_own, not_built_in, place_of, takes_any
 from hierfl.learning.zoo import ZOO
 from hierfl.protocol.facts import Facts
 
@@ -141,9 +141,7 @@ def _unexpected(error: HierflError) -> str | None:
 
 def _built_in(name: str, options: dict[str, Any], form: Form) -> nn.Module:
     if name not in ZOO:
-        near = difflib.get_close_matches(name, ZOO, n=1)
-        hint = f"did you mean {near[0]}?" if near else "for your own, use my_package.nets:build"
-        raise ConfigError(KEY, f"no model {name!r}; built in are {', '.join(ZOO)}", hint)
+        raise not_built_in(KEY, "model", name, ZOO, "my_package.nets:build")
     builder = ZOO[name]
     known = [p.name for p in inspect.signature(builder).parameters.values()][1:]
     for option in options:
@@ -154,7 +152,7 @@ def _built_in(name: str, options: dict[str, Any], form: Form) -> nn.Module:
     try:
         return builder(form, **options)
     except (TypeError, ValueError, ArithmeticError, RuntimeError, AssertionError) as error:
-        raise ConfigError(KEY, f"{name} cannot be built: {_first_line(error)}") from error
+        raise ConfigError(KEY, f"{name} cannot be built: {reason_of(error)}") from error
 
 
 def _try_once(module: nn.Module, name: str, form: Form, facts: Facts) -> None:
@@ -181,7 +179,7 @@ def _try_once(module: nn.Module, name: str, form: Form, facts: Facts) -> None:
         raise ConfigError(
             KEY,
             f"{name} fails on an input of shape {form.shape} ({str(dtype).removeprefix('torch.')})"
-            f": {_first_line(error)}" + (f"\n{place}" if place else ""),
+            f": {reason_of(error)}" + (f"\n{place}" if place else ""),
             dtype_hint(module, dtype) if "dtype" in str(error) else None,
         ) from error
     if form.outputs is None:
@@ -206,10 +204,8 @@ def dtype_hint(module: nn.Module, dtype: torch.dtype) -> str:
     return "Inputs are float32; convert them for frozen layers of another dtype."
 
 
-def _first_line(error: BaseException) -> str:
-    message = str(error).partition("\n")[0]
-    return (
-        message
-        if isinstance(error, RuntimeError | ValueError)
-        else f"{type(error).__name__}: {message}"
-    )
+def reason_of(error: BaseException) -> str:
+    """Return the first line of a model's error, and its kind unless the line says enough."""
+    line = str(error).partition("\n")[0]
+    says_enough = line and isinstance(error, RuntimeError | ValueError)
+    return line if says_enough else f"{type(error).__name__}: {line}"

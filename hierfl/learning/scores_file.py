@@ -7,17 +7,20 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import count
 from math import isfinite
 from pathlib import Path
-from typing import Any, TextIO
+from typing import IO, Any
 
 from hierfl.encoding import path_text, spreadsheet_cell
 from hierfl.errors import ConfigError, pip_install
 from hierfl.learning.table_model import Scores
 
 Write = Callable[[Scores, str], None]
+
+Opened = tuple[IO[Any], Callable[[Any], None]]
+"""A file, and a function that adds a row to it."""
 
 
 def check_not_read(out: Path | None, paths: Sequence[Path]) -> None:
@@ -44,52 +47,47 @@ def scores_file(out: Path | None, as_json: bool = False, files: bool = False) ->
     Raises:
         ConfigError: if it cannot be written.
     """
-    if out is None:
-        yield _json(sys.stdout, files) if as_json else _csv(sys.stdout, files, "\n")
-        return
-    try:
-        if out.suffix.lower() == ".xlsx" and not as_json:
-            with _sheet(out) as add:
-                yield _table(add, files)
-            return
-        with out.open("w", encoding="utf-8", newline="") as text:
-            yield _json(text, files) if as_json else _csv(text, files, "\r\n")
-    except OSError as error:
-        raise ConfigError("--out", f"cannot write {out}: {error.strerror}") from error
-
-
-def _json(stream: TextIO, files: bool) -> Write:
     counts = Counter[str]()
 
     def write(scores: Scores, file: str) -> None:
-        for values in _rows(scores):
+        names = [*["file"] * files, "row", *scores]
+        if not counts and not as_json:
+            add(names)
+        for values in zip(*(column.tolist() for column in scores.values()), strict=True):
             counts[file] += 1
-            place = {"file": path_text(file)} if files else {}
-            found = {
-                name: None if isinstance(value, float) and not isfinite(value) else value
-                for name, value in zip(scores, values, strict=True)
-            }
-            line = json.dumps({**place, "row": counts[file], **found}, ensure_ascii=False)
-            stream.write(f"{line}\n")
+            row = [*[path_text(file)] * files, counts[file], *values]
+            add(dict(zip(names, row, strict=True)) if as_json else row)
         stream.flush()
 
-    return write
-
-
-def _csv(stream: TextIO, files: bool, end: str) -> Write:
-    table = csv.writer(stream, lineterminator=end)
-    add = _table(lambda row: table.writerow(map(_cell, row)), files)
-
-    def write(scores: Scores, file: str) -> None:
-        add(scores, file)
-        stream.flush()
-
-    return write
+    is_workbook = out is not None and out.suffix.lower() == ".xlsx" and not as_json
+    try:
+        with _sheet(out) if out and is_workbook else _text(out, as_json) as (stream, add):
+            yield write
+    except OSError as error:
+        if out is None:
+            raise
+        raise ConfigError("--out", f"cannot write {out}: {error.strerror}") from error
 
 
 @contextmanager
-def _sheet(file: Path) -> Iterator[Callable[[list[object]], None]]:
-    """Write a workbook with one sheet; yield a function that adds a row.
+def _text(out: Path | None, as_json: bool) -> Iterator[Opened]:
+    """Write CSV, whose rows are lists, or lines of JSON, which are dicts."""
+    with out.open("w", encoding="utf-8", newline="") if out else nullcontext(sys.stdout) as stream:
+        table = csv.writer(stream, lineterminator="\r\n" if out else "\n")
+
+        def add(row: Any) -> None:
+            if as_json:
+                known = {name: _finite(value) for name, value in row.items()}
+                stream.write(f"{json.dumps(known, ensure_ascii=False)}\n")
+            else:
+                table.writerow(map(_cell, row))
+
+        yield stream, add
+
+
+@contextmanager
+def _sheet(file: Path) -> Iterator[Opened]:
+    """Write a workbook with one sheet.
 
     Raises:
         ConfigError: if XlsxWriter is not installed, or Excel cannot read so many rows.
@@ -110,25 +108,11 @@ def _sheet(file: Path) -> Iterator[Callable[[list[object]], None]]:
                     "--out", f"Excel cannot read so many rows of {file}", "Write a .csv file."
                 )
 
-        yield add
+        yield stream, add
 
 
-def _table(add: Callable[[list[object]], object], files: bool) -> Write:
-    """Return a function that adds scores to a table, row by row, after the names."""
-    counts = Counter[str]()
-
-    def write(scores: Scores, file: str) -> None:
-        if not counts:
-            add([*["file"] * files, "row", *scores])
-        for values in _rows(scores):
-            counts[file] += 1
-            add([*[path_text(file)] * files, counts[file], *values])
-
-    return write
-
-
-def _rows(scores: Scores) -> Iterator[tuple[Any, ...]]:
-    return zip(*(column.tolist() for column in scores.values()), strict=True)
+def _finite(value: object) -> object:
+    return None if isinstance(value, float) and not isfinite(value) else value
 
 
 def _cell(value: object) -> object:

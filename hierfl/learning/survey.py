@@ -105,12 +105,11 @@ def class_counts(
     Raises:
         DataError: if the samples have no classes.
     """
-    names = [str(name) for name in data.labels or ()]
-    numbers = number_by(names, labels)(torch.from_numpy(labels_of(samples)))
+    numbers = number_by(data.labels, labels)(torch.from_numpy(labels_of(samples)))
     return tuple(torch.bincount(numbers[numbers >= 0], minlength=len(labels)).tolist())
 
 
-def number_by(names: Sequence[str], labels: Sequence[int] | Sequence[str]) -> Any:
+def number_by(names: Sequence[str] | None, labels: Sequence[int] | Sequence[str]) -> Any:
     """Return a function that converts a node's class numbers to the common ones, int64.
 
     Args:
@@ -120,7 +119,7 @@ def number_by(names: Sequence[str], labels: Sequence[int] | Sequence[str]) -> An
     if not names:
         return lambda targets: targets if targets.dtype == torch.int64 else targets.long()
     places = {class_key(str(name)): i for i, name in enumerate(labels)}
-    table = torch.tensor([places.get(class_key(name), -1) for name in names])
+    table = torch.tensor([places.get(class_key(str(name)), -1) for name in names])
 
     def number(targets: torch.Tensor) -> torch.Tensor:
         classes = targets.long()
@@ -159,7 +158,7 @@ class _Inspection:
                 "Return ((first, second), target) for a model with several inputs, or set\n"
                 '`targets = "none"` in your task, which then gets each sample as it is.',
             )
-        inputs, targets = _parts(batch)
+        inputs, targets = parts_of(batch)
         if inputs is not None:
             self._add_inputs(inputs, samples, start)
         if targets is not None and self.kind != "none":
@@ -279,13 +278,9 @@ def _refuse_names(data: Data, shape: tuple[int, ...] | None) -> None:
         raise DataError(f"there are {len(data.columns)} column names, but {shape[0]} features")
 
 
-def _parts(batch: Batch) -> tuple[torch.Tensor | None, torch.Tensor | None]:
+def parts_of(batch: Batch) -> tuple[torch.Tensor | None, torch.Tensor | None]:
     """Return the inputs and the targets of a batch, each None if it is not a tensor."""
-    if isinstance(batch, torch.Tensor):
-        return batch, None
-    if not isinstance(batch, tuple | list):
-        return None, None
-    inputs, targets = (*batch, None, None)[:2]
+    inputs, targets = (*batch, None, None)[:2] if isinstance(batch, tuple | list) else (batch, None)
     return (
         inputs if isinstance(inputs, torch.Tensor) else None,
         targets if isinstance(targets, torch.Tensor) else None,
@@ -295,7 +290,7 @@ def _parts(batch: Batch) -> tuple[torch.Tensor | None, torch.Tensor | None]:
 def _labels(batch: Batch) -> torch.Tensor | None:
     """Return the targets of a batch; in a dict they have Hugging Face's names."""
     if not isinstance(batch, Mapping):
-        return _parts(batch)[1]
+        return parts_of(batch)[1]
     targets = batch.get("labels", batch.get("label"))
     return targets if isinstance(targets, torch.Tensor) else None
 

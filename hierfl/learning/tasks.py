@@ -6,7 +6,6 @@ torchvision, which is more than a device's model and data.
 
 from __future__ import annotations
 
-import difflib
 import math
 from typing import Any, ClassVar
 
@@ -22,7 +21,7 @@ from hierfl.learning.processor import precise
 from hierfl.learning.samples import Batch
 from hierfl.learning.survey import IGNORED
 from hierfl.learning.task import Sums, Task
-from hierfl.learning.user_code import guard, is_own, load_own
+from hierfl.learning.user_code import guard, is_own, load_own, not_built_in
 from hierfl.protocol.facts import Facts
 
 KEY = "task"
@@ -315,9 +314,7 @@ def make_task(config: Config) -> Task:
     if is_own(name):
         made = load_own(name, KEY)
     elif made is None:
-        near = difflib.get_close_matches(name, BUILT_IN, n=1)
-        hint = f"did you mean {near[0]}?" if near else "for your own, use my_app.task:Sensors"
-        raise ConfigError(KEY, f"no task {name!r}; built in are {', '.join(BUILT_IN)}", hint)
+        raise not_built_in(KEY, "task", name, BUILT_IN, "my_app.task:Sensors")
     if isinstance(made, type):
         with guard(name):
             made = made()

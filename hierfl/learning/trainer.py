@@ -22,7 +22,7 @@ from hierfl.learning.evaluation import (
     metric_sums,
 )
 from hierfl.learning.flat_model import FlatModel
-from hierfl.learning.models import ONE_TENSOR, dtype_hint
+from hierfl.learning.models import ONE_TENSOR, dtype_hint, reason_of
 from hierfl.learning.processor import keyed, moved
 from hierfl.learning.samples import Batch, Samples, drawing, random_state
 from hierfl.learning.task import Task
@@ -237,16 +237,13 @@ def _explained(
     error: BaseException, what: str, module: nn.Module, batch: Batch, without_batch_norm: str
 ) -> HierflError:
     """Return the error for a model or a loss that fails on a batch, with a hint."""
-    reason = str(error).partition("\n")[0]
+    reason, place = reason_of(error), place_of(error)
     if "more than 1 value per channel" in reason:
         return ConfigError(
             "model",
             f"{what} is too small for this model's BatchNorm in training",
             without_batch_norm,
         )
-    if not (reason and isinstance(error, RuntimeError | ValueError)):
-        reason = f"{type(error).__name__}: {reason}"
-    place = place_of(error)
     hint = None
     if any(words in reason for words in ("dtype", "scalar type", "Input type")):
         tensors = [leaf for leaf in pytree.tree_leaves(batch) if isinstance(leaf, torch.Tensor)]

@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
+from difflib import get_close_matches
 from typing import Any
 
 from hierfl.errors import ConfigError, HierflError
@@ -31,6 +32,13 @@ class UserCodeError(HierflError):
 def is_own(name: str) -> bool:
     """Return whether a name refers to the user's code instead of a built-in object."""
     return ":" in name
+
+
+def not_built_in(key: str, what: str, name: str, known: Collection[str], own: str) -> ConfigError:
+    """Return the error for an unknown name of a model, say; `own` is an example of a user's."""
+    near = get_close_matches(name, known, n=1)
+    hint = f"did you mean {near[0]}?" if near else f"for your own, use {own}"
+    return ConfigError(key, f"no {what} {name!r}; built in are {', '.join(known)}", hint)
 
 
 def load_own(reference: str, key: str) -> Any:

@@ -25,6 +25,7 @@ from hierfl.config.own_code import code_of
 from hierfl.errors import DataError
 from hierfl.learning.encoder import Encoder, load_encoder
 from hierfl.learning.first import one_goes_first
+from hierfl.learning.flat_model import bytes_of, dtype_name
 from hierfl.learning.model_options import options_of
 from hierfl.learning.pretrained import KEY
 from hierfl.learning.readers.images import Folder
@@ -167,7 +168,7 @@ def _of_folder(
     found = _all(encoder, kept, len(samples), sample)
     folder.are_whole(found)
     targets = torch.tensor([folder.targets[index] for index in found])
-    return _vectors(encoder, _parts(samples, 0)[0][0], [*found.values()], targets)
+    return _vectors(encoder, samples, found, targets)
 
 
 def _of_tensors(encoder: Encoder, kept: Kept, samples: Samples) -> Vectors:
@@ -176,19 +177,19 @@ def _of_tensors(encoder: Encoder, kept: Kept, samples: Samples) -> Vectors:
     def sample(index: int) -> tuple[bytes, Callable[[], Any]]:
         inputs, *target = _parts(samples, index)
         targets.extend(target)
-        values = inputs.contiguous().flatten().view(torch.uint8).numpy().tobytes()
+        values = bytes_of(inputs).tobytes()
         return _hash(f"{inputs.dtype} {tuple(inputs.shape)}", values), inputs[0].clone
 
-    found = [*_all(encoder, kept, len(samples), sample).values()]
-    first = _parts(samples, 0)[0][0]
-    return _vectors(encoder, first, found, torch.cat(targets) if targets else None)
+    found = _all(encoder, kept, len(samples), sample)
+    return _vectors(encoder, samples, found, torch.cat(targets) if targets else None)
 
 
 def _vectors(
-    encoder: Encoder, first: torch.Tensor, found: list[torch.Tensor], targets: torch.Tensor | None
+    encoder: Encoder, samples: Samples, found: dict[int, torch.Tensor], targets: torch.Tensor | None
 ) -> Vectors:
-    """Return the vectors of tensors like the first one."""
-    inputs, dtype = _stacked(found), str(first.dtype).removeprefix("torch.")
+    """Return the vectors of samples whose inputs are tensors."""
+    first = _parts(samples, 0)[0][0]
+    inputs, dtype = _stacked([*found.values()]), dtype_name(first)
     encoding = Encoding(encoder.weights, inputs.shape[1], tuple(first.shape), dtype, ())
     kind = Facts(0, encoding.shape, dtype).input_kind
     assert kind is not None
