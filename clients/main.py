@@ -21,11 +21,10 @@ from hierfl.config.common import Common
 from hierfl.config.digest import agreed
 from hierfl.errors import HierflError, PeerRefused, RunIsOver, SitsOut, render
 from hierfl.learning import kept_model
-from hierfl.learning.common import common_of
 from hierfl.learning.loaded import Loaded, known, load_data, share_out
 from hierfl.learning.model_file import start_from
 from hierfl.learning.readers.files import TooManyDamaged
-from hierfl.learning.setup import fingerprint, make_trainer
+from hierfl.learning.setup import common_of, fingerprint, make_trainer
 from hierfl.learning.trainer import Trainer
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient, served

@@ -14,11 +14,10 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.common import Common
 from hierfl.config.digest import agreed
 from hierfl.errors import RunFailed, SitsOut
-from hierfl.learning.common import common_of
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.loaded import Loaded, known, load_data
 from hierfl.learning.samples import Samples
-from hierfl.learning.setup import evaluation_samples, first_model
+from hierfl.learning.setup import common_of, evaluation_samples, first_model
 from hierfl.learning.task import Task
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address

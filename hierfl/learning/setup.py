@@ -1,4 +1,4 @@
-"""Creates a node's model, and a device's trainer."""
+"""Creates a node's model, what it must have in common with the others, and a device's trainer."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ import torch
 from torch import nn
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.common import Common, Half
+from hierfl.config.own_code import code_of
 from hierfl.config.types import name_of
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.adversaries import ADVERSARIES
+from hierfl.learning.copies import half_of
 from hierfl.learning.first import one_goes_first
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.loaded import (
@@ -30,11 +33,12 @@ from hierfl.learning.loaded import (
 from hierfl.learning.model_file import start_from
 from hierfl.learning.models import to_train
 from hierfl.learning.partition import Indices
+from hierfl.learning.prepare import Prepared
 from hierfl.learning.private import Mechanism, PrivateTrainer
 from hierfl.learning.processor import processor
 from hierfl.learning.samples import Samples, drawing
 from hierfl.learning.sources import FORMS
-from hierfl.learning.survey import IGNORED, labels_of
+from hierfl.learning.survey import IGNORED, labels_of, number_by
 from hierfl.learning.task import Task
 from hierfl.learning.tasks import Classification, Segmentation, make_task
 from hierfl.learning.trainer import Trainer
@@ -44,6 +48,13 @@ from hierfl.protocol.facts import Facts, merge
 from hierfl.secure import fewest_ballots
 
 log = logging.getLogger(__name__)
+
+
+PACKAGES = ("numpy", "torch")
+"""Packages whose versions can change each result."""
+
+OF_ENCODERS = ("sentence-transformers", "timm", "transformers")
+"""Those that can change the vectors of `data.encoder`."""
 
 
 def facts_for(config: Config) -> tuple[Task, Facts]:
@@ -150,6 +161,29 @@ def fingerprint(config: Config, model: FlatModel, facts: Facts) -> str:
     standardized with them.
     """
     return model.fingerprint(facts.to_bytes() if config.data.is_own else b"")
+
+
+def common_of(config: Config, data: Loaded | None = None) -> Common:
+    """Return what a device or the cloud has in common with the others, except for the model.
+
+    Args:
+        config: the configuration.
+        data: the data that it has loaded; None if each device has its own.
+    """
+    packages = PACKAGES if config.data.encoder is None else (*PACKAGES, *OF_ENCODERS)
+    found = replace(code_of(config, packages), tolerant=config.allow_differences)
+    if data is None or config.data.is_own:  # then the facts have the encoder, and are compared
+        return found
+    encoding = known(data).encoding
+    options = {} if encoding is None else {"data.encoder": encoding.weights}
+    return replace(found, options=options, data=_halves(data))
+
+
+def _halves(data: Loaded) -> dict[str, Half]:
+    names = data.data.labels
+    number = number_by(names, known(data).labels) if names else None
+    halves = {"training": data.train, "evaluation": data.test}
+    return {name: half_of(Prepared(half, None, number)) for name, half in halves.items() if half}
 
 
 def first_model(config: Config, data: Loaded, facts: Facts) -> FlatModel:
