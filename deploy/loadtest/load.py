@@ -97,23 +97,6 @@ class Load:
         return resolve(make_config(tree))
 
 
-def asked(
-    devices: int,
-    edges: int,
-    parameters: int,
-    steps: int,
-    kill: str | None,
-    hosts: int | None = None,
-) -> Load:
-    """Return the parameters from the options of `hierfl loadtest`.
-
-    Raises:
-        ConfigError: if `kill` is not EDGE@STEP.
-    """
-    killed = None if kill is None else Kill.read(kill)
-    return Load(devices, edges, parameters, steps, killed, hosts)
-
-
 def write_config(config: Config, file: Path) -> None:
     """Write a configuration as JSON, which is read faster than YAML."""
     file.write_text(config.model_dump_json(), encoding="utf-8")

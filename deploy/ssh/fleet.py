@@ -9,8 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-import typer
-
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import is_loopback, split
 from hierfl.config.hosts import nodes_in
@@ -155,47 +153,13 @@ class Fleet:
             )
 
     def _package(self, wheel: Path | None, constraints: Path | None) -> Package | None:
+        """Return what hosts install, if any does, after a check of the revoked certificates."""
+        revocations(self._config)  # parents that did not understand the list would admit nobody
         return package(wheel, constraints, self._requirements) if self._installs else None
 
     def _tell_homeless(self) -> None:
         if self._homeless:
             print(f"No host runs {', '.join(self._homeless)}.")
-
-
-def deploy(
-    config: Config,
-    file: Path,
-    *,
-    carry_out: bool,
-    units: bool,
-    verb: str | None,
-    wheel: Path | None,
-    constraints: Path | None,
-    ask_sudo: bool = False,
-) -> None:
-    """Show the desired state of machines, apply it, or run a verb on them.
-
-    With `ask_sudo`, the terminal asks for the password of sudo on the machines.
-
-    Raises:
-        HierflError: for any expected error.
-    """
-    if units and (carry_out or verb is not None):
-        raise ConfigError("--units", "belongs to what is shown without --apply")
-    if carry_out and verb is not None:
-        raise ConfigError("--apply", f"cannot be combined with {verb}", "Run two commands.")
-    contacts = carry_out or verb is not None
-    question = "Password for sudo on the machines"
-    password = typer.prompt(question, hide_input=True, err=True) if ask_sudo and contacts else ""
-    fleet = Fleet(config, file, password)
-    if verb is not None:
-        fleet.do(verb)
-        return
-    revocations(config)  # parents that did not understand the list would admit nobody
-    if carry_out:
-        fleet.apply(wheel, constraints)
-    else:
-        fleet.show(wheel, constraints, units)
 
 
 def _refuse_unreachable(config: Config, hosts: Hosts) -> None:
@@ -211,9 +175,8 @@ def _refuse_unreachable(config: Config, hosts: Hosts) -> None:
             continue
         for child in children:
             if own and child in machines and machines[child] != own:
-                key = "cloud" if parent == CLOUD else config.tree.find(parent).key
                 raise ConfigError(
-                    f"{key}.address",
+                    f"{config.tree.key_of(parent)}.address",
                     f"{child} runs on {machines[child]} and can never connect to {parent} on {own} "
                     f"at {address}, which leads each machine to itself",
                     f"Give the address of {own} in your network, as in 192.0.2.1:4700.",

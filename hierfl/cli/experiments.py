@@ -8,16 +8,14 @@ from typing import Annotated
 
 import typer
 
-from hierfl.cli.options import Required, Sets, Topology
-from hierfl.cli.parts import configuration, configure_torch
+from hierfl.cli.options import Required, Sets, Topology, count_option, out_option
+from hierfl.cli.parts import configuration
+from hierfl.learning.torch_settings import configure_torch
 from hierfl.process import slurm
 from hierfl.process.processes import Processes
 
 Folder = Annotated[
-    Path | None,
-    typer.Option(
-        "--out", "-o", help="The folder of results and runs. Repeat the command to continue."
-    ),
+    Path | None, out_option("The folder of results and runs. Repeat the command to continue.")
 ]
 Grid = Annotated[
     list[str],
@@ -26,10 +24,7 @@ Grid = Annotated[
     ),
 ]
 Jobs = Annotated[
-    int | None,
-    typer.Option(
-        min=1, metavar="N", help="The number of runs at a time. Default: 1, or a Slurm job's cores."
-    ),
+    int | None, count_option("The number of runs at a time. Default: 1, or a Slurm job's cores.")
 ]
 
 
@@ -121,8 +116,7 @@ def assign(
     topology: Required,
     sets: Sets = [],  # noqa: B006
     out: Annotated[
-        Path | None,
-        typer.Option("--out", "-o", help="The file of the new topology. Default: print it."),
+        Path | None, out_option("The file of the new topology. Default: print it.")
     ] = None,
 ) -> None:
     """Move devices between edges to make the class distributions of the edges similar.
@@ -139,14 +133,12 @@ def assign(
 
 
 def loadtest(
-    devices: Annotated[int, typer.Option(min=1, metavar="N", help="The number of devices.")],
-    edges: Annotated[int, typer.Option(min=1, metavar="Q", help="The number of edges.")] = 1,
+    devices: Annotated[int, count_option("The number of devices.")],
+    edges: Annotated[int, count_option("The number of edges.", "Q")] = 1,
     parameters: Annotated[
-        int, typer.Option(min=1, metavar="D", help="The number of the model's parameters.")
+        int, count_option("The number of the model's parameters.", "D")
     ] = 100_000,
-    steps: Annotated[
-        int, typer.Option(min=1, metavar="S", help="Votes of each device, in rounds of 10.")
-    ] = 100,
+    steps: Annotated[int, count_option("Votes of each device, in rounds of 10.", "S")] = 100,
     kill: Annotated[
         str | None,
         typer.Option(
@@ -154,16 +146,10 @@ def loadtest(
         ),
     ] = None,
     processes: Annotated[
-        int | None,
-        typer.Option(
-            min=1, metavar="N", help="Run the devices in N processes, which share connections."
-        ),
+        int | None, count_option("Run the devices in N processes, which share connections.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
-    out: Annotated[
-        Path | None,
-        typer.Option("--out", "-o", help="An empty folder for figures, a plot and logs."),
-    ] = None,
+    out: Annotated[Path | None, out_option("An empty folder for figures, a plot and logs.")] = None,
 ) -> None:
     """Measure how many devices this machine can serve.
 
@@ -175,26 +161,21 @@ def loadtest(
 
     Example: hierfl loadtest --devices 200 --edges 4 --kill edge-1@25 --out load
     """
-    from hierfl.deploy.loadtest.load import asked
+    from hierfl.deploy.loadtest.load import Kill, Load
     from hierfl.deploy.loadtest.main import loadtest
 
-    load = asked(devices, edges, parameters, steps, kill, processes)
-    loadtest(load, out, as_json)
+    killed = None if kill is None else Kill.read(kill)
+    loadtest(Load(devices, edges, parameters, steps, killed, processes), out, as_json)
 
 
 def plan(
     topology: Required,
     devices: Annotated[
-        int | None,
-        typer.Option(min=1, metavar="N", help="The number of devices. Default: the topology's."),
+        int | None, count_option("The number of devices. Default: the topology's.")
     ] = None,
     edges: Annotated[
         int | None,
-        typer.Option(
-            min=1,
-            metavar="Q",
-            help="The number of edges. Default: the number with the shortest rounds.",
-        ),
+        count_option("The number of edges. Default: the number with the shortest rounds.", "Q"),
     ] = None,
     link: Annotated[
         str | None,

@@ -15,7 +15,6 @@ from hierfl.cli.options import AcceptLoss, Out, Page, Required, Sets, Topology
 from hierfl.cli.parts import (
     claimed,
     configuration,
-    configure_torch,
     listening,
     shown,
     shown_pause,
@@ -23,6 +22,7 @@ from hierfl.cli.parts import (
 )
 from hierfl.cli.repeating import one_process_per_run, repeated
 from hierfl.errors import ConfigError
+from hierfl.learning.torch_settings import configure_torch
 from hierfl.process.flower_log import quiet_flower
 from hierfl.process.processes import Processes
 
@@ -158,8 +158,11 @@ def _next_run(config: Config, out: Path | None, endpoint: Endpoint | None) -> tu
 
 def _check_runtime(config: Config, *, on_testbed: bool, resume: bool) -> None:
     """Check that the runtime supports the options, and the certificates of all nodes."""
+    from hierfl.tls.policy import identity
+
     if config.runtime == "process":
-        _check_identities(config)
+        for name in config.tree.roles:
+            identity(config, name)
         if config.hosts and on_testbed:
             raise ConfigError(
                 "hosts",
@@ -191,14 +194,6 @@ def validate(topology: Required, sets: Sets = []) -> None:  # noqa: B006
     from hierfl.planning.describe import show
 
     show(config, sys.stdout)
-
-
-def _check_identities(config: Config) -> None:
-    """Check the certificates of all nodes; all nodes run on this machine."""
-    from hierfl.tls.policy import identity
-
-    for name in config.tree.roles:
-        identity(config, name)
 
 
 def _to_resume(topology: Path | None, sets: list[str], out: Path | None, accept_loss: bool) -> Path:

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from hierfl.cli.options import Sets, Topology, checked_address
+from hierfl.cli.options import Sets, Topology, checked_address, count_option
 from hierfl.errors import ConfigError
 
 flower = typer.Typer(
@@ -46,7 +46,7 @@ def run(
     folder: Annotated[
         Path, typer.Argument(metavar="APP_FOLDER", help="The folder with the app's pyproject.toml.")
     ],
-    nodes: Annotated[int, typer.Option(min=1, metavar="N", help="The number of nodes.")],
+    nodes: Annotated[int, count_option("The number of nodes.")],
     run_config: Annotated[
         list[str],
         typer.Option(
@@ -56,16 +56,10 @@ def run(
         ),
     ] = [],  # noqa: B006
     edges: Annotated[
-        int | None,
-        typer.Option(
-            min=1, metavar="N", help="Put so many edges between the ServerApp and the nodes."
-        ),
+        int | None, count_option("Put so many edges between the ServerApp and the nodes.")
     ] = None,
     edge_rounds: Annotated[
-        int | None,
-        typer.Option(
-            min=1, metavar="K", help="Rounds at the edges per round of the ServerApp. Default: 1."
-        ),
+        int | None, count_option("Rounds at the edges per round of the ServerApp. Default: 1.", "K")
     ] = None,
     edge_strategy: Annotated[
         str | None,

@@ -80,18 +80,22 @@ def deploy(
     if do is not None:
         warn(f"hierfl deploy --do {do}", f"hierfl deploy {do}")
         verb.append(do)
-    from hierfl.deploy.ssh import fleet
+    from hierfl.deploy.ssh.fleet import Fleet
 
-    fleet.deploy(
-        configuration(Path(topology), sets),
-        hosts,
-        carry_out=apply,
-        units=units,
-        verb=verb[0] if verb else None,
-        wheel=wheel,
-        constraints=constraints,
-        ask_sudo=ask_sudo,
-    )
+    config, contacts = configuration(Path(topology), sets), apply or verb
+    if units and contacts:
+        raise ConfigError("--units", "belongs to what is shown without --apply")
+    if apply and verb:
+        raise ConfigError("--apply", f"cannot be combined with {verb[0]}", "Run two commands.")
+    question = "Password for sudo on the machines"
+    password = typer.prompt(question, hide_input=True, err=True) if ask_sudo and contacts else ""
+    fleet = Fleet(config, hosts, password)
+    if verb:
+        fleet.do(verb[0])
+    elif apply:
+        fleet.apply(wheel, constraints)
+    else:
+        fleet.show(wheel, constraints, units)
 
 
 @testbed.command()

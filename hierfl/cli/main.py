@@ -223,10 +223,16 @@ def _explained(error: OSError) -> HierflError | None:
     """Return an error about the state of the machine; None if it may be a bug."""
     match error.errno:
         case errno.EMFILE | errno.ENFILE:
-            return _too_few_descriptors(error)
+            limit = most_open_files() or "no more"
+            return RunFailed(
+                f"{error.strerror}: this process can have {limit} open files",
+                "Raise the limit, for example with `ulimit -n 1024` or LimitNOFILE= in a systemd "
+                "unit.",
+            )
         case errno.ENOSPC | errno.EDQUOT:
             discard_output()
-            return _disk_full(error)
+            what = f"cannot write {error.filename or 'the output'}: {error.strerror}"
+            return RunFailed(what, "Free disk space, then repeat the command.")
         case errno.ENOENT if _is_nowhere():
             return RunFailed("the current folder has been removed", "Go to another one.")
         case number if number in REFUSED and isinstance(error.filename, str):
@@ -241,19 +247,6 @@ def _is_nowhere() -> bool:
     except FileNotFoundError:
         return True
     return False
-
-
-def _disk_full(error: OSError) -> HierflError:
-    what = f"cannot write {error.filename or 'the output'}: {error.strerror}"
-    return RunFailed(what, "Free disk space, then repeat the command.")
-
-
-def _too_few_descriptors(error: OSError) -> HierflError:
-    limit = most_open_files() or "no more"
-    return RunFailed(
-        f"{error.strerror}: this process can have {limit} open files",
-        "Raise the limit, for example with `ulimit -n 1024` or LimitNOFILE= in a systemd unit.",
-    )
 
 
 def _usage_error(error: click.UsageError, arguments: Sequence[str]) -> ConfigError:

@@ -8,8 +8,9 @@ from typing import Annotated
 
 import typer
 
-from hierfl.cli.parts import configure_torch
+from hierfl.cli.options import out_option
 from hierfl.errors import escaped
+from hierfl.learning.torch_settings import configure_torch
 
 Run = Annotated[Path, typer.Argument(metavar="RUN", help="The folder of a finished run.")]
 
@@ -23,10 +24,7 @@ def predict(
         typer.Argument(metavar="FILE...", help="Files or folders; - is a table on standard input."),
     ],
     out: Annotated[
-        Path | None,
-        typer.Option(
-            "--out", "-o", help="A file; NAME.xlsx is for Excel. Default: standard output."
-        ),
+        Path | None, out_option("A file; NAME.xlsx is for Excel. Default: standard output.")
     ] = None,
     as_json: Annotated[
         bool, typer.Option("--json", help="Write a line of JSON for each sample, instead of CSV.")
@@ -74,10 +72,7 @@ def evaluate(
         ),
     ] = None,
     out: Annotated[
-        Path | None,
-        typer.Option(
-            "--out", "-o", help="A .csv or .xlsx file for the model's output for each sample."
-        ),
+        Path | None, out_option("A .csv or .xlsx file for the model's output for each sample.")
     ] = None,
 ) -> None:
     """Evaluate the model of a run on data, and write its output for each sample.
@@ -101,11 +96,9 @@ def export(
     run: Run,
     out: Annotated[
         Path,
-        typer.Option(
-            "--out",
-            "-o",
-            metavar="PLACE",
-            help="A new folder, for `hierfl predict`; or model.pt (a state_dict), or model.onnx.",
+        out_option(
+            "A new folder, for `hierfl predict`; or model.pt (a state_dict), or model.onnx.",
+            "PLACE",
         ),
     ],
     standardize: Annotated[

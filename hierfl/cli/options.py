@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from itertools import zip_longest
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -28,15 +28,23 @@ def checked_address(text: str) -> str:
     return text
 
 
+def out_option(what: str, metavar: str | None = None) -> Any:
+    """Return the option `--out` with its help."""
+    return typer.Option("--out", "-o", metavar=metavar, help=what)
+
+
+def count_option(what: str, metavar: str = "N") -> Any:
+    """Return an option for a number from 1 with its help."""
+    return typer.Option(min=1, metavar=metavar, help=what)
+
+
 Topology = Annotated[Path | None, typer.Argument(help="The topology file (YAML).")]
 Required = Annotated[Path, typer.Argument(help="The topology file (YAML).")]
 Sets = Annotated[
     list[str],
     typer.Option("--set", metavar="KEY=VALUE", help="Set a key of the topology. May be repeated."),
 ]
-Out = Annotated[
-    Path | None, typer.Option("--out", "-o", help="The run folder. Default: runs/NAME-TIME.")
-]
+Out = Annotated[Path | None, out_option("The run folder. Default: runs/NAME-TIME.")]
 AcceptLoss = Annotated[
     bool,
     typer.Option("--accept-loss", help="Continue even if some of the run's state is lost."),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from hierfl.cli.repeating import PAGE
 from hierfl.encoding import shell_path
+from hierfl.learning.torch_settings import configure_torch
 from hierfl.process.flower_log import quiet_flower
 
 if TYPE_CHECKING:
@@ -30,18 +31,12 @@ def configuration(topology: Path | None, sets: list[str]) -> Config:
     return resolve(load_config(topology, sets))
 
 
-def node_configuration(topology: Path, sets: list[str]) -> Config:
-    """Return the configuration in the process of a node, and set up its logging."""
-    be_node()
-    quiet_flower()
-    return configuration(topology, sets)
-
-
 def be_node() -> None:
     """Set up logging in the process of a node.
 
     The root logger gets no handler, so that `logging.basicConfig` works in the user's code.
     """
+    quiet_flower()
     root, own = logging.getLogger(), logging.getLogger("hierfl")
     if root.handlers:
         return
@@ -85,10 +80,8 @@ def claimed(
         try:
             yield folder
         except KeyboardInterrupt:
-            unfinished = (folder / "checkpoints").exists() and not (
-                folder / "summary.json"
-            ).exists()
-            if on_interrupt and unfinished:
+            has_begun = (folder / "checkpoints").exists()
+            if on_interrupt and has_begun and not (folder / "summary.json").exists():
                 print(on_interrupt.format(out=shell_path(folder)), file=sys.stderr, flush=True)
             raise
 
@@ -171,10 +164,3 @@ def shown_pause(following: NextRun, endpoint: Endpoint | None) -> AbstractContex
     from hierfl.cloud.views.page.server import between_runs
 
     return between_runs(following.config, endpoint, following.last, following.text)
-
-
-def configure_torch() -> None:
-    """Limit torch to one thread; this imports it."""
-    from hierfl.learning.torch_settings import configure_torch
-
-    configure_torch()

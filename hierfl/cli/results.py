@@ -8,9 +8,10 @@ from typing import Annotated
 
 import typer
 
-from hierfl.cli.options import Sets
-from hierfl.cli.parts import configuration, configure_torch
+from hierfl.cli.options import Sets, out_option
+from hierfl.cli.parts import configuration
 from hierfl.errors import ConfigError
+from hierfl.learning.torch_settings import configure_torch
 from hierfl.process.flower_log import quiet_flower
 
 Runs = Annotated[list[Path], typer.Argument(metavar="RUN...", help="Run folders.")]
@@ -20,11 +21,7 @@ def report(
     runs: Runs,
     out: Annotated[
         Path | None,
-        typer.Option(
-            "--out",
-            "-o",
-            help="The file. Default: RUN/report.html, or ./report.html for several runs.",
-        ),
+        out_option("The file. Default: RUN/report.html, or ./report.html for several runs."),
     ] = None,
 ) -> None:
     """Write a report of one or several runs as one HTML file.
@@ -102,9 +99,7 @@ def plot(
         str | None,
         typer.Option(help="A column of metrics.jsonl. Default: the main metric, such as accuracy."),
     ] = None,
-    out: Annotated[Path, typer.Option("--out", "-o", help="The file: .png, .pdf or .svg.")] = Path(
-        "plot.png"
-    ),
+    out: Annotated[Path, out_option("The file: .png, .pdf or .svg.")] = Path("plot.png"),
 ) -> None:
     """Plot one metric of several runs in one figure (needs the extra `plots`).
 

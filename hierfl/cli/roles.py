@@ -24,18 +24,10 @@ from hierfl.cli.options import (
     Stay,
     checked_address,
 )
-from hierfl.cli.parts import (
-    be_node,
-    claimed,
-    configure_torch,
-    listening,
-    node_configuration,
-    shown_pause,
-    watched,
-)
+from hierfl.cli.parts import be_node, claimed, configuration, listening, shown_pause, watched
 from hierfl.cli.repeating import one_process_per_run, repeated, run_again
 from hierfl.errors import ConfigError, NoParent, RunIsOver
-from hierfl.process.flower_log import quiet_flower
+from hierfl.learning.torch_settings import configure_torch
 
 if TYPE_CHECKING:
     from hierfl.config import Config
@@ -72,7 +64,8 @@ def cloud(
     from hierfl.runs.repeated import NextRun, model_of
     from hierfl.tls.policy import wait_until_valid
 
-    config = node_configuration(topology, sets)
+    be_node()
+    config = configuration(topology, sets)
     if name != CLOUD:
         raise ConfigError(
             "--name", f"the cloud's name is {CLOUD}, not {name!r}",
@@ -139,7 +132,8 @@ def edge(
 
     Example: hierfl edge topology.yaml --name east
     """
-    config = node_configuration(topology, sets)
+    be_node()
+    config = configuration(topology, sets)
     folder, has_told = state_folder(config, state), config.app is not None
     with _repeated(config, [name], folder, launched) as waits:
         from hierfl.config.folder import MODEL
@@ -185,7 +179,8 @@ def device(
     """
     from hierfl.config.hosts import devices_of
 
-    config = node_configuration(topology, sets)
+    be_node()
+    config = configuration(topology, sets)
     devices = devices_of(config, names)
     if len(devices) > 1 and (bench or config.app is not None):
         raise ConfigError(
@@ -237,7 +232,6 @@ def join(
     Example: hierfl join 192.0.2.2:9400 --name kitchen --edge garden --certs certs
     """
     be_node()
-    quiet_flower()
     from hierfl.clients import joining
 
     config, place = joining.join(address, name, edge, certs, sets)
@@ -318,15 +312,13 @@ def logged(config: Config, name: str) -> Iterator[None]:
     Raises:
         ConfigError: if the topology has no such node, or no port for its parent.
     """
-    from hierfl.config import CLOUD
     from hierfl.config.addresses import split
 
     role, parent = config.tree.roles.get(name), config.tree.parent_of(name)
     address = config.address_of(parent)
     if split(address)[1] == 0:
-        key = "cloud" if parent == CLOUD else config.tree.find(parent).key
         raise ConfigError(
-            f"{key}.address",
+            f"{config.tree.key_of(parent)}.address",
             f"{name} cannot find {parent} at {address}, because port 0 means any free port",
             'Choose a port, as in "127.0.0.1:4701", or start all nodes with `hierfl run`.',
         )

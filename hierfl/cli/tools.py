@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from hierfl.cli.options import Required, Sets
+from hierfl.cli.options import Required, Sets, out_option
 from hierfl.cli.parts import configuration
 from hierfl.process.flower_log import quiet_flower
 
@@ -18,7 +18,7 @@ data = typer.Typer(help="Download data sets.", no_args_is_help=True)
 
 def certs(
     topology: Required,
-    out: Annotated[Path, typer.Option("--out", "-o", help="The folder of the certificates.")],
+    out: Annotated[Path, out_option("The folder of the certificates.")],
     sets: Sets = [],  # noqa: B006
     days: Annotated[
         int, typer.Option(min=1, max=3650, help="Days for which the nodes' certificates are valid.")

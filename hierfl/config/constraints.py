@@ -56,9 +56,8 @@ def check_least(tree: Tree, participation: float) -> None:
     """No node needs more children than it has, and none waits for devices that never join."""
     for name, least in tree.least.items():
         if least > (count := len(tree.children[name])):
-            key = CLOUD if name == CLOUD else tree.find(name).key
             below = "devices" if name in tree.clusters else "edges"
-            raise wrong(f"{key}.least: should not be more than its {count} {below}")
+            raise wrong(f"{tree.key_of(name)}.least: should not be more than its {count} {below}")
         if name in tree.clusters and participation < 1:
             raise wrong(
                 f"algorithm.participation: should be 1: the devices of {name} may join and leave, "

@@ -146,6 +146,10 @@ class Tree:
             raise no_such("edge", name, [one.node.name for one in self.inner])
         return found
 
+    def key_of(self, parent: str) -> str:
+        """Return the dotted key of the section of the cloud, of a region or of an edge."""
+        return CLOUD if parent == CLOUD else self.find(parent).key
+
     def tier_of(self, name: str) -> Literal["device", "edge", "region"]:
         """Return the tier of a node below the cloud."""
         if self.roles[name] == "device":

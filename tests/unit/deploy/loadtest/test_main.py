@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.deploy.loadtest.figures import Figures
-from hierfl.deploy.loadtest.load import Load, asked
+from hierfl.deploy.loadtest.load import Kill, Load
 from hierfl.deploy.loadtest.main import loadtest
 from hierfl.deploy.loadtest.shown import show
 from hierfl.errors import ConfigError
@@ -35,7 +35,7 @@ def test_the_table_says_what_saturates_first() -> None:
 
 
 @pytest.mark.parametrize(
-    "load", [asked(1, 2, 100, 1, None), Load(1_000_000), asked(2, 1, 100, 1, "edge-0@9")]
+    "load", [Load(1, 2, 100, 1), Load(1_000_000), Load(2, 1, 100, 1, Kill("edge-0", 9))]
 )
 def test_what_is_refused_leaves_nothing_behind(load: Load, tmp_path: Path) -> None:
     with pytest.raises(ConfigError):
