@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Sequence
 from typing import Literal
 
@@ -19,8 +18,6 @@ def require() -> None:
     Raises:
         ConfigError: if they cannot, on this machine or by this user.
     """
-    if sys.platform != "linux":
-        raise ConfigError("--testbed", f"network namespaces require Linux; this is {sys.platform}")
     for program in ("ip", "tc"):
         if shutil.which(program) is None:
             hint = "Install iproute2 (Debian: `apt install iproute2`)."

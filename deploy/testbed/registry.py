@@ -46,23 +46,21 @@ def testbed_name(launcher: int | str) -> str:
 def _remove(launcher: int | str) -> None:
     """Kill all processes in the namespaces of a launcher, and remove the namespaces."""
     names = [place.name for place in NAMESPACES.glob(f"{testbed_name(launcher)}[-.]*")]
-    for pid in inside(names):
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+    kill_inside(names)
     for name in names:
         subprocess.run(
             ["ip", "netns", "delete", name], stderr=subprocess.DEVNULL, start_new_session=True
         )
 
 
-def inside(namespaces: list[str]) -> Iterator[int]:
-    """Yield the processes in these namespaces."""
+def kill_inside(namespaces: list[str]) -> None:
+    """Kill the processes in these namespaces."""
     inodes = {f"net:[{(NAMESPACES / name).stat().st_ino}]" for name in namespaces}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with suppress(OSError):
                 if os.readlink(entry / "ns" / "net") in inodes:
-                    yield int(entry.name)
+                    os.kill(int(entry.name), signal.SIGKILL)
 
 
 @contextmanager
@@ -98,7 +96,7 @@ def sweep() -> None:
     try:
         FOLDER.mkdir(parents=True, exist_ok=True, mode=0o755)
         for file in FOLDER.glob("*.json"):
-            with suppress(BlockingIOError, FileNotFoundError), _opened(file) as handle:
+            with suppress(BlockingIOError, FileNotFoundError), file.open("r+b") as handle:
                 fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 _remove(file.stem)
                 file.unlink()
@@ -110,22 +108,9 @@ def running() -> list[Record]:
     """Return the testbeds whose launcher is running."""
     found = []
     for file in sorted(FOLDER.glob("*.json")):
-        with suppress(FileNotFoundError), _opened(file) as handle:
+        with suppress(FileNotFoundError), file.open("r+b") as handle:
             try:
                 fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                found.append(_read(handle))
+                found.append(Record(**json.load(handle)))
     return found
-
-
-@contextmanager
-def _opened(file: Path) -> Iterator[int]:
-    handle = os.open(file, os.O_RDWR)
-    try:
-        yield handle
-    finally:
-        os.close(handle)
-
-
-def _read(handle: int) -> Record:
-    return Record(**json.loads(os.pread(handle, 1 << 24, 0)))

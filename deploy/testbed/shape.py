@@ -5,10 +5,12 @@ Each end limits what it sends: `up` at the node, `down` at the switch's port.
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from hierfl.config import Link
 from hierfl.config.quantities import bits_per_second, microseconds
 from hierfl.deploy.testbed.iproute import Refused, batch
-from hierfl.deploy.testbed.topology import Wire, Wiring
+from hierfl.deploy.testbed.topology import Wiring
 from hierfl.errors import ConfigError
 from hierfl.planning.transit import burst
 
@@ -24,23 +26,14 @@ def shape(wiring: Wiring) -> None:
     Raises:
         ConfigError: if the kernel lacks a queueing discipline.
     """
-    ends = [
-        (namespace, disciplines(device, rate, wire.link))
-        for wire in wiring.wires
-        for namespace, device, rate in _ends(wiring, wire)
-    ]
-    for namespace in dict.fromkeys(namespace for namespace, _ in ends):
-        commands = [command for where, some in ends if where == namespace for command in some]
+    inside: defaultdict[str, list[str]] = defaultdict(list)
+    namespaces = wiring.namespaces
+    for wire in wiring.wires:
+        inside[namespaces[wire.node]] += disciplines(wire.interface, wire.link.up, wire.link)
+        inside[wiring.switch] += disciplines(wire.port, wire.link.down, wire.link)
+    for namespace, commands in inside.items():
         if commands:
             _apply(namespace, commands)
-
-
-def _ends(wiring: Wiring, wire: Wire) -> list[tuple[str, str, str | None]]:
-    """Return (namespace, interface, rate at which it sends) of both ends."""
-    return [
-        (wiring.namespaces[wire.node], wire.interface, wire.link.up),
-        (wiring.switch, wire.port, wire.link.down),
-    ]
 
 
 def disciplines(device: str, rate: str | None, link: Link) -> list[str]:

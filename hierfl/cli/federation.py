@@ -130,10 +130,9 @@ def _launch(
     launch: Callable[..., None] = run_local
     actions = None
     if testbed:
-        from hierfl.deploy.testbed.build import run_testbed
-        from hierfl.deploy.testbed.controls import Controls
+        from hierfl.deploy.testbed import build, link_control
 
-        launch, actions = run_testbed, Controls(config).actions if controls else None
+        launch, actions = build.run_testbed, link_control.actions(config) if controls else None
     with shown(config, folder, endpoint, actions) if endpoint else nullcontext() as view:
         if config.app is not None:
             from hierfl.deploy.stock_app.app import app_of
