@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from hierfl.errors import escaped
+from hierfl.errors import HierflError, escaped
 
 Grade = Literal["ok", "warning", "failure"]
 
@@ -49,3 +49,8 @@ def warning(what: str, text: str, remedy: str) -> Finding:
 def failure(what: str, text: str, remedy: str) -> Finding:
     """Return a finding about a problem that prevents a node from running."""
     return Finding("failure", what, text, remedy)
+
+
+def failed(what: str, error: HierflError, remedy: str = "") -> Finding:
+    """Return the error with which a node would end as a finding; its hint replaces `remedy`."""
+    return failure(what, f"{error.message}.", error.hint or remedy)

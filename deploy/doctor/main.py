@@ -9,7 +9,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import split
 from hierfl.config.hosts import nodes_in
 from hierfl.deploy.doctor import network, stock_app, tls
-from hierfl.deploy.doctor.finding import Finding, failure
+from hierfl.deploy.doctor.finding import Finding, failed, failure
 from hierfl.deploy.doctor.versions import versions
 from hierfl.deploy.launcher.local import shared_hosts
 from hierfl.errors import ConfigError, pip_install
@@ -109,7 +109,7 @@ def _tree(config: Config) -> Iterator[Finding]:
             try:
                 ports.fix(key, address)
             except ConfigError as error:
-                yield failure(f"port {number}", f"{error.message}.", error.hint or "")
+                yield failed(f"port {number}", error)
             else:
                 yield network.port(place, key, address)
     certs = config.security.certs

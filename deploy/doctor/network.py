@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Mapping
+from contextlib import suppress
 from ipaddress import ip_address
 
 from hierfl.config.addresses import split
@@ -27,7 +28,8 @@ def name(host: str, listens: bool) -> Finding | None:
         host: a host name or an address.
         listens: whether a node on this machine listens there for other machines.
     """
-    if _is_address(host):
+    with suppress(ValueError):
+        ip_address(host)
         return None
     what = f"name {host}"
     try:
@@ -64,7 +66,7 @@ def proxies(environment: Mapping[str, str]) -> Finding | None:
 
 def is_here(host: str) -> bool:
     """Return whether a node on this machine can listen at a host."""
-    return isinstance(_bind(host, 0), int)
+    return _bind(host, 0) is None
 
 
 def port(node: str, key: str, address: str) -> Finding:
@@ -78,10 +80,9 @@ def port(node: str, key: str, address: str) -> Finding:
             "know it.",
             f"Give {key} a port.",
         )
-    result = _bind(host, number)
-    if isinstance(result, int):
+    if (error := _bind(host, number)) is None:
         return ok(what, f"is free for {node} at {host}")
-    match result.errno:
+    match error.errno:
         case errno.EADDRINUSE:
             text = f"is in use at {host}."
             remedy = (
@@ -95,7 +96,7 @@ def port(node: str, key: str, address: str) -> Finding:
             text = f"only root may listen at port {number}."
             remedy = f"Give {key} a port above 1023."
         case _:
-            text = f"{node} cannot listen at {address}: {result.strerror}."
+            text = f"{node} cannot listen at {address}: {error.strerror}."
             remedy = f"Correct {key}."
     return failure(what, text, remedy)
 
@@ -125,16 +126,8 @@ def way(parent: str, key: str, address: str) -> Finding:
     return failure(what, text, remedy)
 
 
-def _is_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
-def _bind(host: str, number: int) -> int | OSError:
-    """Bind as a node's server would; return the port or the error."""
+def _bind(host: str, number: int) -> OSError | None:
+    """Bind as a node's server would; return the error, if there is one."""
     try:
         family, kind, protocol, _, place = socket.getaddrinfo(
             host, number, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
@@ -142,6 +135,6 @@ def _bind(host: str, number: int) -> int | OSError:
         with socket.socket(family, kind, protocol) as tried:
             tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             tried.bind(place)
-            return int(tried.getsockname()[1])
     except OSError as error:
         return error
+    return None

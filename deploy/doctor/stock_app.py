@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from hierfl.config import Config
-from hierfl.deploy.doctor.finding import Finding, failure, ok, warning
+from hierfl.deploy.doctor.finding import Finding, failed, ok, warning
 from hierfl.deploy.stock_app.app import app_of, fingerprint
 from hierfl.errors import ConfigError
 
@@ -16,7 +16,7 @@ def of(config: Config) -> Generator[Finding, None, str]:
         app = app_of(config)
         code = fingerprint(app.folder)
     except ConfigError as error:
-        yield failure("app", f"{error.message}.", error.hint or "See `hierfl docs flower-apps`.")
+        yield failed("app", error, "See `hierfl docs flower-apps`.")
         return ""
     if app.warnings:
         text = f"{'; '.join(app.warnings)}."

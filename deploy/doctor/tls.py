@@ -13,14 +13,14 @@ from hierfl.config import Config
 from hierfl.config.addresses import split
 from hierfl.config.digest import digest
 from hierfl.deploy.doctor import probe
-from hierfl.deploy.doctor.finding import Finding, failure, ok, warning
+from hierfl.deploy.doctor.finding import Finding, failed, failure, ok, warning
 from hierfl.deploy.doctor.network import REACH_S, way
 from hierfl.deploy.doctor.probe import Verdict
 from hierfl.errors import HierflError, LinkError
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.parent_options import proxy_to
-from hierfl.tls.identity import Identity, common_name, expiring
+from hierfl.tls.identity import Identity, common_name, expiring, is_issued_by
 from hierfl.tls.policy import identity, revocation_file, revocations
 from hierfl.tls.x509 import EARLY
 
@@ -34,17 +34,17 @@ def certificate(config: Config, node: str) -> Finding:
     try:
         mine = identity(config, node)
     except HierflError as error:
-        return failure(what, f"{error.message}.", error.hint or "")
+        return failed(what, error)
     if mine is None:
         return ok(what, "none: the topology allows plain text")
-    ends = load_pem_x509_certificate(mine.certificate).not_valid_after_utc
-    if soon := expiring(load_pem_x509_certificate(mine.certificate)):
+    own = load_pem_x509_certificate(mine.certificate)
+    if soon := expiring(own):
         return warning(
             what,
             f"the certificate {soon}.",
             "Renew it with `hierfl certs TOPOLOGY --out DIR --renew` and copy it here.",
         )
-    return ok(what, f"the certificate is valid until {ends:%Y-%m-%d}")
+    return ok(what, f"the certificate is valid until {own.not_valid_after_utc:%Y-%m-%d}")
 
 
 def revoked(config: Config) -> Finding | None:
@@ -56,7 +56,7 @@ def revoked(config: Config) -> Finding | None:
     try:
         listed = revocations(config)
     except LinkError as error:
-        return failure(what, f"{error.message}.", error.hint or "")
+        return failed(what, error)
     nodes = [name for name in config.tree.roles if listed is not None and listed.holds(name, None)]
     return ok(what, f"{file} excludes {', '.join(nodes[:20]) or 'single certificates'}")
 
@@ -147,26 +147,15 @@ def _stranger(mine: Identity | None, address: str) -> str:
     shown = _shown(mine, address)
     if shown is None:
         return "Set security.certs at both, and check that it is a hierfl node of this version."
-    authority = load_pem_x509_certificate(mine.ca)
-    of = "of this CA" if shown.issuer == authority.subject and _signed(shown, authority) else (
-        "of another CA"
-    )  # fmt: skip
+    of = (
+        "of this CA" if is_issued_by(shown, load_pem_x509_certificate(mine.ca)) else "of another CA"
+    )
     starts, ends = shown.not_valid_before_utc, shown.not_valid_after_utc
     return (
         f"It shows the certificate of {common_name(shown)!r}, {of}, valid from {starts:%Y-%m-%d} "
         f"to {ends:%Y-%m-%d}. Correct the address, or copy all certificates from the same DIR of "
         "`hierfl certs TOPOLOGY --out DIR`."
     )
-
-
-def _signed(shown: Certificate, authority: Certificate) -> bool:
-    from cryptography.exceptions import InvalidSignature
-
-    try:
-        shown.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
 
 
 def _shown(mine: Identity, address: str) -> Certificate | None:

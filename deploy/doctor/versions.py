@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Iterator
-from importlib.metadata import PackageNotFoundError, distribution, version
+from importlib.metadata import Distribution, PackageNotFoundError, distribution, version
 
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
@@ -27,42 +27,33 @@ def versions() -> Iterator[Finding]:
             "Install it with pip.",
         )
         return
-    needed = [Requirement(line) for line in own.requires or ()]
-    wanted = [_python(own.metadata["Requires-Python"] or "")]
-    wanted += [_package(need) for need in needed if not (need.marker and _is_extra(need))]
-    wrong = [finding for finding in wanted if finding is not None]
+    wrong = [*_unmet(own)]
     yield from wrong or [ok("versions", _installed())]
 
 
-def _is_extra(need: Requirement) -> bool:
-    return need.marker is not None and not need.marker.evaluate({"extra": ""})
+def _unmet(own: Distribution) -> Iterator[Finding]:
+    """Yield the requirements that are not met, without those of extras."""
+    python, wanted = platform.python_version(), own.metadata["Requires-Python"] or ""
+    if not SpecifierSet(wanted).contains(python, prereleases=True):
+        text = f"is {python}, and hierfl needs {wanted}."
+        yield failure("python", text, "Create its venv with another one.")
+    for need in map(Requirement, own.requires or ()):
+        if need.marker and not need.marker.evaluate({"extra": ""}):
+            continue
+        remedy = pip_install(str(need))
+        if (here := _version(need.name)) is None:
+            yield failure(need.name, "is not installed.", remedy)
+        elif not need.specifier.contains(here, prereleases=True):
+            yield failure(need.name, f"is {here}, and hierfl needs {need.specifier}.", remedy)
 
 
 def _installed() -> str:
-    there = [f"python {platform.python_version()} ({platform.machine()})"]
-    for name in NAMED:
-        try:
-            there.append(f"{name} {version(name)}")
-        except PackageNotFoundError:
-            continue
-    return ", ".join(there)
+    there = [f"{name} {here}" for name in NAMED if (here := _version(name))]
+    return ", ".join([f"python {platform.python_version()} ({platform.machine()})", *there])
 
 
-def _python(wanted: str) -> Finding | None:
-    here = platform.python_version()
-    if SpecifierSet(wanted).contains(here, prereleases=True):
-        return None
-    return failure(
-        "python", f"is {here}, and hierfl needs {wanted}.", "Create its venv with another one."
-    )
-
-
-def _package(need: Requirement) -> Finding | None:
-    remedy = pip_install(str(need))
+def _version(package: str) -> str | None:
     try:
-        here = version(need.name)
+        return version(package)
     except PackageNotFoundError:
-        return failure(need.name, "is not installed.", remedy)
-    if need.specifier.contains(here, prereleases=True):
         return None
-    return failure(need.name, f"is {here}, and hierfl needs {need.specifier}.", remedy)

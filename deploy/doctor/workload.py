@@ -6,10 +6,9 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from importlib import import_module
 from pathlib import Path
 
-from hierfl.algorithms.base import Algorithm, State
-from hierfl.config import Config, Role
+from hierfl.config import Config
 from hierfl.deploy.doctor import resources
-from hierfl.deploy.doctor.finding import Finding, failure, ok
+from hierfl.deploy.doctor.finding import Finding, failed, failure, ok
 from hierfl.errors import ConfigError, HierflError, pip_install
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.loaded import Loaded, known, load_data, share_out
@@ -20,7 +19,7 @@ from hierfl.learning.setup import model_for
 from hierfl.learning.sources import FORMS
 from hierfl.learning.torch_settings import configure_torch
 from hierfl.planning.describe import model_of
-from hierfl.planning.memory import MB, model_memory, process_memory
+from hierfl.planning.memory import MB, model_memory, process_memory, state_size
 from hierfl.planning.plan import make_plan
 from hierfl.process.resources import available_memory
 from hierfl.protocol.facts import merge
@@ -73,7 +72,7 @@ def processors(config: Config, nodes: Iterable[str]) -> Finding:
     try:
         found = {str(processor(config, node)) for node in nodes}
     except ConfigError as error:
-        return failure("processor", f"{error.message}.", error.hint or "")
+        return failed("processor", error)
     return ok("processor", ", ".join(sorted(found)))
 
 
@@ -102,7 +101,7 @@ def data(config: Config, nodes: Collection[str]) -> tuple[Finding, Loaded | None
         held = load_data(config)
         shares = share_out(config, held)
     except HierflError as error:
-        return failure(what, f"{error.message}.", error.hint or ""), None
+        return failed(what, error), None
     sizes = [len(shares[node]) for node in nodes if node in shares]
     text = f"{plural(len(held.held()), 'sample')} for training, "
     text += f"{len(held.test or ()):,} for evaluation"
@@ -177,19 +176,5 @@ def _data_needed(
 def disk_needed(config: Config, nodes: Iterable[str], model: FlatModel) -> int:
     """Return the bytes of the nodes' checkpoints, logs and results."""
     plan = make_plan(config, model.layout, model.buffer_layout.d)
-    algorithm, roles = plan.algorithm, config.tree.roles
-    base = 4 * (model.layout.d + model.buffer_layout.d)
-    return ASIDE + sum(KEPT * (base + _size(_state(algorithm, roles[node]))) for node in nodes)
-
-
-def _state(algorithm: Algorithm, role: Role) -> State:
-    states = {
-        "cloud": algorithm.cloud_state,
-        "edge": algorithm.edge_state,
-        "device": algorithm.device_state,
-    }
-    return states[role]()
-
-
-def _size(state: State) -> int:
-    return sum(array.nbytes for array in state.values())
+    roles = config.tree.roles
+    return ASIDE + sum(KEPT * (plan.sizes.whole + state_size(plan, roles[node])) for node in nodes)

@@ -42,6 +42,17 @@ def process_memory(role: Role, forked: bool = False) -> int:
     return EDGE if role == "edge" else memory_with_torch() + LIBRARIES
 
 
+def state_size(plan: Plan, role: Role) -> int:
+    """Return the bytes of the algorithm's state at a node."""
+    algorithm = plan.algorithm
+    state = {
+        "cloud": algorithm.cloud_state,
+        "edge": algorithm.edge_state,
+        "device": algorithm.device_state,
+    }[role]()
+    return sum(array.nbytes for array in state.values())
+
+
 def model_memory(plan: Plan, role: Role, children: int = 1) -> int:
     """Return the bytes that a node needs for its model at the peak, besides its process and data.
 
@@ -51,12 +62,6 @@ def model_memory(plan: Plan, role: Role, children: int = 1) -> int:
         children: the number of its devices or edges; 1 for a device.
     """
     algorithm, sizes = plan.algorithm, plan.sizes
-    state = {
-        "cloud": algorithm.cloud_state,
-        "edge": algorithm.edge_state,
-        "device": algorithm.device_state,
-    }[role]()
-    held = sum(array.nbytes for array in state.values())
     report = algorithm.report_size(children) + sizes.buffers
     if role == "cloud":
         messages = children * (report + sizes.downlink)
@@ -66,4 +71,4 @@ def model_memory(plan: Plan, role: Role, children: int = 1) -> int:
         messages += report
     model = 4 * algorithm.layout.d + sizes.buffers
     connections = 0 if role == "device" else children * CHILD
-    return round(MODELS[role] * model + COPIES * (held + messages)) + connections
+    return round(MODELS[role] * model + COPIES * (state_size(plan, role) + messages)) + connections

@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -25,10 +24,10 @@ from hierfl.config.addresses import split
 from hierfl.config.types import NAME_PATTERN
 from hierfl.errors import ConfigError
 from hierfl.process.replace_file import replace_file
-from hierfl.tls.identity import CA
+from hierfl.tls.identity import CA, is_issued_by
 from hierfl.tls.policy import revocation_file_of
 from hierfl.tls.revocation import append
-from hierfl.tls.x509 import CHILD, PARENT, issue, issue_ca
+from hierfl.tls.x509 import CHILD, PARENT, Node, issue, issue_ca
 
 DAYS = 365
 """Days for which a node's certificate is valid by default."""
@@ -52,16 +51,6 @@ class CertificateInfo:
     name: str
     until: datetime
     new: bool
-
-
-@dataclass(frozen=True)
-class _Node:
-    """The content of a node's certificate; a device has no hosts. For `parent` see `issue`."""
-
-    name: str
-    hosts: tuple[str, ...]
-    roles: tuple[x509.ObjectIdentifier, ...]
-    parent: str | None = None
 
 
 def make_certificates(
@@ -157,12 +146,16 @@ class _Maker:
         self._ca = _certificate(self._ca_file)
         self.authority = CertificateInfo(CA, self._ca.not_valid_after_utc, new)
 
-    def certify(self, node: _Node, renew: bool) -> CertificateInfo:
+    def certify(self, node: Node, renew: bool) -> CertificateInfo:
         """Create a node's certificate if there is none or if `renew` is set."""
         file = self._folder / f"{node.name}.crt"
         if file.exists() and not renew:
             old = _certificate(file)
-            self._refuse_foreign(file, old)
+            if not is_issued_by(old, self._ca):
+                hint = "Use --renew to replace it, or an empty --out."
+                raise ConfigError(
+                    "--out", f"{file} was not issued by the CA in {self._ca_file}", hint
+                )
             return CertificateInfo(node.name, old.not_valid_after_utc, new=False)
         if self._end > self._ca.not_valid_after_utc:
             raise ConfigError(
@@ -177,10 +170,7 @@ class _Maker:
         public = _certificate(file).public_key() if elsewhere else _key(kept).public_key()
         if CHILD in node.roles and not elsewhere and not kept.with_suffix(".ssh").exists():
             _put_ssh(kept)
-        life = self._start, self._end
-        made = issue(
-            self._ca, ca_key, node.name, node.hosts, node.roles, public, *life, node.parent
-        )
+        made = issue(self._ca, ca_key, node, public, self._start, self._end)
         _put(file, made)
         return CertificateInfo(node.name, made.not_valid_after_utc, new=True)
 
@@ -203,28 +193,18 @@ class _Maker:
             raise ConfigError("--out", f"{file} does not belong to {self._ca_file}")
         return key
 
-    def _refuse_foreign(self, file: Path, certificate: x509.Certificate) -> None:
-        try:
-            certificate.verify_directly_issued_by(self._ca)
-        except (ValueError, TypeError, InvalidSignature):
-            hint = "Use --renew to replace it, or an empty --out."
-            raise ConfigError(
-                "--out", f"{file} was not issued by the CA in {self._ca_file}", hint
-            ) from None
 
-
-def _nodes(config: Config) -> Iterator[_Node]:
-    yield _Node(CLOUD, (_host(config.cloud.address),), (PARENT,))
+def _nodes(config: Config) -> Iterator[Node]:
+    yield Node(CLOUD, split(config.cloud.address)[0], (PARENT,))
     for *_, edge in config.tree.inner:
         if edge.is_device:
-            yield _Node(edge.name, (), (CHILD,))
-            continue
-        yield _Node(edge.name, (_host(edge.address),), (PARENT, CHILD))
-        for device in edge.devices:
-            yield _Node(device, (), (CHILD,))
+            yield Node(edge.name)
+        else:
+            yield Node(edge.name, split(edge.address)[0], (PARENT, CHILD))
+        yield from map(Node, edge.devices)
 
 
-def _new_device(config: Config, text: str) -> _Node:
+def _new_device(config: Config, text: str) -> Node:
     edge, _, name = text.partition("/")
     if not re.fullmatch(NAME_PATTERN, name):
         raise ConfigError("--add", f"expected EDGE/NAME, got {text!r}", "For example garden/pi-7.")
@@ -234,14 +214,10 @@ def _new_device(config: Config, text: str) -> _Node:
             f"new devices cannot join {edge!r}",
             "Name an edge with `devices: any` or `least` in the topology.",
         )
-    return _Node(name, (), (CHILD,), edge)
+    return Node(name, parent=edge)
 
 
-def _host(address: str) -> str:
-    return split(address)[0]
-
-
-def _refuse_names(nodes: list[_Node]) -> None:
+def _refuse_names(nodes: list[Node]) -> None:
     """Refuse names that TLS does not distinguish from another name or an address.
 
     TLS ignores case and a trailing dot. The name of the CA's files is refused too.

@@ -196,7 +196,6 @@ def _read(file: Path) -> bytes:
 
 
 def _check(mine: Identity, folder: Path, now: datetime) -> None:
-    from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     own, ca = folder / f"{mine.name}.crt", folder / f"{CA}.crt"
@@ -209,10 +208,8 @@ def _check(mine: Identity, folder: Path, now: datetime) -> None:
         raise _invalid(f"{own.with_suffix('.key')} does not belong to {own}")
     if (stated := common_name(certificate)) != mine.name:
         raise _invalid(f"{own} is the certificate of {stated!r}")
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
-        raise _invalid(f"{own} was not issued by the CA in {ca}") from None
+    if not is_issued_by(certificate, issuer):
+        raise _invalid(f"{own} was not issued by the CA in {ca}")
     for file, one in ((own, certificate), (ca, issuer)):
         _check_time(file, one, now)
 
@@ -236,6 +233,17 @@ def _parse(data: bytes, file: Path) -> Certificate:
         return load_pem_x509_certificate(data)
     except ValueError as error:
         raise _invalid(f"{file} has no certificate: {error}") from None
+
+
+def is_issued_by(certificate: Certificate, authority: Certificate) -> bool:
+    """Return whether a CA has signed a certificate."""
+    from cryptography.exceptions import InvalidSignature
+
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
 
 
 def common_name(certificate: Certificate) -> str:

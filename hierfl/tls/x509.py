@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from ipaddress import ip_address
 
@@ -23,6 +23,23 @@ FEWEST_DIGITS = 32
 
 PARENT, CHILD = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 """Roles of a node: a parent listens, a child connects."""
+
+
+@dataclass(frozen=True)
+class Node:
+    """The content of a node's certificate.
+
+    Attributes:
+        name: the node's name in the topology.
+        host: the host name or address at which it listens; "": it is a device.
+        roles: PARENT, CHILD or both.
+        parent: the parent at which a node that is not in the topology may join; None: it is in it.
+    """
+
+    name: str
+    host: str = ""
+    roles: tuple[x509.ObjectIdentifier, ...] = (CHILD,)
+    parent: str | None = None
 
 
 def issue_ca(
@@ -48,39 +65,26 @@ def issue_ca(
 def issue(
     ca: x509.Certificate,
     ca_key: EllipticCurvePrivateKey,
-    name: str,
-    hosts: Sequence[str],
-    roles: Sequence[x509.ObjectIdentifier],
+    node: Node,
     key: CertificatePublicKeyTypes,
     now: datetime,
     end: datetime,
-    parent: str | None = None,
 ) -> x509.Certificate:
-    """Return a node's certificate.
-
-    Args:
-        ca: the CA's certificate.
-        ca_key: its key.
-        name: the node's name in the topology.
-        hosts: the node's host names or addresses.
-        roles: PARENT, CHILD or both.
-        key: the node's public key.
-        now: the time of creation.
-        end: the end of its validity.
-        parent: the parent at which a node that is not in the topology may join; None: it is in it.
-    """
-    attributes = [x509.NameAttribute(NameOID.COMMON_NAME, name)]
-    if parent is not None:
-        attributes.append(x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, parent))
+    """Return a node's certificate for its public key, signed by the CA, valid from now to `end`."""
+    attributes = [x509.NameAttribute(NameOID.COMMON_NAME, node.name)]
+    if node.parent is not None:
+        attributes.append(x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, node.parent))
     subject = x509.Name(attributes)
-    names = [x509.DNSName(name), *(_general(host) for host in hosts if host != name)]
+    names: list[x509.GeneralName] = [x509.DNSName(node.name)]
+    if node.host not in ("", node.name):
+        names.append(_general(node.host))
     issuer = ca.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     authority = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer)
     return (
         _builder(subject, ca.subject, key, now, end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(ca=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(roles), critical=True)
+        .add_extension(x509.ExtendedKeyUsage(node.roles), critical=True)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(authority, critical=False)
