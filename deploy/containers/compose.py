@@ -10,17 +10,17 @@ import hashlib
 import os
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import yaml
 
-from hierfl.config import CLOUD, Config, Security, load_config
+from hierfl.config import CLOUD, Config, Role, Security, load_config
 from hierfl.config.addresses import is_address, split
+from hierfl.config.dotted import changed
 from hierfl.config.folder import as_written
-from hierfl.config.hosts import nodes_in
+from hierfl.config.hosts import nodes_in, processes_of
 from hierfl.config.own_files import OwnCode, own_code
 from hierfl.config.yaml_dialect import Dumper
 from hierfl.deploy.stock_app.app import app_of
@@ -51,25 +51,6 @@ HEADER = """\
 """
 
 
-@dataclass(frozen=True)
-class Node:
-    """One container.
-
-    Attributes:
-        role: the command that it runs: cloud, edge or device.
-        name: the node's name, which is its host name.
-        networks: its networks, by the parent's name.
-        sets: addresses, as keys of the topology.
-        data: whether it reads the data set.
-    """
-
-    role: str
-    name: str
-    networks: tuple[str, ...]
-    sets: Mapping[str, str]
-    data: bool
-
-
 def compose(topology: Path, sets: Sequence[str], page: str | None = None) -> str:
     """Return the compose file of a topology.
 
@@ -82,16 +63,17 @@ def compose(topology: Path, sets: Sequence[str], page: str | None = None) -> str
         ConfigError: if the topology or the address is wrong.
     """
     config = load_config(topology, sets)
-    resolve(
-        config.model_copy(update={"security": Security(insecure=True)})
-    )  # certificates are mounted below
+    resolve(changed(config, {"security": Security(insecure=True)}))  # certificates are mounted
     if config.app is not None:
         app_of(config)  # what Flower would refuse is not mounted
-    everybody, code = list(nodes(config)), own_code(config)
+    everybody, code = containers(config), own_code(config)
     tree: dict[str, Any] = {
-        "services": {node.name: _service(node, config, topology, sets, code) for node in everybody},
+        "services": {
+            name: _service(name, role, config, topology, sets, code)
+            for name, role in everybody.items()
+        },
         "networks": {name: {"internal": True} for name in config.tree.children},
-        "volumes": {f"{node.name}-state": {} for node in everybody},
+        "volumes": {f"{name}-state": {} for name in everybody},
     }
     mounts = [mount for service in tree["services"].values() for mount in service["volumes"]]
     if any(mount.startswith(f"${{HIERFL_DATA:-{DATA_VOLUME}}}:") for mount in mounts):
@@ -133,37 +115,33 @@ def _publish(tree: dict[str, Any], page: str) -> None:
     tree["networks"][PAGE_NETWORK] = {}
 
 
-def nodes(config: Config) -> Iterator[Node]:
-    """Return the containers of a topology, parents before children."""
-    here = f"0.0.0.0:{PORT}"
-    root = config.data_root(CLOUD)
-    evaluates = config.data.partition.kind != "own" or (root is not None and root.is_dir())
-    evaluates = evaluates and config.app is None  # an app loads its own data
-    yield Node("cloud", CLOUD, (CLOUD,), {"cloud.address": here}, data=evaluates)
-    keys, apart = {CLOUD: "cloud.address"}, config.tree.later.union(*config.hosts.values())
-    for place, parent, _, edge in config.tree.inner:
-        key = keys[edge.name] = f"{place}.address"
-        if edge.name in apart:
-            continue
-        if edge.is_device:
-            found = {keys[parent]: f"{parent}:{PORT}"}
-            yield Node("device", edge.name, (parent,), found, data=False)
-            continue
-        own = {keys[parent]: f"{parent}:{PORT}", key: here}
-        yield Node("edge", edge.name, (parent, edge.name), own, data=False)
-        for device in (name for name in edge.devices if name not in apart):
-            found = {key: f"{edge.name}:{PORT}"}
-            yield Node("device", device, (edge.name,), found, data=config.app is None)
-    for name, devices in config.hosts.items():
-        parents = tuple(dict.fromkeys(map(config.tree.parent_of, devices)))
-        found = {keys[parent]: f"{parent}:{PORT}" for parent in parents}
-        yield Node("device", name, parents, found, data=True)
+def containers(config: Config) -> dict[str, Role]:
+    """Return the role of each container by its name, which is its host name; parents first."""
+    roles = processes_of(config)
+    return {name: roles[name] for name in (*config.tree.names, *config.hosts) if name in roles}
+
+
+def _reads_data(config: Config, role: Role) -> bool:
+    """Return whether a container needs a folder of data."""
+    if role == "edge" or config.app is not None:  # an app loads its own data
+        return False
+    if role == "cloud" and config.data.is_own:
+        return (root := config.data_root(CLOUD)) is not None and root.is_dir()
+    return bool(config.data.root) or config.data.dataset.name != "digits"
 
 
 def _service(
-    node: Node, config: Config, topology: Path, sets: Sequence[str], code: OwnCode
+    node: str, role: Role, config: Config, topology: Path, sets: Sequence[str], code: OwnCode
 ) -> dict[str, Any]:
-    own, names = dict(node.sets), nodes_in(config, node.name)
+    names = nodes_in(config, node)
+    reached = (
+        {} if role == "cloud" else {parent: parent for parent in map(config.tree.parent_of, names)}
+    )
+    if role != "device":
+        reached[node] = "0.0.0.0"
+    own = {
+        f"{config.tree.key_of(name)}.address": f"{host}:{PORT}" for name, host in reached.items()
+    }
     mounts = [f"{_source(topology)}:/topology.yaml:ro"]
     if not config.security.insecure:
         own["security.certs"] = "/certs"
@@ -173,15 +151,15 @@ def _service(
             f"{_source(_from_here(config, certs / file))}:/certs/{file}:ro"
             for file in ("ca.crt", *held)
         ]
-        if node.role != "device":
+        if role != "device":
             revoked = _with_folder(config.security.revoked or certs / FILE)
             mounts.append(f"{_source(_from_here(config, revoked))}:/certs/{FILE}:ro")
         if config.security.revoked is not None:
             own["security.revoked"] = f"/certs/{FILE}"
-    if node.role == "cloud" and config.start_from is not None:
+    if role == "cloud" and config.start_from is not None:
         own["start_from"] = START
         mounts.append(f"{_source(_from_here(config, config.start_from))}:{START}:ro")
-    if node.data and (config.data.root or config.data.dataset.name != "digits"):
+    if _reads_data(config, role):
         sources = {name: _data(config, name) for name in names}
         if len({*sources.values()}) == 1:
             own["data.root"] = "/data"
@@ -195,19 +173,19 @@ def _service(
         own["app.path"] = f"/code/{code.sources[0]}"
     here = Path(os.path.relpath(code.root))
     mounts += [f"{_source(here / source)}:/code/{source}:ro" for source in code.sources]
-    place = ["--out", f"/state/{config.name}"] if node.role == "cloud" else ["--state", "/state"]
-    command = [node.role, "/topology.yaml", "--name", node.name, *place]
+    place = ["--out", f"/state/{config.name}"] if role == "cloud" else ["--state", "/state"]
+    command = [role, "/topology.yaml", "--name", node, *place]
     for text in (*sets, *(f"{key}={value}" for key, value in own.items())):
         command += ["--set", text.replace("$", "$$")]  # compose would replace $NAME
     return {
         "image": "${HIERFL_IMAGE:-hierfl}",
-        "container_name": f"{_prefix(config.name)}-{node.name}",
+        "container_name": f"{_prefix(config.name)}-{node}",
         "command": _Line(command),
         "restart": f"on-failure:{RESTARTS}",
         "cap_drop": _Line(["ALL"]),
         "security_opt": _Line(SECURITY),
-        "networks": _Line(node.networks),
-        "volumes": [*mounts, f"{node.name}-state:/state"],
+        "networks": _Line(reached),
+        "volumes": [*mounts, f"{node}-state:/state"],
         **({"working_dir": "/code"} if code.sources else {}),
     }
 

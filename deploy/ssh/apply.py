@@ -14,9 +14,10 @@ from typing import Any
 
 import yaml
 
-from hierfl.deploy.ssh.desired_state import DesiredState
-from hierfl.deploy.ssh.facts import HostFacts, stamp, survey
-from hierfl.deploy.ssh.files import Entry, packed
+from hierfl.deploy.ssh.desired_state import DesiredState, folder_with
+from hierfl.deploy.ssh.facts import HostFacts, survey
+from hierfl.deploy.ssh.files import packed
+from hierfl.deploy.ssh.inventory import Paths
 from hierfl.deploy.ssh.package import Package
 from hierfl.deploy.ssh.ssh import Remote
 from hierfl.deploy.ssh.units import Unit
@@ -41,11 +42,15 @@ def apply(remote: Remote, needs: DesiredState, package: Package | None, say: Say
     """
     found = survey(remote, needs)
     _check(needs, found, say)
-    _make_user(remote, needs, found, say)
+    user, paths = needs.host.user, needs.host.paths
+    if needs.units and not found.user:
+        options = f"--system --no-create-home --home-dir {paths.state} --shell /usr/sbin/nologin"
+        remote.root(f"useradd {options} {user}")
+        say(f"user {user} created")
     changed = package is not None and found.package != package.fingerprint()
     if changed and package is not None:
-        say(f"installing {package.name} into {needs.host.paths.venv}")
-        remote.root(_install(needs, package), packed(_files(needs, package)))
+        say(f"installing {package.name} into {paths.venv}")
+        _install(remote, paths, package)
     files = _put(remote, needs, found, say)
     started = _restart(remote, needs, package, found, say)
     if not (changed or files or started):
@@ -53,7 +58,7 @@ def apply(remote: Remote, needs: DesiredState, package: Package | None, say: Say
 
 
 def _check(needs: DesiredState, found: HostFacts, say: Say) -> None:
-    if others := found.code - {needs.code}:
+    if others := found.code - {needs.host.paths.code}:
         other = PurePosixPath(min(others)).parent
         raise RunFailed(
             f"this machine has the units of a deployment in {other}",
@@ -87,11 +92,11 @@ def _other_federation(needs: DesiredState, found: HostFacts) -> str:
     entries = {entry.path: entry for entry in needs.entries}
     try:
         theirs = yaml.safe_load(found.topology)
-        ours = yaml.safe_load(entries[needs.topology].content or b"")
+        ours = yaml.safe_load(entries[needs.host.paths.topology].content or b"")
         is_renamed, has_other_nodes = theirs["name"] != ours["name"], _nodes(theirs) != _nodes(ours)
     except (yaml.YAMLError, KeyError, TypeError):  # it is missing or damaged, and is written anew
         return ""
-    ca = entries.get(f"{needs.certs}/{CA}.crt")
+    ca = entries.get(f"{needs.host.paths.certs}/{CA}.crt")
     has_other_ca = ca is not None and found.entries.get(ca.path, ca.state()) != ca.state()
     return str(theirs["name"]) if is_renamed + has_other_nodes + has_other_ca > 1 else ""
 
@@ -102,56 +107,37 @@ def _nodes(parent: Mapping[str, Any]) -> object:
     return parent.get("cloud", parent)["address"], parent.get("devices"), below
 
 
-def _make_user(remote: Remote, needs: DesiredState, found: HostFacts, say: Say) -> None:
-    if needs.units and not found.user:
-        user, state = needs.host.user, needs.host.paths.state
-        remote.root(
-            f"useradd --system --no-create-home --home-dir {state} --shell /usr/sbin/nologin {user}"
-        )
-        say(f"user {user} created")
-
-
 # -- the package ----------------------------------------------------------------------------------
 
 
-def _files(needs: DesiredState, package: Package) -> list[Entry]:
-    folder = _package_folder(needs)
-    return [
-        Entry(folder, 0o755, "root", None),
-        Entry(f"{folder}/{package.name}", 0o644, "root", package.wheel),
-        Entry(f"{folder}/constraints.txt", 0o644, "root", package.constraints),
-        Entry(
-            f"{folder}/requirements.txt", 0o644, "root", "\n".join(package.requirements).encode()
-        ),
-    ]
-
-
-def _install(needs: DesiredState, package: Package) -> str:
+def _install(remote: Remote, paths: Paths, package: Package) -> None:
     """Install all dependencies, then hierfl itself, even if its version has not changed.
 
     An interrupted call may still be running on the host, so this waits for its end. A venv without
     pip is completed: it was interrupted, its python3-venv was missing, or the
     machine has another version of Python now.
     """
-    venv, folder = needs.host.paths.venv, _package_folder(needs)
+    venv, folder = paths.venv, f"{paths.venv}/package"
+    files = {
+        package.name: package.wheel,
+        "constraints.txt": package.constraints,
+        "requirements.txt": "\n".join(package.requirements).encode(),
+    }
     pip = f"{venv}/bin/python -m pip install --quiet --disable-pip-version-check"
-    return f"""
+    script = f"""
 mkdir -p {venv}
 exec 9<{venv}
 flock 9
-rm -rf {folder} {stamp(needs)}
+rm -rf {folder} {paths.stamp}
 tar -xpf - -C /
 cd /
 export TMPDIR=/var/tmp  # Debian 13 has /tmp in memory, where PyTorch may not fit
 {venv}/bin/python -m pip --version >/dev/null 2>&1 || python3 -m venv {venv}
 {pip} -c {folder}/constraints.txt -r {folder}/requirements.txt {folder}/{package.name}
 {pip} --force-reinstall --no-deps {folder}/{package.name}
-echo {package.fingerprint()} > {stamp(needs)}
+echo {package.fingerprint()} > {paths.stamp}
 """
-
-
-def _package_folder(needs: DesiredState) -> str:
-    return f"{needs.host.paths.venv}/package"
+    remote.root(script, packed(folder_with(folder, files)))
 
 
 # -- files ----------------------------------------------------------------------------------------
@@ -173,7 +159,7 @@ def _put(remote: Remote, needs: DesiredState, found: HostFacts, say: Say) -> boo
     script += ["tar -xpf - -C /"] if files else []
     for unit in gone:
         script.append(f"systemctl disable --now {unit}.service")
-        script.append(f"rm {needs.started}/{unit}")
+        script.append(f"rm {needs.host.paths.started}/{unit}")
     script += [f"rm {shlex.quote(path)}" for path in extra]
     if script:
         remote.root("\n".join(script), packed(files))
@@ -192,12 +178,12 @@ def _hand_over(needs: DesiredState, found: HostFacts) -> list[str]:
     All units are stopped meanwhile, and lose their fingerprints, so that they are restarted. Other
     files in the folder, which may be a whole disk, keep their owners.
     """
-    state = needs.host.paths.state
+    state, started = needs.host.paths.state, needs.host.paths.started
     owner = found.entries.get(state, "").rpartition(" ")[2]
     if owner in ("", needs.host.user):
         return []
     found.started = dict.fromkeys(found.started, "")
-    stop = [f": > {needs.started}/{unit}\nsystemctl stop {unit}.service" for unit in found.started]
+    stop = [f": > {started}/{unit}\nsystemctl stop {unit}.service" for unit in found.started]
     written = [f"{state}/nodes", f"{state}/runs"]
     give = [f"if [ -d {one} ]; then chown -R {needs.host.user} {one}; fi" for one in written]
     return [*stop, *give]  # the folder itself comes last
@@ -231,7 +217,7 @@ def _restart(
             "systemctl daemon-reload\n"
             f"systemctl enable --quiet {unit.service}\n"
             f"systemctl restart {unit.service}\n"
-            f"echo {fingerprints[unit]} > {needs.started}/{unit.name}"
+            f"echo {fingerprints[unit]} > {needs.host.paths.started}/{unit.name}"
         )
         say(f"{unit.name} {'restarted' if unit.name in found.started else 'started'}")
     return due

@@ -14,15 +14,7 @@ from hierfl.config.folder import as_written
 from hierfl.deploy.ssh.files import Entry
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.deploy.ssh.package import Package
-from hierfl.deploy.ssh.units import (
-    ROLES,
-    Unit,
-    code_folder,
-    run_folder,
-    unit_file,
-    unit_text,
-    units_of,
-)
+from hierfl.deploy.ssh.units import Unit, run_folder, unit_file, unit_text, units_of
 from hierfl.tls.identity import CA
 from hierfl.tls.policy import identity, revocation_file
 from hierfl.tls.revocation import FILE
@@ -59,49 +51,19 @@ class DesiredState:
         """Whether a package is installed into a venv on the host."""
         return bool(self.units) and self.host.python is None
 
-    @property
-    def topology(self) -> str:
-        """The path of its topology."""
-        return f"{self.host.paths.config}/topology.yaml"
-
-    @property
-    def certs(self) -> str:
-        """The folder of its certificates."""
-        return certs_folder(self.host)
-
-    @property
-    def code(self) -> str:
-        """The folder of the user's own code."""
-        return code_folder(self.host)
-
-    @property
-    def started(self) -> str:
-        """The folder that holds the fingerprint with which each unit was started."""
-        return f"{self.host.paths.config}/started"
-
-    def strays(self) -> list[str]:
-        """Return the paths of unit files that the host should not have."""
-        own = {entry.path for entry in self.entries}
-        return [file for file in map(unit_file, ROLES) if file not in own]
-
     def fingerprint(self, unit: Unit, package: Package | None) -> str:
         """Return a hash of what a unit depends on; if it changes, the unit is restarted."""
-        of_unit = {
-            unit_file(unit.role), self.topology, f"{self.certs}/{CA}.crt",
-            *(f"{self.certs}/{name}.{kind}" for name in unit.identities for kind in ("crt", "key")),
-        }  # fmt: skip
+        paths = self.host.paths
+        of_unit = {unit_file(unit.role), paths.topology, f"{paths.certs}/{CA}.crt"}
+        for name in unit.identities:
+            of_unit |= {f"{paths.certs}/{name}.crt", f"{paths.certs}/{name}.key"}
         parts = [
             entry.path + entry.state()
             for entry in self.entries
-            if entry.path in of_unit or entry.path.startswith(f"{self.code}/")
+            if entry.path in of_unit or entry.path.startswith(f"{paths.code}/")
         ]
         parts.append("" if package is None else package.fingerprint())
         return hashlib.sha256("\n".join(parts).encode()).hexdigest()
-
-
-def certs_folder(host: Host) -> str:
-    """Return the folder of a host's certificates."""
-    return f"{host.paths.config}/certs"
 
 
 def needs(
@@ -127,9 +89,9 @@ def needs(
     texts = {unit.role: unit_text(unit.role, config, host, python) for unit in units}
     certificates, elsewhere = [], []
     if config.security.certs is not None:
-        certificates.append(Entry(certs_folder(host), 0o755, "root", None))
+        certificates.append(Entry(host.paths.certs, 0o755, "root", None))
         for file in _certificates(config, config.security.certs, units):
-            there = f"{certs_folder(host)}/{file.name}"
+            there = f"{host.paths.certs}/{file.name}"
             if not file.exists():
                 elsewhere.append(there)
             elif file.suffix == ".key":
@@ -138,17 +100,20 @@ def needs(
                 certificates.append(Entry(there, 0o644, "root", file.read_bytes()))
         revoked = revocation_file(config)
         if revoked is not None and revoked.exists() and any(u.role != "device" for u in units):
-            there = f"{certs_folder(host)}/{FILE}"  # read at each hello: no unit is restarted
+            there = f"{host.paths.certs}/{FILE}"  # read at each hello: no unit is restarted
             certificates.append(Entry(there, 0o644, "root", revoked.read_bytes()))
     paths, files = host.paths, {**(code or {})}
     if config.start_from is not None and _copies_model(config, host):
         files[MODEL] = config.start_from.read_bytes()
+    known = {} if topologies is None else topologies
+    if (key := (host.data, paths, _copies_model(config, host))) not in known:
+        known[key] = _topology(config, host)
     entries = [
         Entry(paths.config, 0o755, "root", None),
-        Entry(f"{paths.config}/started", 0o755, "root", None),
-        Entry(f"{paths.config}/topology.yaml", 0o644, "root", _topology(config, host, topologies)),
+        Entry(paths.started, 0o755, "root", None),
+        Entry(paths.topology, 0o644, "root", known[key]),
         *certificates,
-        *_code(code_folder(host), files),
+        *folder_with(paths.code, files),
         Entry(paths.state, 0o750, host.user, None),
         *(Entry(unit_file(role), 0o644, "root", text.encode()) for role, text in texts.items()),
     ]
@@ -156,8 +121,8 @@ def needs(
     return DesiredState(host, units, entries, elsewhere, python, runs)
 
 
-def _code(folder: str, files: Mapping[str, bytes]) -> Iterator[Entry]:
-    """Yield the user's own code, folders before what is in them."""
+def folder_with(folder: str, files: Mapping[str, bytes]) -> Iterator[Entry]:
+    """Yield a folder of root with files, by their paths in it; folders before what is in them."""
     folders = {parent for path in files for parent in PurePosixPath(path).parents}
     for parent in sorted({PurePosixPath(), *folders}):
         yield Entry(str(PurePosixPath(folder) / parent), 0o755, "root", None)
@@ -170,26 +135,18 @@ def _copies_model(config: Config, host: Host) -> bool:
     return CLOUD in host.nodes and config.start_from is not None and config.start_from.is_file()
 
 
-def _topology(config: Config, host: Host, known: Topologies | None) -> bytes:
+def _topology(config: Config, host: Host) -> bytes:
     """Return the topology file for a host; its paths are those of files there."""
-    known = {} if known is None else known
-    key = (host.data, host.paths, _copies_model(config, host))
-    if key not in known:
-        known[key] = _written(config, host)
-    return known[key]
-
-
-def _written(config: Config, host: Host) -> bytes:
     root = Path(host.data) if host.data else _there(as_written(config, config.data.root))
     state = Path(host.paths.state)  # relative paths start there; absolute ones stay
     start = _there(as_written(config, config.start_from))
     if start is not None:
-        start = Path(code_folder(host)) / MODEL if _copies_model(config, host) else state / start
+        start = Path(host.paths.code) / MODEL if _copies_model(config, host) else state / start
     paths = {"data.root": state / root if root else None, "start_from": start, "folder": None}
     if config.app is not None:
-        paths["app.path"] = Path(code_folder(host)) / config.app.path.resolve().name
+        paths["app.path"] = Path(host.paths.code) / config.app.path.resolve().name
     if config.security.certs is not None:
-        paths["security.certs"] = certs = Path(certs_folder(host))
+        paths["security.certs"] = certs = Path(host.paths.certs)
         paths["security.revoked"] = certs / FILE if config.security.revoked else None
     return changed(config, paths).to_yaml().encode()
 

@@ -84,15 +84,12 @@ def survey(remote: Remote, needs: DesiredState) -> HostFacts:
     return found
 
 
-def stamp(needs: DesiredState) -> str:
-    """Return the file with the fingerprint of the installed package."""
-    return f"{needs.host.paths.venv}/installed"
-
-
 def _script(needs: DesiredState) -> str:
     host, asked = needs.host, "import hierfl; print('python', hierfl.__version__)"
     python = "" if host.python is None else f"{host.python} -c {shlex.quote(asked)} || true"
     paths = " ".join(entry.path for entry in needs.entries)  # there may be thousands
+    own = {entry.path for entry in needs.entries}
+    strays = " ".join(file for file in map(unit_file, ROLES) if file not in own)
     return f"""
 cd /
 id -u {host.user} >/dev/null 2>&1 && echo user
@@ -100,20 +97,20 @@ if grep -qsw memory /sys/fs/cgroup/cgroup.controllers || grep -qs '^memory.*1$' 
 then echo limits_memory; fi
 {python}
 if {host.paths.venv}/bin/python -c 'import hierfl' 2>/dev/null; then
-  if [ -f {stamp(needs)} ]; then echo package $(cat {stamp(needs)}); fi
+  if [ -f {host.paths.stamp} ]; then echo package $(cat {host.paths.stamp}); fi
 fi
 echo {paths} | xargs sha256sum 2>/dev/null | sed 's/^/hash /'
 echo {paths} | xargs stat -L -c 'entry %a %U %n' 2>/dev/null || true
-find {needs.certs} {needs.code} -type f -printf 'held %p\\n' 2>/dev/null || true
+find {host.paths.certs} {host.paths.code} -type f -printf 'held %p\\n' 2>/dev/null || true
 for path in {" ".join(map(unit_file, ROLES))}; do
   if [ -f $path ]; then sed -n 's/^WorkingDirectory=/code /p' $path; fi
 done
-if [ -f {needs.topology} ]; then sed 's/^/topology /' {needs.topology}; fi
+if [ -f {host.paths.topology} ]; then sed 's/^/topology /' {host.paths.topology}; fi
 if [ -f {unit_file("cloud")} ]; then
   sed -n 's/^ExecStart=.* --out \\([^ ]*\\).*/runs \\1/p' {unit_file("cloud")}
 fi
-for path in {" ".join(needs.strays())}; do if [ -f $path ]; then echo stray $path; fi; done
-for path in {needs.started}/*; do
+for path in {strays}; do if [ -f $path ]; then echo stray $path; fi; done
+for path in {host.paths.started}/*; do
   if [ -f $path ]; then
     unit=${{path##*/}}
     echo started $(cat $path) $unit

@@ -16,7 +16,7 @@ from hierfl.config.own_files import own_code
 from hierfl.deploy.ssh.apply import Say, apply
 from hierfl.deploy.ssh.desired_state import DesiredState, Topologies, needs
 from hierfl.deploy.ssh.dry_run import shown, shown_units
-from hierfl.deploy.ssh.inventory import Hosts, nodes_of, read_hosts
+from hierfl.deploy.ssh.inventory import Hosts, read_hosts
 from hierfl.deploy.ssh.package import Package, package
 from hierfl.deploy.ssh.ssh import Remote
 from hierfl.deploy.ssh.systemctl import VERBS, absent_at_cloud, status
@@ -55,7 +55,7 @@ class Fleet:
         self._requirements = code.requirements
         self._remotes = [Remote(host, hosts.ssh_config, password) for host in hosts.hosts]
         placed = {node for one in self._needs for unit in one.units for node in unit.identities}
-        self._homeless = [node for node in nodes_of(config) if node not in placed]
+        self._homeless = [node for node in config.tree.names if node not in placed]
         self._installs = any(one.installs for one in self._needs)
 
     def show(self, wheel: Path | None, constraints: Path | None, units: bool) -> None:

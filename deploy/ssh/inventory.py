@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, cast
 
@@ -26,7 +25,7 @@ from hierfl.config.validators import refuse_duplicates, refuse_unknown, wrong
 _LEAST = "\nhosts:\n  - {name: hub, ssh: root@192.0.2.1, nodes: [cloud]}"
 
 
-def _like(pattern: str, words: str) -> Callable[[str], str]:
+def _like(pattern: str, words: str) -> AfterValidator:
     """Return a validator of strings; `words` describe what is expected."""
 
     def check(text: str) -> str:
@@ -34,34 +33,28 @@ def _like(pattern: str, words: str) -> Callable[[str], str]:
             raise wrong(f"should be {words}")
         return text
 
-    return check
+    return AfterValidator(check)
 
 
 There = Annotated[
     str,
     AfterValidator(lambda path: path.rstrip("/")),  # as shells complete it
-    AfterValidator(
-        _like(
-            r"(/(?!\.\.?(/|$))[A-Za-z0-9._+-]+)+",
-            "an absolute path on the host, of letters, digits and ._+- only",
-        )
+    _like(
+        r"(/(?!\.\.?(/|$))[A-Za-z0-9._+-]+)+",
+        "an absolute path on the host, of letters, digits and ._+- only",
     ),
 ]
 """A path on a host, without characters that a shell or systemd would interpret."""
 
 Target = Annotated[
     str,
-    AfterValidator(
-        _like(
-            r"(?!([^@/\s]*@)?([^:/\s]+|\[\S*\]):[0-9]+$)[A-Za-z0-9_\[]\S*",
-            "a destination for ssh: HOST or USER@HOST; its port is the key port",
-        )
+    _like(
+        r"(?!([^@/\s]*@)?([^:/\s]+|\[\S*\]):[0-9]+$)[A-Za-z0-9_\[]\S*",
+        "a destination for ssh: HOST or USER@HOST; its port is the key port",
     ),
 ]
-User = Annotated[str, AfterValidator(_like(r"[A-Za-z_][A-Za-z0-9_.-]{0,30}", "a user name"))]
-Memory = Annotated[
-    str, AfterValidator(_like(r"[0-9]+[KMGT]|infinity", "a size, for example 512M or 2G"))
-]
+User = Annotated[str, _like(r"[A-Za-z_][A-Za-z0-9_.-]{0,30}", "a user name")]
+Memory = Annotated[str, _like(r"[0-9]+[KMGT]|infinity", "a size, for example 512M or 2G")]
 
 
 class Paths(Part):
@@ -70,6 +63,31 @@ class Paths(Part):
     venv: There = "/opt/hierfl"
     config: There = "/etc/hierfl"
     state: There = "/var/lib/hierfl"
+
+    @property
+    def topology(self) -> str:
+        """The topology file."""
+        return f"{self.config}/topology.yaml"
+
+    @property
+    def certs(self) -> str:
+        """The folder of the certificates."""
+        return f"{self.config}/certs"
+
+    @property
+    def code(self) -> str:
+        """The folder of the user's own code, in which nodes run: imports look there last."""
+        return f"{self.config}/code"
+
+    @property
+    def started(self) -> str:
+        """The folder that holds the fingerprint with which each unit was started."""
+        return f"{self.config}/started"
+
+    @property
+    def stamp(self) -> str:
+        """The file with the fingerprint of the installed package."""
+        return f"{self.venv}/installed"
 
 
 class Host(Part):
@@ -131,7 +149,7 @@ class Hosts(Part):
             for k, node in enumerate(host.nodes)
         ]
         config = cast(Config, info.context)
-        refuse_unknown("node", placed, [*nodes_of(config), *config.hosts])
+        refuse_unknown("node", placed, [*config.tree.names, *config.hosts])
         refuse_duplicates(
             "node", [(key, node) for key, name in placed for node in nodes_in(config, name)]
         )
@@ -160,9 +178,3 @@ def read_hosts(path: Path, config: Config) -> Hosts:
     ]
     ssh_config = hosts.ssh_config and folder / hosts.ssh_config
     return hosts.model_copy(update={"ssh_config": ssh_config, "hosts": tuple(moved)})
-
-
-def nodes_of(config: Config) -> list[str]:
-    """Return the names of all nodes, each edge before its devices."""
-    inner = (node for *_, node in config.tree.inner)
-    return [CLOUD, *(name for node in inner for name in (node.name, *node.devices))]

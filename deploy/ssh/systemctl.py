@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from hierfl.deploy.ssh.apply import Say
 from hierfl.deploy.ssh.desired_state import DesiredState
@@ -15,15 +16,10 @@ LINES = 20
 """Lines shown of each node's log."""
 
 
-def start(remote: Remote, needs: DesiredState, say: Say) -> None:
-    """Start the units that are not running."""
-    _systemctl("start", remote, needs)
-    status(remote, needs, say)
-
-
-def stop(remote: Remote, needs: DesiredState, say: Say) -> None:
-    """Stop the units; they start again at the next boot."""
-    _systemctl("stop", remote, needs)
+def _turn(verb: str, remote: Remote, needs: DesiredState, say: Say) -> None:
+    """Start the units that are not running, or stop all; they start again at the next boot."""
+    if needs.units:
+        remote.root(f"systemctl {verb} {' '.join(unit.service for unit in needs.units)}")
     status(remote, needs, say)
 
 
@@ -78,11 +74,9 @@ def logs(remote: Remote, needs: DesiredState, say: Say) -> None:
             say(f"{unit.node}: {line}")
 
 
-def _systemctl(verb: str, remote: Remote, needs: DesiredState) -> None:
-    if needs.units:
-        remote.root(f"systemctl {verb} {' '.join(unit.service for unit in needs.units)}")
-
-
 VERBS: dict[str, Callable[[Remote, DesiredState, Say], None]] = {
-    "start": start, "stop": stop, "status": status, "logs": logs,
-}  # fmt: skip
+    "start": partial(_turn, "start"),
+    "stop": partial(_turn, "stop"),
+    "status": status,
+    "logs": logs,
+}

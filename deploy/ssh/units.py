@@ -49,11 +49,6 @@ def units_of(config: Config, host: Host) -> list[Unit]:
     return sorted(units, key=lambda unit: ROLES.index(unit.role))
 
 
-def code_folder(host: Host) -> str:
-    """Return the folder of the user's own code, in which nodes run: imports look there last."""
-    return f"{host.paths.config}/code"
-
-
 def unit_file(role: str) -> str:
     """Return the path of a role's unit."""
     return f"{UNITS}/hierfl-{role}{'' if role == 'cloud' else '@'}.service"
@@ -78,8 +73,7 @@ def unit_text(role: str, config: Config, host: Host, python: str) -> str:
     /proc because it reads the processor's features there. Nodes that may compute on a GPU see the
     machine's devices.
     """
-    paths = host.paths
-    topology, out = f"{paths.config}/topology.yaml", run_folder(config, host)
+    paths, out = host.paths, run_folder(config, host)
     if role == "cloud":
         what, place = "cloud", f"--out {out}" + (f" --page {host.page}" if host.page else "")
     else:
@@ -99,9 +93,9 @@ StartLimitIntervalSec=0
 [Service]
 Type=exec
 User={host.user}
-WorkingDirectory={code_folder(host)}
+WorkingDirectory={paths.code}
 Environment=PYTHONUNBUFFERED=1 HIERFL_DATA={paths.state}/data
-ExecStart={python} -P -m hierfl {role} {topology} {place}
+ExecStart={python} -P -m hierfl {role} {paths.topology} {place}
 Restart=on-failure
 RestartSec=5
 RestartPreventExitStatus=2

@@ -107,6 +107,11 @@ class Tree:
         inner: dict[str, Role] = dict.fromkeys(self.children, "edge")
         return {**inner, CLOUD: "cloud", **dict.fromkeys(self.devices, "device")}
 
+    @property
+    def names(self) -> list[str]:
+        """The names of all nodes, each edge before its devices."""
+        return [CLOUD, *(name for *_, node in self.inner for name in (node.name, *node.devices))]
+
     @cached_property
     def _parents(self) -> Mapping[str, str]:
         return {child: node for node, children in self.children.items() for child in children}

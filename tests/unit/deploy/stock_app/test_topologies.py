@@ -8,7 +8,7 @@ import pytest
 
 from hierfl.config import Config, load_config, make_config, read_config
 from hierfl.config.digest import digest
-from hierfl.deploy.containers.compose import nodes as containers
+from hierfl.deploy.containers.compose import containers
 from hierfl.deploy.doctor import stock_app
 from hierfl.deploy.stock_app.accelerate import topology
 from hierfl.deploy.stock_app.app import app_of, described, fingerprint, read_app
@@ -82,9 +82,7 @@ def test_without_edges_the_nodes_are_devices_of_the_cloud() -> None:
     assert made.tree.parent_of("node-1") == "cloud" and [*made.addresses()] == ["cloud.address"]
     assert read_config(made.to_yaml()) == made
     assert "edges:" not in described(made) and "node-1" in described(made)
-    assert [(node.role, node.name) for node in containers(made)][1:] == [
-        ("device", "node-0"), ("device", "node-1"),
-    ]  # fmt: skip
+    assert containers(made) == {"cloud": "cloud", "node-0": "device", "node-1": "device"}
 
 
 def test_the_code_makes_the_fingerprint(tmp_path: Path) -> None:
