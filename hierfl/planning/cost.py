@@ -99,8 +99,8 @@ class Prices:
         gb: the price of a gigabyte that an edge or the cloud sends.
     """
 
-    core: float
-    gb: float
+    core: float = 0.0
+    gb: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -221,9 +221,7 @@ def cost(config: Config, plan: Plan, scenario: Scenario, measured: Constants = M
     seconds = rounds * sum(parts.values())
 
     def money(nodes: int, out: float) -> float:
-        prices = scenario.prices
-        if prices is None:
-            return 0.0
+        prices = scenario.prices or Prices()
         return nodes * seconds / HOUR_S * prices.core + out / GB * prices.gb
 
     def node(link: str, nodes: int) -> float:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from contextlib import suppress
 
 from hierfl.config import Config
 from hierfl.config.quantities import bits_per_second, microseconds
 from hierfl.errors import ConfigError
 from hierfl.planning.cost import LinkSpeed, Prices, Scenario
-
-EXAMPLE_PRICES = "For example: core=0.04,gb=0.08."
 
 
 def read_scenario(
@@ -36,7 +36,7 @@ def read_scenario(
     if edges is not None and edges > number:
         raise ConfigError("--edges", f"{edges:,} edges are more than {number:,} devices")
     try:
-        seconds = microseconds(gradient) / 1e6
+        seconds = _seconds(gradient)
     except ValueError as error:
         raise ConfigError("--gradient", f"{gradient}: {error}") from None
     return Scenario(
@@ -55,13 +55,7 @@ def read_speed(text: str, option: str) -> LinkSpeed:
     Raises:
         ConfigError: if the text is invalid.
     """
-    given = _pairs(text, option, ("up", "down", "rtt"))
-    try:
-        rates = {key: float(bits_per_second(given[key])) for key in ("up", "down") if key in given}
-        rtt = microseconds(given["rtt"]) / 1e6 if "rtt" in given else 0.0
-    except ValueError as error:
-        raise ConfigError(option, f"{text}: a value {error}") from None
-    return LinkSpeed(**rates, rtt=rtt)
+    return LinkSpeed(**_pairs(text, option, up=bits_per_second, down=bits_per_second, rtt=_seconds))
 
 
 def read_prices(text: str, option: str) -> Prices:
@@ -70,27 +64,34 @@ def read_prices(text: str, option: str) -> Prices:
     Raises:
         ConfigError: if the text is invalid.
     """
-    given = _pairs(text, option, ("core", "gb"))
-    try:
-        prices = {key: float(given.get(key, "0")) for key in ("core", "gb")}
-    except ValueError:
-        raise ConfigError(option, f"{text}: a price must be a number", EXAMPLE_PRICES) from None
-    if not all(0 <= price < math.inf for price in prices.values()):
-        raise ConfigError(option, f"{text}: a price must be a number of at least 0", EXAMPLE_PRICES)
-    return Prices(**prices)
+    return Prices(**_pairs(text, option, core=_price, gb=_price))
 
 
-def _pairs(text: str, option: str, known: tuple[str, ...]) -> dict[str, str]:
-    """Return `key=value,...` as a mapping.
+def _seconds(delay: str) -> float:
+    return microseconds(delay) / 1e6
+
+
+def _price(text: str) -> float:
+    with suppress(ValueError):
+        if 0 <= float(text) < math.inf:
+            return float(text)
+    raise ValueError("should be a number of at least 0, as in core=0.04,gb=0.08")
+
+
+def _pairs(text: str, option: str, **known: Callable[[str], float]) -> dict[str, float]:
+    """Return `key=value,...` as a mapping; `known` has the function that reads each key's value.
 
     Raises:
         ConfigError: if the text is invalid, or if a key is unknown or given twice.
     """
-    given: dict[str, str] = {}
+    given: dict[str, float] = {}
     for part in text.split(","):
         key, sign, value = (word.strip() for word in part.partition("="))
         if not sign or key not in known or key in given:
             keys = ", ".join(f"{key}=..." for key in known)
             raise ConfigError(option, f"{part!r} in {text!r}", f"Valid keys, once each: {keys}.")
-        given[key] = value
+        try:
+            given[key] = known[key](value)
+        except ValueError as error:
+            raise ConfigError(option, f"{text}: a value {error}") from None
     return given

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import IO
 
-from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
 from hierfl.config import Config
 from hierfl.planning.cost import Cost, Scenario, cost
-from hierfl.planning.describe import columns, model_of
+from hierfl.planning.describe import console_for, model_of
 from hierfl.planning.plan import make_plan
 from hierfl.units import duration, plural, size, timing
 
@@ -24,7 +23,7 @@ def show(config: Config, scenario: Scenario, file: IO[str]) -> None:
     model = model_of(config)
     plan = make_plan(config, model.layout, model.buffer_layout.d)
     estimate = cost(config, plan, scenario)
-    console = Console(file=file, width=None if file.isatty() else columns(), highlight=False)
+    console = console_for(file)
     settings = config.algorithm
     edges = estimate.tiers[1].nodes
     chosen = "" if scenario.edges else " (the number with the shortest rounds)"
@@ -54,7 +53,7 @@ def _tiers(estimate: Cost, scenario: Scenario) -> Table:
         table.add_column(head, justify="left" if head == heads[0] else "right", no_wrap=True)
     for tier in estimate.tiers:
         known = tier.processor > 0
-        busy = tier.processor / estimate.round_s if estimate.round_s else 0.0
+        busy = tier.processor / estimate.round_s
         row = [
             tier.name,
             f"{tier.nodes:,}",
@@ -77,6 +76,6 @@ def _time(estimate: Cost) -> Table:
     table.add_column("")
     for part, seconds in estimate.parts.items():
         mark = "the bottleneck" if part == estimate.bottleneck else ""
-        share = f"{seconds / estimate.round_s:.0%} " if estimate.round_s else ""
+        share = f"{seconds / estimate.round_s:.0%} "
         table.add_row(part, timing(seconds), share + mark)
     return table

@@ -44,22 +44,16 @@ def model_of(config: Config) -> FlatModel:
     return model_for(config, task, facts)
 
 
-def tree_of(config: Config) -> RenderableType:
-    """Return the tree of nodes."""
-    tree = Tree(Text(f"cloud at {config.cloud.address}"))
-    _add(tree, config.edges)
-    return tree
-
-
-def _add(tree: Tree, edges: Sequence[Edge]) -> None:
+def _with_edges(tree: Tree, edges: Sequence[Edge]) -> Tree:
+    """Add edges and the nodes below them to a tree, and return it."""
     for edge in edges:
         below = plural(len(edge.devices), "device")
         if edge.edges:
             below = f"{plural(len(edge.edges), 'edge')}, {plural(edge.rounds, 'round')} a round"
-        branch = tree.add(Text(f"{edge.name} at {edge.address}, {below}"))
-        _add(branch, edge.edges)
+        branch = _with_edges(tree.add(Text(f"{edge.name} at {edge.address}, {below}")), edge.edges)
         if edge.devices:
             branch.add(Text(_shortened(edge.devices)))
+    return tree
 
 
 def _shortened(names: tuple[str, ...]) -> str:
@@ -155,24 +149,6 @@ def _row(item: Item) -> tuple[str, ...]:
     )
 
 
-def _participation(share: float) -> str:
-    return f", {share:.0%} of each edge's devices in a round" if share < 1 else ""
-
-
-def _validation(share: float) -> str:
-    return f", {share:.0%} of it held out for evaluation" if share else ""
-
-
-def _privacy(config: Config) -> Iterator[str]:
-    if config.is_noisy:
-        spending = Spending(config)
-        yield (
-            f"privacy: noise_multiplier {spending.noise:g}, epsilon "
-            f"{spending.after(config.algorithm.rounds):.4g} after the last round "
-            f"(delta {spending.delta:g})"
-        )
-
-
 def _lower_rate(config: Config, trainer: Trainer, lr: float) -> str:
     """Return a warning if a loss of the user's own rises at a rate of sign descent, or ""."""
     settings = config.algorithm
@@ -187,10 +163,11 @@ def _lower_rate(config: Config, trainer: Trainer, lr: float) -> str:
     return f"the loss rises in a short trial at the learning rate {lr:g}: set {advice}"
 
 
-def columns() -> int:
-    """Return the output's width without a terminal: the variable COLUMNS if it is small."""
+def console_for(file: IO[str]) -> Console:
+    """Return a console; without a terminal, a small COLUMNS is its width."""
     value = os.environ.get("COLUMNS", "")
-    return int(value) if value.isdecimal() and MIN_WIDTH <= int(value) < FULL else WIDTH
+    width = int(value) if value.isdecimal() and MIN_WIDTH <= int(value) < FULL else WIDTH
+    return Console(file=file, width=None if file.isatty() else width, highlight=False)
 
 
 def show(config: Config, file: IO[str]) -> None:
@@ -203,38 +180,53 @@ def show(config: Config, file: IO[str]) -> None:
     checked = dry_run(config)
     layout, buffers = checked.model.layout, checked.model.buffer_layout.d
     expected = forecast(config, make_plan(config, layout, buffers), checked.metrics)
-    settings, partition = config.algorithm, config.data.partition
-    steepness = checked.model.steepness
-    lr = schedule_of(config, steepness).lr
-    kind = " ".join(str(value) for value in partition.model_dump().values())
-    console = Console(file=file, width=None if file.isatty() else columns())
-    lines: tuple[str, ...] = (
+    settings, steepness = config.algorithm, checked.model.steepness
+    lr, console = schedule_of(config, steepness).lr, console_for(file)
+
+    def say(line: str) -> None:
+        console.print(Text(line))
+
+    def warn(line: str) -> None:
+        console.print("[yellow]warning[/]:", Text(line))
+
+    share, held_out = settings.participation, config.data.validation
+    say(
         f"{config.name}: {settings.name}, lr {lr:g} ({settings.schedule}), "
         f"{plural(settings.rounds, 'round')} of "
         + (f"{settings.round_time}, counted here as " if settings.round_time else "")
         + plural(settings.edge_steps, "step")
-        + _participation(settings.participation),
+        + (f", {share:.0%} of each edge's devices in a round" if share < 1 else "")
+    )
+    kind = " ".join(str(value) for value in config.data.partition.model_dump().values())
+    say(
         f"model {config.model_name} of {plural(expected.d, 'parameter')}, "
-        f"data {config.data_name} ({kind})" + _validation(config.data.validation),
+        f"data {config.data_name} ({kind})"
+        + (f", {held_out:.0%} of it held out for evaluation" if held_out else "")
     )
     own = checked.model.personal_layout
     if own.d:
         kept = f"each device keeps {plural(own.d, 'more parameter')} of its own"
-        lines += (f"{kept}: {_shortened(own.names)}",)
-    for line in (*lines, *notes(config, steepness), *_privacy(config)):
-        console.print(Text(line))
+        say(f"{kept}: {_shortened(own.names)}")
+    for line in notes(config, steepness):
+        say(line)
+    if config.is_noisy:
+        spending = Spending(config)
+        say(
+            f"privacy: noise_multiplier {spending.noise:g}, epsilon "
+            f"{spending.after(settings.rounds):.4g} after the last round (delta {spending.delta:g})"
+        )
     if checked.trainer and (lower := _lower_rate(config, checked.trainer, lr)):
-        console.print("[yellow]warning[/]:", Text(lower))
-    console.print(tree_of(config))
+        warn(lower)
+    console.print(_with_edges(Tree(Text(f"cloud at {config.cloud.address}")), config.edges))
     for line in data_of(config, checked.holdings):
-        console.print(Text(line))
+        say(line)
     for remark in checked.remarks:
-        console.print("[yellow]warning[/]:", Text(remark))
+        warn(remark)
     for names in lookalikes({name for one in checked.holdings.values() for name in one.classes}):
-        console.print("[yellow]warning[/]:", Text(misspelled(names)))
+        warn(misspelled(names))
     console.print(table_of(expected, console.width))
     for item, name, seconds in too_slow(config, expected):
-        console.print(
-            f"[yellow]warning[/]: {_name(item.link)}, {item.what}: {seconds:.0f} s on the link "
+        warn(
+            f"{_name(item.link)}, {item.what}: {seconds:.0f} s on the link "
             f"of {name}, longer than quorum.heartbeat ({config.quorum.heartbeat:g} s): increase it"
         )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from hierfl.algorithms.base import Algorithm
 from hierfl.codecs import CODECS, AnyCodec, make_codec
 from hierfl.codecs.rounding import Rounding
@@ -15,17 +17,6 @@ REGION_BITS = 4
 """The default number of bits per coordinate in a region's report."""
 
 
-def make_downlink(hop: Hop, layout: Layout) -> AnyCodec:
-    """Return the downlink's codec; the cloud keeps its residual.
-
-    Raises:
-        ConfigError: if the codec or a parameter does not exist, or if the residual would grow.
-    """
-    codec = _make(hop, "downlink", layout)
-    _check_contraction(codec, hop, "downlink")
-    return codec
-
-
 def make_uplink(
     hop: Hop, algorithm: str, chosen: type[Algorithm], layout: Layout
 ) -> AnyCodec | None:
@@ -35,7 +26,7 @@ def make_uplink(
         ConfigError: if the codec or a parameter does not exist, or if the algorithm cannot use it
             for reports.
     """
-    parameters = [key for key in ("bits", "fraction") if getattr(hop, key) is not None]
+    parameters = [*_parameters(hop)]
     if hop.codec == chosen.uplink and not parameters:
         return None
     assert hop.codec is not None, "the configuration is not resolved"
@@ -49,30 +40,12 @@ def make_uplink(
     if chosen.uplink_kind == TALLY:
         why = "its reports are counts of votes, which only a tally encodes exactly"
         raise _unsuitable(algorithm, chosen, hop, why)
-    codec = _make(hop, "uplink", layout)
     if chosen.uplink_kind == "contraction":
-        _check_contraction(codec, hop, "uplink")
-    elif not codec.unbiased:
+        return make_contraction(hop, "uplink", layout)
+    codec = _make(hop, "uplink", layout)
+    if not codec.unbiased:
         why = "its edges keep no residual, and this codec is biased"
         raise _unsuitable(algorithm, chosen, hop, why)
-    return codec
-
-
-def make_region_uplink(hop: Hop, section: str, layout: Layout) -> AnyCodec:
-    """Return the codec of a region's reports; the region keeps its residual.
-
-    Args:
-        hop: the region's `uplink`.
-        section: the configuration key of this `uplink`.
-        layout: the model's layout.
-
-    Raises:
-        ConfigError: if the codec or a parameter does not exist, or if the residual would grow.
-    """
-    if hop.codec is None:
-        hop = hop.model_copy(update={"codec": Rounding.name, "bits": hop.bits or REGION_BITS})
-    codec = _make(hop, section, layout)
-    _check_contraction(codec, hop, section)
     return codec
 
 
@@ -89,9 +62,22 @@ def _unsuitable(algorithm: str, chosen: type[Algorithm], hop: Hop, why: str) -> 
     )
 
 
-def _check_contraction(codec: AnyCodec, hop: Hop, section: str) -> None:
+def make_contraction(hop: Hop, section: str, layout: Layout) -> AnyCodec:
+    """Return the codec of a link whose sender keeps a residual, such as the cloud or a region.
+
+    Args:
+        hop: the link's keys; only a region's have no codec in a resolved configuration.
+        section: their configuration key.
+        layout: the model's layout.
+
+    Raises:
+        ConfigError: if the codec or a parameter does not exist, or if the residual would grow.
+    """
+    if hop.codec is None:
+        hop = hop.model_copy(update={"codec": Rounding.name, "bits": hop.bits or REGION_BITS})
+    codec = _make(hop, section, layout)
     if codec.contracts:
-        return
+        return codec
     hint = "Use the codec ternary, with 1.6 bits, or another one that is a contraction."
     key, given = "codec", codec.name
     if hop.bits is not None:
@@ -106,11 +92,13 @@ def _check_contraction(codec: AnyCodec, hop: Hop, section: str) -> None:
 
 
 def _make(hop: Hop, section: str, layout: Layout) -> AnyCodec:
-    given = {"bits": hop.bits, "fraction": hop.fraction}
-    parameters = {key: value for key, value in given.items() if value is not None}
     assert hop.codec is not None, "the configuration is not resolved"
     try:
-        return make_codec(hop.codec, layout, **parameters)
+        return make_codec(hop.codec, layout, **_parameters(hop))
     except ConfigError as error:
         message = error.message.removeprefix(f"{error.path}: ")
         raise ConfigError(f"{section}.{error.path}", message, error.hint) from None
+
+
+def _parameters(hop: Hop) -> dict[str, Any]:
+    return hop.model_dump(exclude={"codec"}, exclude_none=True)

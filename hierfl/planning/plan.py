@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
@@ -26,7 +26,7 @@ from hierfl.loader import load
 from hierfl.numerics.client_sampling import sample_size
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.wireless import RadioChannel
-from hierfl.planning.hops import make_downlink, make_region_uplink, make_uplink
+from hierfl.planning.hops import make_contraction, make_uplink
 from hierfl.planning.privacy import with_noise
 from hierfl.planning.sums import ballot_size, check_sums
 from hierfl.protocol.evaluated import MAX_BYTES as MAX_METRICS_BYTES
@@ -108,9 +108,9 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> Plan:
     share = config.algorithm.participation
     ballots = max(sample_size(share, len(each)) for each in config.tree.clusters.values())
     algorithm = _make_algorithm(config, layout, ballots)
-    downlink = make_downlink(config.downlink, layout)
+    downlink = make_contraction(config.downlink, "downlink", layout)
     uplinks = {
-        region.name: make_region_uplink(region.uplink, f"{key}.uplink", layout)
+        region.name: make_contraction(region.uplink, f"{key}.uplink", layout)
         for key, _, _, region in config.tree.inner
         if region.edges
     }
@@ -119,9 +119,19 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> Plan:
             halve_zeros(part)
         if not config.algorithm.largest_only:
             share_out(part, layout)
-    sizes = _payloads(algorithm, ballots, downlink, [*uplinks.values()], 4 * buffers)
-    if config.is_masked:
-        sizes = replace(sizes, ballot=ballot_size(algorithm, ballots))
+    lengths, extra = algorithm.sizes(), 4 * buffers
+    sizes = LinkPayloads(
+        ballot=ballot_size(algorithm, ballots) if config.is_masked else lengths.ballot,
+        decision=algorithm.decision_size(ballots),
+        report=algorithm.report_size(ballots) + extra,
+        region=max((codec.sizes().most + extra for codec in uplinks.values()), default=0),
+        downlink=downlink.sizes().most + extra,
+        whole=4 * algorithm.layout.d + extra,
+        scales=lengths.scales,
+        edges=lengths.edges,
+        buffers=extra,
+        opening=OpeningLengths(*opening_of(algorithm).opening_sizes()),
+    )
     longest = _longest(algorithm, sizes, config.algorithm.most_steps)
     if config.devices_evaluate:
         longest = max(longest, MAX_METRICS_BYTES)
@@ -156,28 +166,6 @@ def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:
         summed=ballots if config.is_masked else 0,
     )
     return (with_rates(chosen) if settings.factors else chosen)(layout, settings)
-
-
-def _payloads(
-    algorithm: Algorithm,
-    ballots: int,
-    downlink: AnyCodec,
-    uplinks: Sequence[AnyCodec],
-    extra: int,
-) -> LinkPayloads:
-    lengths = algorithm.sizes()
-    return LinkPayloads(
-        ballot=lengths.ballot,
-        decision=algorithm.decision_size(ballots),
-        report=algorithm.report_size(ballots) + extra,
-        region=max((codec.sizes().most + extra for codec in uplinks), default=0),
-        downlink=downlink.sizes().most + extra,
-        whole=4 * algorithm.layout.d + extra,
-        scales=lengths.scales,
-        edges=lengths.edges,
-        buffers=extra,
-        opening=OpeningLengths(*opening_of(algorithm).opening_sizes()),
-    )
 
 
 def _longest(algorithm: Algorithm, sizes: LinkPayloads, steps: int) -> int:
