@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from importlib import import_module
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.deploy.doctor import resources
-from hierfl.deploy.doctor.finding import Finding, failed, failure, ok
+from hierfl.deploy.doctor.finding import Finding, failed, failure, ok, warning
 from hierfl.errors import ConfigError, HierflError, pip_install
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.loaded import Loaded, known, load_data, share_out
@@ -23,7 +24,7 @@ from hierfl.planning.memory import MB, model_memory, process_memory, state_size
 from hierfl.planning.plan import make_plan
 from hierfl.process.resources import available_memory
 from hierfl.protocol.facts import merge
-from hierfl.units import plural
+from hierfl.units import plural, size
 
 KEPT = 3
 """Checkpoints that exist at the same time while one is being written."""
@@ -62,8 +63,8 @@ def of(config: Config, nodes: Sequence[str]) -> Generator[Finding, None, str]:
         start_from(chosen, config.start_from)
     name = nodes[0] if len(nodes) == 1 else f"{len(nodes)} nodes"
     folder = Path("runs") if "cloud" in roles else Path(".hierfl") / config.name
-    yield resources.disk(name, folder, disk_needed(config, nodes, chosen))
-    yield resources.memory(name, memory_needed(config, nodes, chosen, held), free)
+    yield disk(name, folder, disk_needed(config, nodes, chosen))
+    yield memory(name, memory_needed(config, nodes, chosen, held), free)
     return "" if roles == {"edge"} or config.data.is_own else chosen.fingerprint()
 
 
@@ -139,6 +140,46 @@ def model(config: Config, held: Loaded | None) -> FlatModel | None:
     if held is not None:
         return model_for(config, held.task, known(held))
     return model_of(config) if config.data.dataset.name in FORMS else None
+
+
+def disk(node: str, folder: Path, needed: int) -> Finding:
+    """Check that a node's files fit into a folder, which need not exist yet."""
+    what = f"disk of {node}"
+    place = next(above for above in (folder, *folder.absolute().parents) if above.exists())
+    free = shutil.disk_usage(place).free
+    if not os.access(place, os.W_OK):  # which is also so if the whole disk is read-only
+        return failure(what, f"{place} cannot be written to.", "Start the node in another folder.")
+    text = f"{size(free)} free for {folder}, {size(needed)} needed"
+    if free < needed:
+        return failure(what, f"{text}.", "Free some space, or start the node in another folder.")
+    if free < 4 * needed:
+        return warning(
+            what, f"{text}, which is close.", "Free some space, for example by deleting old runs."
+        )
+    return ok(what, text)
+
+
+def memory(node: str, needed: int, available: tuple[int, int]) -> Finding:
+    """Check that the process of a node, or of all nodes here, fits into memory.
+
+    Args:
+        node: its name.
+        needed: bytes that it needs.
+        available: bytes of memory and of swap.
+    """
+    what = f"memory of {node}"
+    ram, swap = available
+    text = f"{size(ram)} available, {size(needed)} needed"
+    if ram >= needed:
+        return ok(what, text)
+    if ram + swap >= needed:
+        return warning(what, f"{text}; the rest will be swapped, which is slow.",
+                       "Close other programs, or use zram.")  # fmt: skip
+    return failure(
+        what,
+        f"{text}; the kernel would kill it.",
+        "Close other programs, add swap, or use a smaller model, data set or batch.",
+    )
 
 
 def memory_needed(

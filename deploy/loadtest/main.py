@@ -13,8 +13,7 @@ from tempfile import TemporaryDirectory
 from hierfl.config.dotted import changed
 from hierfl.deploy.launcher.supervisor import Supervisor
 from hierfl.deploy.loadtest.figures import Figures, Measured
-from hierfl.deploy.loadtest.limits import check
-from hierfl.deploy.loadtest.load import Load, write_config
+from hierfl.deploy.loadtest.load import Load, check, write_config
 from hierfl.deploy.loadtest.shown import draw, show
 from hierfl.errors import ConfigError
 from hierfl.process.ports import Ports

@@ -14,9 +14,8 @@ from typing import Any
 
 import yaml
 
-from hierfl.deploy.ssh.desired_state import DesiredState, folder_with
+from hierfl.deploy.ssh.desired_state import DesiredState, folder_with, packed
 from hierfl.deploy.ssh.facts import HostFacts, survey
-from hierfl.deploy.ssh.files import packed
 from hierfl.deploy.ssh.inventory import Paths
 from hierfl.deploy.ssh.package import Package
 from hierfl.deploy.ssh.ssh import Remote

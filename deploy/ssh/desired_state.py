@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+import io
+import tarfile
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path, PurePosixPath
@@ -11,7 +13,6 @@ from pathlib import Path, PurePosixPath
 from hierfl.config import CLOUD, Config
 from hierfl.config.dotted import changed
 from hierfl.config.folder import as_written
-from hierfl.deploy.ssh.files import Entry
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.deploy.ssh.package import Package
 from hierfl.deploy.ssh.units import Unit, run_folder, unit_file, unit_text, units_of
@@ -24,6 +25,48 @@ Topologies = dict[object, bytes]
 
 MODEL = "start_from.safetensors"
 """The initial model, beside the user's own code on the cloud's host."""
+
+
+FOLDER = "-"
+"""Stands for the content's hash of a folder."""
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A file or a folder.
+
+    Attributes:
+        path: its absolute path.
+        mode: its permissions.
+        owner: the user's name.
+        content: None for a folder.
+    """
+
+    path: str
+    mode: int
+    owner: str
+    content: bytes | None
+
+    def state(self) -> str:
+        """Return the state that `survey` finds if the entry is as desired."""
+        held = FOLDER if self.content is None else hashlib.sha256(self.content).hexdigest()
+        return f"{held} {self.mode:o} {self.owner}"
+
+
+def packed(entries: Iterable[Entry]) -> bytes:
+    """Return a tar archive, relative to the root folder.
+
+    tar creates a file with its final mode or a narrower one, so a key is never readable by others.
+    """
+    stream = io.BytesIO()
+    with tarfile.open(fileobj=stream, mode="w", format=tarfile.GNU_FORMAT) as archive:
+        for entry in entries:
+            member = tarfile.TarInfo(entry.path.lstrip("/"))
+            member.mode, member.uname, member.gname = entry.mode, entry.owner, "root"
+            member.type = tarfile.DIRTYPE if entry.content is None else tarfile.REGTYPE
+            member.size = len(entry.content or b"")
+            archive.addfile(member, io.BytesIO(entry.content or b""))
+    return stream.getvalue()
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass, field
 
-from hierfl.deploy.ssh.desired_state import DesiredState
-from hierfl.deploy.ssh.files import FOLDER
+from hierfl.deploy.ssh.desired_state import FOLDER, DesiredState
 from hierfl.deploy.ssh.ssh import Remote
 from hierfl.deploy.ssh.units import ROLES, unit_file
 from hierfl.errors import RunFailed

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -15,15 +16,15 @@ from hierfl.config.hosts import nodes_in
 from hierfl.config.own_files import own_code
 from hierfl.deploy.ssh.apply import Say, apply
 from hierfl.deploy.ssh.desired_state import DesiredState, Topologies, needs
-from hierfl.deploy.ssh.dry_run import shown, shown_units
 from hierfl.deploy.ssh.inventory import Hosts, read_hosts
 from hierfl.deploy.ssh.package import Package, package
 from hierfl.deploy.ssh.ssh import Remote
 from hierfl.deploy.ssh.systemctl import VERBS, absent_at_cloud, status
-from hierfl.deploy.ssh.units import run_folder
+from hierfl.deploy.ssh.units import UNITS, run_folder
 from hierfl.deploy.stock_app.app import app_of
 from hierfl.errors import ConfigError, HierflError, RunFailed, escaped, render
 from hierfl.tls.policy import refuse_exposure, revocations
+from hierfl.units import plural, size
 
 AT_ONCE = 32
 
@@ -72,9 +73,9 @@ class Fleet:
         self._package(wheel, constraints)
         what = str(wheel) if wheel else "the running version of hierfl"
         for remote, one in zip(self._remotes, self._needs, strict=True):
-            print("\n".join(shown(remote, one, what, units)), end="\n\n")
+            print("\n".join(_shown(remote, one, what, units)), end="\n\n")
         if units:
-            print("\n".join(shown_units(self._needs)), end="\n\n")
+            print("\n".join(_shown_units(self._needs)), end="\n\n")
         self._tell_homeless()
         more = "" if units else " --units shows all files and units."
         print(f"Nothing was changed. Add --apply to carry it out.{more}")
@@ -160,6 +161,48 @@ class Fleet:
     def _tell_homeless(self) -> None:
         if self._homeless:
             print(f"No host runs {', '.join(self._homeless)}.")
+
+
+def _shown(remote: Remote, needs: DesiredState, package: str, files: bool) -> Iterator[str]:
+    """Yield lines that describe the desired state of a host.
+
+    Args:
+        remote: the connection to it.
+        needs: its desired state.
+        package: a description of the wheel.
+        files: whether each file is named.
+    """
+    host = needs.host
+    yield f"{host.name}: {remote}"
+    if not needs.units:
+        yield "  nodes, certificates and code that are there are removed"
+        return
+    if needs.installs:
+        yield f"  python3 -m venv {host.paths.venv}; install {package}"
+    elif host.python is not None:
+        yield f"  {host.python}, which has hierfl"
+    yield f"  user {host.user}"
+    contents = [entry.content for entry in needs.entries if entry.content is not None]
+    yield f"  {plural(len(contents), 'file')}, {size(sum(map(len, contents)))}"
+    for entry in needs.entries if files else ():
+        what = "folder" if entry.content is None else f"{len(entry.content)} bytes"
+        yield f"  {entry.path}  {entry.mode:o} {entry.owner}, {what}"
+    for path in needs.elsewhere:
+        yield f"  {path}  must exist on the host: it is not on this machine"
+    for unit in needs.units:
+        yield f"  systemctl enable --now {shlex.quote(unit.service)}"
+
+
+def _shown_units(all_needs: list[DesiredState]) -> Iterator[str]:
+    """Yield the unit files, each once if it is the same on several hosts."""
+    hosts: dict[tuple[str, str], list[str]] = {}
+    for one in all_needs:
+        for entry in one.entries:
+            if entry.path.startswith(f"{UNITS}/") and entry.content is not None:
+                hosts.setdefault((entry.path, entry.content.decode()), []).append(one.host.name)
+    for (path, text), names in hosts.items():
+        yield f"{path} on {', '.join(names)}:"
+        yield from (f"  {line}".rstrip() for line in text.splitlines())
 
 
 def _refuse_unreachable(config: Config, hosts: Hosts) -> None:

@@ -204,8 +204,7 @@ def plan(
 
     Example: hierfl plan topology.yaml --devices 1000000 --link up=1mbit,down=10mbit,rtt=40ms
     """
-    from hierfl.planning.cost_options import read_scenario
-    from hierfl.planning.cost_table import show
+    from hierfl.planning.cost_command import read_scenario, show
 
     config = configuration(topology, sets)
     configure_torch()

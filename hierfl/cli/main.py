@@ -28,7 +28,6 @@ from hierfl.cli import (
     project,
     results,
     roles,
-    tools,
 )
 from hierfl.cli.options import present, with_page
 from hierfl.cli.parts import discard_output
@@ -82,14 +81,14 @@ COMMANDS: dict[Callable[..., None], str] = {
     roles.cloud: NODES, roles.edge: NODES, roles.device: NODES, roles.join: NODES,
     experiments.compare: EXPERIMENTS, experiments.tune: EXPERIMENTS,
     experiments.sweep: EXPERIMENTS, experiments.assign: EXPERIMENTS,
-    tools.certs: MACHINES, tools.doctor: MACHINES,
-    machines.deploy: MACHINES, tools.compose: MACHINES,
+    machines.certs: MACHINES, machines.doctor: MACHINES,
+    machines.deploy: MACHINES, machines.compose: MACHINES,
     experiments.plan: MACHINES, experiments.loadtest: MACHINES,
 }  # fmt: skip
 for each, panel in COMMANDS.items():
     app.command(each.__name__.rstrip("_"), rich_help_panel=panel)(each)
 app.add_typer(flower.flower, name="flower", rich_help_panel=FLOWER)
-app.add_typer(tools.data, name="data", rich_help_panel=START)
+app.add_typer(project.data_sets, name="data", rich_help_panel=START)
 app.add_typer(machines.testbed, name="testbed", rich_help_panel=MACHINES)
 
 

@@ -1,4 +1,4 @@
-"""The command `hierfl init`."""
+"""The commands `hierfl init` and `hierfl data`, with which a project begins."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Annotated, Any
 
 import click
 import typer
+
+data_sets = typer.Typer(help="Download data sets.", no_args_is_help=True)
 
 DATA = ("own", "digits", "fashion-mnist", "mnist", "cifar10")
 TASKS = ("classification", "regression", "reconstruction", "segmentation", "next-token")
@@ -82,3 +84,24 @@ def _ask(question: str, given: Any, default: Any, kind: click.ParamType[Any]) ->
     if given is not None:
         return given
     return typer.prompt(question, default, type=kind) if sys.stdin.isatty() else default
+
+
+@data_sets.command("get")
+def data_get(
+    name: Annotated[str, typer.Argument(help="fashion-mnist, mnist, cifar10 or digits.")],
+    folder: Annotated[
+        Path | None,
+        typer.Option("--data", help="The folder of the data sets. Default: ~/.cache/hierfl/data."),
+    ] = None,
+) -> None:
+    """Download a data set, unless it is on this machine already.
+
+    Example: hierfl data get fashion-mnist
+    """
+    from hierfl.learning.download import obtain
+    from hierfl.learning.sources import SOURCES, bytes_of
+    from hierfl.units import size
+
+    found = obtain(name, folder, lambda line: print(line, file=sys.stderr))
+    held = f"  {size(bytes_of(SOURCES[name], found))}" if name in SOURCES else ""
+    print(f"{found}{held}")

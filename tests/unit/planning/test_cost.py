@@ -22,8 +22,7 @@ from hierfl.planning.cost import (
     best_edges,
     cost,
 )
-from hierfl.planning.cost_options import read_prices, read_scenario, read_speed
-from hierfl.planning.cost_table import show
+from hierfl.planning.cost_command import read_prices, read_scenario, read_speed, show
 from hierfl.planning.forecast import forecast
 from hierfl.planning.memory import EDGE, model_memory
 from hierfl.planning.plan import Plan, make_plan, resolve

@@ -15,7 +15,7 @@ import pytest
 from hierfl.cli import main
 from hierfl.config import Config, load_config
 from hierfl.config.digest import digest
-from hierfl.deploy.doctor import network, resources, tls, workload
+from hierfl.deploy.doctor import network, tls, workload
 from hierfl.deploy.doctor.finding import Finding
 from hierfl.deploy.doctor.main import findings
 from hierfl.deploy.doctor.probe import Verdict
@@ -287,24 +287,24 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 def test_room_on_a_disk(disk: Path) -> None:
     folder = disk / "runs" / "first"
-    assert resources.disk("cloud", folder, 100_000).grade == "ok"
-    assert resources.disk("cloud", folder, 1_000_000).grade == "warning"
+    assert workload.disk("cloud", folder, 100_000).grade == "ok"
+    assert workload.disk("cloud", folder, 1_000_000).grade == "warning"
     filler = (disk / "filler").open("ab", buffering=0)
     with filler, pytest.raises(OSError, match="No space left"):  # noqa: PT012
         while filler.write(bytes(1 << 16)):
             pass
-    full = resources.disk("cloud", folder, 100_000)
+    full = workload.disk("cloud", folder, 100_000)
     assert full.grade == "failure" and full.text.startswith("0 B free")
     subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
-    assert resources.disk("cloud", folder, 1).text == f"{disk} cannot be written to."
+    assert workload.disk("cloud", folder, 1).text == f"{disk} cannot be written to."
 
 
 def test_room_in_memory() -> None:
     ram, swap = available_memory()
     assert 0 < ram < 1 << 45 and swap >= 0
-    assert resources.memory("pi", ram // 2, (ram, swap)).grade == "ok"
-    assert resources.memory("pi", 2 * ram, (ram, 2 * ram)).grade == "warning"
-    assert resources.memory("pi", ram + swap + 1, (ram, swap)).grade == "failure"
+    assert workload.memory("pi", ram // 2, (ram, swap)).grade == "ok"
+    assert workload.memory("pi", 2 * ram, (ram, 2 * ram)).grade == "warning"
+    assert workload.memory("pi", ram + swap + 1, (ram, swap)).grade == "failure"
 
 
 def test_a_control_group_s_limit_is_what_there_is(cgroup: Path) -> None:

@@ -15,10 +15,9 @@ from hierfl.algorithms.base import Step, WeightedReport
 from hierfl.algorithms.schedule import Schedule
 from hierfl.codecs import error_feedback
 from hierfl.config import CLOUD
-from hierfl.deploy.loadtest import limits
 from hierfl.deploy.loadtest.devices import BALLOTS, EXAMPLES, prepared
 from hierfl.deploy.loadtest.figures import Notes
-from hierfl.deploy.loadtest.load import Kill, Load, plan_of, read_config, write_config
+from hierfl.deploy.loadtest.load import Kill, Load, check, plan_of, read_config, write_config
 from hierfl.deploy.loadtest.main import measure
 from hierfl.errors import ConfigError
 from hierfl.protocol.vectors import model_hash
@@ -97,7 +96,7 @@ def test_a_configuration_survives_its_file(tmp_path: Path) -> None:
 )
 def test_what_is_no_load_test_is_refused(load: Load, said: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(said)):
-        limits.check(load, load.hosts or 2)
+        check(load, load.hosts or 2)
 
 
 @pytest.mark.parametrize("text", ["edge-1", "edge-1@", "@3", "edge-1@x", "edge-1@-1"])
@@ -108,11 +107,11 @@ def test_what_says_no_kill_is_refused(text: str) -> None:
 
 def test_more_devices_than_descriptors_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda which: (1024, 4096))
-    limits.check(Load(700, 1), 1)
+    check(Load(700, 1), 1)
     with pytest.raises(ConfigError, match="800 devices of an edge need 1,056 descriptors"):
-        limits.check(Load(800, 1), 1)
+        check(Load(800, 1), 1)
     with pytest.raises(ConfigError, match="800 devices of a process need 1,056 descriptors"):
-        limits.check(Load(800, 4), 1)
+        check(Load(800, 4), 1)
 
 
 def test_the_notes_of_a_killed_process_are_those_of_two(tmp_path: Path) -> None:

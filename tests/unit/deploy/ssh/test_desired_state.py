@@ -14,8 +14,7 @@ import pytest
 
 from hierfl.cli import main
 from hierfl.config import Cloud, Config, Edge, Security
-from hierfl.deploy.ssh.desired_state import DesiredState, needs
-from hierfl.deploy.ssh.files import Entry, packed
+from hierfl.deploy.ssh.desired_state import DesiredState, Entry, needs, packed
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.deploy.ssh.package import Package
 from hierfl.deploy.ssh.units import ROLES, Unit, unit_file, unit_text, units_of
