@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-_RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)(bit|kbit|mbit|gbit)")
-_DELAY = re.compile(r"([0-9]+(?:\.[0-9]+)?)(us|ms|s)")
+_RATE = re.compile(r"([0-9]{1,18}(?:\.[0-9]+)?)(bit|kbit|mbit|gbit)")
+_DELAY = re.compile(r"([0-9]{1,18}(?:\.[0-9]+)?)(us|ms|s)")
 _PERIOD = re.compile(r"([0-9]+(?:\.[0-9]+)?)(s|min|h|d)")
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]+)?)(us|ms|s|min|h)")
 _SECONDS = {"s": 1, "min": 60, "h": 3600, "d": 86400}

@@ -94,6 +94,8 @@ def failure(path: Path | None, *sets: str) -> ConfigError:
         ("links={device: {up: 1mb}}", "links.device.up", "should be a rate of at least 1kbit"),
         ("links={edge: {delay: 20}}", "links.edge.delay", "should be a string"),
         ("links={edge: {delay: 61s}}", "links.edge.delay", "should be a delay of at most a minute"),
+        ("links.edge.delay=" + "9" * 400 + "s", "links.edge.delay", "should be a delay of at most"),
+        ("links.edge.up=" + "9" * 400 + "bit", "links.edge.up", "should be a rate"),
         ("links={nodes: {west-0: {upp: 1mbit}}}", "links.nodes.west-0.upp",
          "did you mean links.nodes.west-0.up?"),
         ("links={nodes: {west-9: {up: 1mbit}}}", "", "links.nodes.west-9: no device or edge is"),
