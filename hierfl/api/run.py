@@ -196,14 +196,14 @@ def table(rows: Sequence[Sequence[str]], heads: Sequence[str] = ()) -> str:
     return f"<table>{f'<tr>{head}</tr>' if head else ''}{body}</table>"
 
 
-def curve(runs: Sequence[Run], x: str = "round", labels: Sequence[str] | None = None) -> str:
+def curve(runs: Sequence[Run], x: str = "round") -> str:
     """Return a plot of the runs' main metric as HTML, or "" without matplotlib or rounds."""
     from hierfl.report.plot import figure
 
-    if not all(run.metrics for run in runs):
+    if not (runs and all(run.metrics for run in runs)):
         return ""
     try:
-        plot = figure(runs, x, runs[0].main_metric, labels)
+        plot = figure(runs, x, runs[0].main_metric)
     except ConfigError:
         return ""
     text = base64.b64encode(plot._repr_png_()).decode()

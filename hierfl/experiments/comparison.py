@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,7 @@ from hierfl.experiments.table import (
     partition_text,
     spread_of,
 )
-from hierfl.experiments.trials import Trial, folder_name, make_trial, perform, values_of
+from hierfl.experiments.trials import Trial, folder_name, having, make_trial, perform, values_of
 from hierfl.learning.loaded import known as known_facts
 from hierfl.learning.loaded import load_data
 from hierfl.learning.survey import labels_of
@@ -86,14 +86,11 @@ class Comparison:
         Raises:
             ConfigError: see `Run.plot`.
         """
-        runs, names = self._curves()
-        return figure(runs, x, y or self._metric, names)
+        return figure(self._curves(), x, y or self._metric)
 
-    def _curves(self) -> tuple[list[Run], list[str]]:
-        """Return the runs that have a curve, and the name of each one's."""
-        metric = self._metric
-        named = [(run, name) for name, runs in self.runs.items() for run in _with(metric, runs)]
-        return [run for run, _ in named], [name for _, name in named]
+    def _curves(self) -> list[Run]:
+        named = ((name, run) for name, runs in self.runs.items() for run in runs)
+        return _curves(self._metric, named)
 
     def _repr_html_(self) -> str:
         rows = []
@@ -103,13 +100,13 @@ class Comparison:
             sent = "-" if row["bytes"] is None else size(row["bytes"])
             rows.append([row["algorithm"], value, sent])
         heads = ["algorithm", self._metric, "payload of a device"]
-        runs, names = self._curves()
         failed = table([*self.failed.items()], ["failed", "why"]) if self.failed else ""
-        return table(rows, heads) + failed + (curve(runs, "bytes", names) if runs else "")
+        return table(rows, heads) + failed + curve(self._curves(), "bytes")
 
 
-def _with(metric: str, runs: Sequence[Run]) -> list[Run]:
-    """Return the finished runs with a finite value of a metric."""
+def _curves(metric: str, named: Iterable[tuple[str, Run]]) -> list[Run]:
+    """Return the finished runs with a finite value of a metric, each labelled with its name."""
+    runs = (replace(run, label=name) for name, run in named)
     return [run for run in runs if run.summary and metric in run.metrics.names()]
 
 
@@ -357,12 +354,12 @@ def draw(trials: Sequence[Trial], file: Path) -> str:
     """
     done = [trial for trial in trials if trial.summary()]
     metric = metric_of(done[0])
-    named: dict[str, list[tuple[str, Run]]] = {split: [] for split in values_of(trials, "split")}
-    for trial in done:
-        for run in _with(metric, [load_run(trial.folder)]):
-            named[trial.setting["split"]].append((trial.setting["algorithm"], run))
+    curves = {}
+    for split in values_of(trials, "split"):
+        own = having(done, split=split)
+        curves[split] = _curves(metric, ((t.setting["algorithm"], load_run(t.folder)) for t in own))
     rows = [
-        [panel_of(runs, x, metric, split) for split, runs in named.items()]
+        [panel_of(runs, x, metric, split) for split, runs in curves.items()]
         for x in ("steps", "bytes", *["time"] * is_timed(trials))
     ]
     with writing(file.parent):

@@ -35,6 +35,8 @@ AXES: dict[str, tuple[str, Callable[[float], str]]] = {
 LOG_RATIO = 5.0
 """Runs whose traffic differs by more than this factor are drawn on a logarithmic axis."""
 
+Points = Sequence[tuple[float, float]]
+
 
 @dataclass(frozen=True)
 class Series:
@@ -42,12 +44,11 @@ class Series:
 
     Attributes:
         label: its name in the legend.
-        xs, ys: the coordinates of its points; finite, of equal length.
+        points: (x, y) of each, finite.
     """
 
     label: str
-    xs: Sequence[float]
-    ys: Sequence[float]
+    points: Points
 
 
 @dataclass(frozen=True)
@@ -99,12 +100,11 @@ def line_chart(
     def y_format(value: float) -> str:
         return f"{100 * value:.4g}%" if y.endswith("accuracy") else f"{value:.4g}"
 
-    curves = [(index, curve) for index, curve in enumerate(series) if curve.xs]
+    curves = [(index, curve) for index, curve in enumerate(series) if curve.points]
     if not curves:
         return f'<p class="empty">{escape(y)}: nothing to draw yet</p>'
-    xs = [x for _, curve in curves for x in curve.xs]
-    ys = [y for _, curve in curves for y in curve.ys]
-    ends = [curve.xs[-1] for _, curve in curves]
+    xs, ys = zip(*(point for _, curve in curves for point in curve.points), strict=True)
+    ends = [curve.points[-1][0] for _, curve in curves]
     to_x, x_ticks = _x_axis(xs, x == "bytes" and min(xs) > 0 and max(ends) > LOG_RATIO * min(ends))
     x_ticks = [tick for tick in x_ticks if x != "round" or tick % 1 == 0]
     low, high = _padded(min(ys), max(ys))
@@ -134,7 +134,7 @@ def line_chart(
         f"{escape(x_label)}</text>"
     )
     for index, curve in curves:
-        points = [*zip(curve.xs, curve.ys, strict=True)]
+        points = curve.points
         line = " ".join(f"{to_x(a)},{to_y(b)}" for a, b in points)
         parts.append(f'<g class="{_style(index)}"><polyline points="{line}"/>')
         for back, (a, b) in enumerate(points[:: -math.ceil(len(points) / MOST_TIPS)]):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from html import escape
 from statistics import fmean, median
 from typing import Any
 
 from hierfl.protocol.progress import Cost, valid_cost
-from hierfl.report.chart import Series, captioned, line_chart
+from hierfl.report.run_charts import chart, side_by_side
 from hierfl.report.run_tables import table, words
 from hierfl.runs.costs import energy_text
 from hierfl.runs.results import RunResult
@@ -62,7 +62,7 @@ def costs(runs: Sequence[RunResult]) -> str:
         lines = slowest(nodes, run.config.quorum.devices == 1), used and f"Energy: {used}."
         said += [f"<p>{escape(prefix + line)}</p>" for line in lines if line]
         order = sorted(nodes.items(), key=lambda node: -node[1].get("answer_s", 0))
-        rows += [[escape(prefix + name), *_cells(cost)] for name, cost in order[:MOST_ROWS]]
+        rows += [[prefix + name, *_cells(cost)] for name, cost in order[:MOST_ROWS]]
     heads = ["node", *(head for head, _ in COLUMNS.values())]
     return "".join(said) + _chart(runs) + (table(heads, rows) if rows else "")
 
@@ -138,16 +138,16 @@ def _cells(cost: Cost) -> list[str]:
 
 def _chart(runs: Sequence[RunResult]) -> str:
     """Return the chart of the main metric over the energy; "" if no run knows its energy."""
-    metric, series, is_estimate = runs[0].main_metric, [], False
-    for run in runs:
-        points = []
+    metric = runs[0].main_metric
+
+    def known(run: RunResult) -> Iterator[tuple[float, float, bool]]:
         for row in run.metrics:
             match row.get("node_costs"), row.get(metric):
                 case {"joules": int() | float() as x, **used}, int() | float() as y:
-                    points.append((x, y))
-                    is_estimate |= used.get("estimate") is True
-        series.append(Series(run.label, [x for x, _ in points], [y for _, y in points]))
-    if not any(one.xs for one in series):
+                    yield x, y, used.get("estimate") is True
+
+    if not (estimated := [point[2] for run in runs for point in known(run)]):
         return ""
-    caption = f"{words(metric)} against energy{' (estimate)' if is_estimate else ''}"
-    return f'<div class="charts">{captioned(caption, line_chart(series, "joules", metric))}</div>'
+    caption = f"{words(metric)} against energy{' (estimate)' if any(estimated) else ''}"
+    drawn = chart(runs, caption, lambda run: [point[:2] for point in known(run)], "joules", metric)
+    return side_by_side(drawn)

@@ -159,15 +159,15 @@ def write(rows: Sequence[Sequence[Panel]], *files: Path) -> str | None:
 # -- of runs ---------------------------------------------------------------------------------------
 
 
-def panel_of(named: Sequence[tuple[str, RunResult]], x: str, y: str, title: str = "") -> Panel:
-    """Return a panel with a curve for each name: the mean of its runs, and one standard deviation.
+def panel_of(runs: Sequence[RunResult], x: str, y: str, title: str = "") -> Panel:
+    """Return a panel with a curve for each label: the mean of its runs, and one standard deviation.
 
     Raises:
         ConfigError: if a run has no such axis or column.
     """
     drawn = []
-    for label in dict.fromkeys(label for label, _ in named):
-        at, values = curves([run for name, run in named if name == label], x, y)
+    for label in dict.fromkeys(run.label for run in runs):
+        at, values = curves([run for run in runs if run.label == label], x, y)
         spread = values.std(axis=0, ddof=1) if len(values) > 1 else None
         drawn.append(Curve(label, at, values.mean(axis=0), spread))
     return Panel(drawn, LABELS[x], y, title, log_x=x.startswith("bytes"))
@@ -195,21 +195,13 @@ def curves(
     return points[..., 0].mean(axis=0), points[..., 1]
 
 
-def figure(runs: Sequence[RunResult], x: str, y: str, labels: Sequence[str] | None = None) -> Any:
-    """Return a matplotlib Figure with one curve per run, or per label.
-
-    Args:
-        runs: at least one run.
-        x: one of `LABELS`.
-        y: a column of metrics.jsonl.
-        labels: the name of each run's curve; runs with the same name have one curve, their mean,
-            with a band of one standard deviation. None: the names of the run folders.
+def figure(runs: Sequence[RunResult], x: str, y: str) -> Any:
+    """Return a matplotlib Figure of `panel_of`: `x` is one of `LABELS`, `y` a column of metrics.
 
     Raises:
         ConfigError: if matplotlib is not installed, or if a run has no such axis or column.
     """
-    named = [*zip(labels or [run.label for run in runs], runs, strict=True)]
-    return draw([[panel_of(named, x, y)]])
+    return draw([[panel_of(runs, x, y)]])
 
 
 def save(runs: Sequence[RunResult], x: str, y: str, file: Path) -> None:

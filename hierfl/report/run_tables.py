@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from html import escape
 
 from hierfl.config.dotted import dotted
@@ -24,59 +24,45 @@ MAX_ITEMS = 3
 """The most items of a list, such as an edge's devices, that a table shows."""
 NO_METRIC = {"round", "steps", "wall_s", "lr"}
 
+Column = Sequence[tuple[str, object]]
+"""The name and the value of each row. Names may repeat: a metric may be called "time"."""
+
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table whose first column has the names of the rows; cells are HTML."""
+    """Return a table of texts, whose first column has the names of the rows."""
     head = "".join(f"<th>{escape(text)}</th>" for text in heads)
-    body = "".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
+    body = "".join(
+        f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in row)}</tr>" for row in rows
+    )
     return f'<div class="scroll"><table><tr>{head}</tr>{body}</table></div>'
 
 
-def _by_run(runs: Sequence[RunResult], rows: Iterable[tuple[str, Sequence[str]]]) -> str:
-    """Return a table with one column per run, without empty rows; a row is (name, cells)."""
-    heads = ["", *(run.label for run in runs)]
-    return table(
-        heads,
-        ([escape(name), *map(escape, cells)] for name, cells in rows if any(cells)),
-    )
+def _by_run(runs: Sequence[RunResult], columns: Iterable[Column]) -> str:
+    """Return a table with one column per run, all with the same names, without empty rows."""
+    rows = ([row[0][0], *(_text(value) for _, value in row)] for row in zip(*columns, strict=True))
+    return table(["", *(run.label for run in runs)], (row for row in rows if any(row[1:])))
 
 
 def results(runs: Sequence[RunResult]) -> str:
     """Return the table of the runs' results."""
+    names, digits = metric_names(runs), 64 if len(runs) == 1 else 12
 
-    def row(make: Callable[[RunResult], object]) -> list[str]:
-        return [_text(make(run)) for run in runs]
+    def column(run: RunResult) -> Column:
+        summary, metrics, simulated = run.summary or {}, run.metrics, run.config.is_simulated
+        return [
+            ("algorithm", run.config.algorithm.name),
+            ("model", run.config.model_name),
+            ("parameters", summary.get("parameters")),
+            ("rounds done", len(metrics)),
+            *((words(name), _shown(name, metrics.last(name))) for name in names),
+            ("worst device", _worst(run)),
+            ("time", duration(metrics[-1]["wall_s"]) + " simulated" * simulated if metrics else ""),
+            ("steps per second", summary.get("steps_per_s")),
+            ("payload of a device", size(run.axis("bytes")[-1]) if metrics else ""),
+            ("model SHA-256", summary.get("model_sha256", "")[:digits]),
+        ]
 
-    summary: Callable[[str], Callable[[RunResult], object]] = lambda key: (  # noqa: E731
-        lambda run: run.summary.get(key) if run.summary else None
-    )
-    shown = 64 if len(runs) == 1 else 12
-    before = {
-        "algorithm": row(lambda run: run.config.algorithm.name),
-        "model": row(lambda run: run.config.model_name),
-        "parameters": row(summary("parameters")),
-        "rounds done": row(lambda run: len(run.metrics)),
-    }
-    own = [  # one may be named "time"
-        (words(name), [_shown(name, run.metrics.last(name)) for run in runs])
-        for name in metric_names(runs)
-    ]
-    after = {
-        "worst device": row(_worst),
-        "time": row(_time),
-        "steps per second": row(summary("steps_per_s")),
-        "payload of a device": row(
-            lambda run: size(run.axis("bytes")[-1]) if run.metrics else None
-        ),
-        "model SHA-256": row(lambda run: (run.summary or {}).get("model_sha256", "")[:shown]),
-    }
-    return _by_run(runs, [*before.items(), *own, *after.items()])
-
-
-def _time(run: RunResult) -> str | None:
-    if not run.metrics:
-        return None
-    return duration(run.metrics[-1]["wall_s"]) + " simulated" * run.config.is_simulated
+    return _by_run(runs, map(column, runs))
 
 
 def _worst(run: RunResult) -> str:
@@ -93,6 +79,7 @@ def _shown(metric: str, value: object) -> str:
 
 def traffic(runs: Sequence[RunResult]) -> str:
     """Return the table of the bytes that were sent on each kind of link."""
+    links = LINKS if any(len(run.config.tree.shape) > 1 for run in runs) else WITHOUT_EDGES
 
     def cell(run: RunResult, link: str) -> str:
         sent = run.bytes.get(link)
@@ -101,17 +88,17 @@ def traffic(runs: Sequence[RunResult]) -> str:
         full = (run.summary or {}).get("float32", {}).get(link)
         return size(sent) + (f" (float32: {size(full)}, {full / sent:.3g}x)" if full else "")
 
-    has_edges = any(len(run.config.tree.shape) > 1 for run in runs)
-    links = LINKS if has_edges else WITHOUT_EDGES
-    rows = {words: [cell(run, link) for run in runs] for link, words in links.items()}
-    rows["all links"] = [size(sum(run.bytes.values())) if run.bytes else "" for run in runs]
-    return _by_run(runs, rows.items())
+    def column(run: RunResult) -> Column:
+        total = size(sum(run.bytes.values())) if run.bytes else ""
+        return [*((name, cell(run, link)) for link, name in links.items()), ("all links", total)]
+
+    return _by_run(runs, map(column, runs))
 
 
 def events(runs: Sequence[RunResult]) -> str:
     """Return a table of the nodes' events, run by run."""
     rows = [
-        [escape(f"{prefix}{event['wall_s']:.1f} s"), escape(event["node"]), escape(event["what"])]
+        [f"{prefix}{event['wall_s']:.1f} s", event["node"], event["what"]]
         for run in runs
         for prefix in ([f"{run.label}, "] if len(runs) > 1 else [""])
         for event in run.events[:MAX_EVENTS]
@@ -124,11 +111,9 @@ def events(runs: Sequence[RunResult]) -> str:
 def faults(runs: Sequence[RunResult]) -> str:
     """Return a table of the faults that have occurred in any run."""
     counts = [(run.summary or {}).get("faults", {}) for run in runs]
-    if not any(counts):
-        return ""
     kinds = dict.fromkeys(kind for one in counts for kind in one if one[kind])
-    rows = {kind: [_text(one.get(kind)) for one in counts] for kind in kinds}
-    return _by_run(runs, rows.items()) if rows else ""
+    columns = ([(kind, one.get(kind)) for kind in kinds] for one in counts)
+    return _by_run(runs, columns) if kinds else ""
 
 
 def differences(runs: Sequence[RunResult]) -> str:
@@ -137,12 +122,9 @@ def differences(runs: Sequence[RunResult]) -> str:
         return ""
     flat = [dotted(run.config.model_dump(mode="json")) for run in runs]
     keys = dict.fromkeys(key for one in flat for key in one)
-    rows = {
-        key: [_text(one.get(key, "-")) for one in flat]
-        for key in keys
-        if len({repr(one.get(key)) for one in flat}) > 1
-    }
-    return _by_run(runs, rows.items()) if rows else "<p>Nothing.</p>"
+    other = [key for key in keys if len({repr(one.get(key)) for one in flat}) > 1]
+    columns = ([(key, one.get(key, "-")) for key in other] for one in flat)
+    return _by_run(runs, columns) if other else "<p>Nothing.</p>"
 
 
 def configurations(runs: Sequence[RunResult]) -> str:
@@ -171,12 +153,9 @@ def _text(value: object) -> str:
 
 def metric_names(runs: Sequence[RunResult]) -> list[str]:
     """Return the columns with metrics of the model, the main metric first."""
-    names: dict[str, None] = {}
-    for run in runs:
-        names.update(dict.fromkeys(n for n in run.metrics.names() if n not in NO_METRIC))
-    first = [run.main_metric for run in runs[:1]]
-    order = {name: index for index, name in enumerate(dict.fromkeys([*first, *MAIN_METRICS]))}
-    return sorted(names, key=lambda name: order.get(name, len(order)))
+    names = [name for run in runs for name in run.metrics.names() if name not in NO_METRIC]
+    first = [*(run.main_metric for run in runs[:1]), *MAIN_METRICS]
+    return [name for name in dict.fromkeys([*first, *names]) if name in names]
 
 
 def words(column: str) -> str:

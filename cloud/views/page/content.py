@@ -102,7 +102,7 @@ def charts(history: Sequence[Mapping[str, Any]]) -> dict[str, str]:
         for column in [name, *["train_loss"] * (name == "loss"), WORST + name]:
             points = [(row[key], row[column]) for row in rows if row.get(column) is not None]
             if points:
-                series.append(Series(column.lstrip("\0"), *zip(*points, strict=True)))
+                series.append(Series(column.lstrip("\0"), points))
         labels = [one.label for one in series]
         said = "" if labels == [name] else legend(labels)
         return captioned(name, said, line_chart(series, x, name)) if series else ""

@@ -206,9 +206,8 @@ def test_ticks_lie_within_and_are_few(low: float, span: float) -> None:
 
 @given(st.lists(st.tuples(st.floats(1, 1e9), st.floats(-1e3, 1e3)), min_size=1, max_size=20))
 def test_every_point_lies_within_the_chart(points: list[tuple[float, float]]) -> None:
-    xs, ys = zip(*points, strict=True)
     for axis in ("round", "bytes"):  # the second is logarithmic, unless all points are near 1
-        svg = line_chart([Series("a", xs, ys), Series("b", [1], [0])], axis, "y")
+        svg = line_chart([Series("a", points), Series("b", [(1, 0)])], axis, "y")
         drawn = re.search(r'points="([^"]*)"', svg)
         assert drawn is not None
         for place in drawn[1].split():
