@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -119,15 +118,13 @@ class MLflow(View):
 
         The name of a deleted experiment stays taken: then the next free one is used, NAME-2.
         """
-        names = (f"{self._config.name}-{n}" if n > 1 else self._config.name for n in count(1))
-        for name in names:
-            found = self._client.get_experiment_by_name(name)
-            if found is None:
-                created: str = self._client.create_experiment(name)
-                return created
+        name, number = self._config.name, 1
+        while (found := self._client.get_experiment_by_name(name)) is not None:
             if found.lifecycle_stage == "active":
                 return str(found.experiment_id)
-        raise AssertionError  # there is always another name
+            number += 1
+            name = f"{self._config.name}-{number}"
+        return str(self._client.create_experiment(name))
 
     def _describe(self, run: str) -> None:
         """Log the configuration as the run's parameters."""

@@ -5,15 +5,16 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
+from functools import partial
 from urllib.parse import urlsplit
 
 from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
-from opentelemetry.metrics import CallbackOptions, Meter, Observation
+from opentelemetry.metrics import CallbackOptions, Observation
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader, MetricExportResult
 from opentelemetry.sdk.resources import Resource
 
-from hierfl.cloud.exporters.figures import FIGURES, Figure
+from hierfl.cloud.exporters.figures import figures
 from hierfl.cloud.views.base import Event, RunFinished, TrainingStarted, View
 from hierfl.cloud.views.state import RunState
 
@@ -45,8 +46,12 @@ class Otlp(View):
             shutdown_on_exit=False,
         )
         meter = self._provider.get_meter("hierfl")
-        for figure in FIGURES:
-            self._observe(meter, figure)
+        self._figures = figures(state)
+        for at, one in enumerate(self._figures):
+            create = (
+                meter.create_observable_counter if one.counts else meter.create_observable_gauge
+            )
+            create(one.name, [partial(self._observed, at)], description=one.words)
 
     def handle(self, event: Event) -> None:
         """Handle an event.
@@ -56,24 +61,16 @@ class Otlp(View):
         """
         now = time.monotonic()
         if isinstance(event, TrainingStarted | RunFinished) or now - self._sent >= EVERY_S:
-            self._sent = now
-            self._send()
+            self._sent, self._figures = now, figures(self._state)
+            data = self._reader.get_metrics_data()
+            if data and self._exporter.export(data) is not MetricExportResult.SUCCESS:
+                raise ConnectionError(f"the collector at {self._url} does not accept the metrics")
 
     def close(self) -> None:
         """Shut down the library."""
         self._provider.shutdown()
         self._exporter.shutdown()
 
-    def _observe(self, meter: Meter, figure: Figure) -> None:
-        def observed(options: CallbackOptions) -> Iterator[Observation]:
-            for key, value in figure.known(self._state).items():
-                labels = {figure.label: key} if figure.label else {}
-                yield Observation(value, {"federation": self._state.config.name, **labels})
-
-        create = meter.create_observable_counter if figure.counts else meter.create_observable_gauge
-        create(figure.name, [observed], description=figure.words)
-
-    def _send(self) -> None:
-        data = self._reader.get_metrics_data()
-        if data and self._exporter.export(data) is not MetricExportResult.SUCCESS:
-            raise ConnectionError(f"the collector at {self._url} does not accept the metrics")
+    def _observed(self, at: int, options: CallbackOptions) -> Iterator[Observation]:
+        for labels, value in self._figures[at].samples(self._state.config.name):
+            yield Observation(value, labels)

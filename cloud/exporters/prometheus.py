@@ -10,9 +10,9 @@ from socketserver import ThreadingMixIn
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.metrics_core import Metric
 
-from hierfl.cloud.exporters.figures import FIGURES
+from hierfl.cloud.exporters.figures import figures
 from hierfl.cloud.views.base import View
 from hierfl.cloud.views.state import RunState
 from hierfl.config.addresses import split
@@ -38,8 +38,8 @@ class Prometheus(View):
     """
 
     def __init__(self, state: RunState, address: str) -> None:
-        registry = CollectorRegistry()
-        registry.register(_Collector(state))
+        self._state, registry = state, CollectorRegistry()
+        registry.register(self)
         host, port = split(address)
         try:
             self._server = _Server(host, port)
@@ -56,6 +56,14 @@ class Prometheus(View):
     def port(self) -> int:
         """The port on which it listens."""
         return int(self._server.server_port)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics when Prometheus scrapes them."""
+        for figure in figures(self._state):
+            metric = Metric(figure.name, figure.words, "counter" if figure.counts else "gauge")
+            for labels, value in figure.samples(self._state.config.name):
+                metric.add_sample(figure.name + "_total" * figure.counts, labels, value)
+            yield metric
 
     def close(self) -> None:
         """Stop serving."""
@@ -85,20 +93,3 @@ class _Server(ThreadingMixIn, WSGIServer):
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Do not report peers that disconnect or send nothing."""
-
-
-class _Collector:
-    """Creates the metrics when Prometheus scrapes them."""
-
-    def __init__(self, state: RunState) -> None:
-        self._state = state
-
-    def collect(self) -> Iterator[Metric]:
-        federation = self._state.config.name
-        for figure in FIGURES:
-            kind = CounterMetricFamily if figure.counts else GaugeMetricFamily
-            labels = ["federation", *([figure.label] if figure.label else [])]
-            metric = kind(figure.name, figure.words, labels=labels)
-            for key, value in figure.known(self._state).items():
-                metric.add_metric([federation, *([key] if figure.label else [])], value)
-            yield metric

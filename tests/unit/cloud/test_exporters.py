@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 
 from hierfl.cloud.exporters.factory import LIBRARIES, export
-from hierfl.cloud.exporters.figures import FIGURES, scalars
+from hierfl.cloud.exporters.figures import figures, scalars
 from hierfl.cloud.views.background import Background
 from hierfl.cloud.views.base import EdgePresence, Event, Problem, TrainingStarted, View
 from hierfl.cloud.views.state import RunState
@@ -213,7 +213,7 @@ def test_every_name_of_the_trackers_is_documented() -> None:
         group, _, rest = name.partition("/")
         wild = {"model": "NAME", "bytes": "LINK", "quorum": "EDGE"}.get(group, rest)
         assert f"`{group}/{wild}`" in page, name
-    for figure in FIGURES:
+    for figure in figures(RunState(asking())):
         assert f"`{figure.name}{'_total' if figure.counts else ''}`" in page
 
 
@@ -396,14 +396,16 @@ def test_an_opentelemetry_collector_is_sent_what_prometheus_scrapes() -> None:
     assert found["hierfl_edge_devices", "demo", "east"] == 2
     assert found["hierfl_done", "demo"] == 1
     names = {name for name, *_ in found}
-    assert names == {figure.name for figure in FIGURES}
+    assert names == {figure.name for figure in figures(RunState(asking()))}
     counters = {
         metric.name: metric.sum.is_monotonic
         for scope in requests[-1].resource_metrics[0].scope_metrics
         for metric in scope.metrics
         if metric.WhichOneof("data") == "sum"
     }
-    assert counters == {figure.name: True for figure in FIGURES if figure.counts}
+    assert counters == {
+        figure.name: True for figure in figures(RunState(asking())) if figure.counts
+    }
 
 
 @pytest.mark.parametrize("key", ["otlp", "mlflow", "wandb"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hierfl.cloud.exporters.figures import FIGURES
+from hierfl.cloud.exporters.figures import figures
 from hierfl.cloud.views.base import TrainingStarted
 from hierfl.cloud.views.costs import MOST_IN_LINE, RunCosts
 from hierfl.cloud.views.page import content
@@ -49,6 +49,6 @@ def test_the_page_and_prometheus_have_the_figures() -> None:
     text = "cpu 50%, 300 MB, 81 C, throttled (heat), answers in 40 ms, 4 W (estimate)"
     shown = content.now(state)
     assert (shown["costs"], shown["energy"]) == ([["east-0", text]], "12 J by 1 node (estimate)")
-    found = {figure.name: figure.known(state) for figure in FIGURES}
+    found = {figure.name: figure.value for figure in figures(state)}
     assert found["hierfl_node_throttled"] == {"east-0": 1} and found["hierfl_node_watts"]
-    assert (found["hierfl_energy_joules"], found["hierfl_energy_estimated"]) == ({"": 12}, {"": 1})
+    assert (found["hierfl_energy_joules"], found["hierfl_energy_estimated"]) == (12, 1)

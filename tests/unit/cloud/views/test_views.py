@@ -15,7 +15,7 @@ import pytest
 from rich.console import Console
 from rich.text import Text
 
-from hierfl.cloud.exporters.figures import FIGURES
+from hierfl.cloud.exporters.figures import figures
 from hierfl.cloud.metrics import RoundMetrics, Summary
 from hierfl.cloud.status import StatusKeeper
 from hierfl.cloud.views.base import (
@@ -231,8 +231,8 @@ def test_a_round_that_is_not_evaluated_keeps_the_last_metrics(clock: Clock, tmp_
         view.handle(event)
     assert drawn(view)[3] == "accuracy 81.23%, loss 0.4568 after round 2"
     view.close()
-    found = {figure.name: figure.known(view) for figure in FIGURES}
-    assert found["hierfl_round"] == {"": 3}
+    found = {figure.name: figure.value for figure in figures(view)}
+    assert found["hierfl_round"] == 3
     assert found["hierfl_metric"] == {"loss": 0.45678, "accuracy": 0.8123}
     StatusKeeper(view, tmp_path)._look()
     assert read(tmp_path)["figures"] == "accuracy 81.23%  loss 0.4568"
