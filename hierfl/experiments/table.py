@@ -20,7 +20,7 @@ from hierfl.errors import escaped
 from hierfl.experiments.trials import Trial, having, values_of
 from hierfl.report.run_tables import metric_names
 from hierfl.runs.folder import writing
-from hierfl.runs.results import load_run
+from hierfl.runs.results import Metrics, load_run, read_metrics
 from hierfl.runs.strict_json import dumps
 from hierfl.units import plural
 
@@ -317,7 +317,8 @@ def bytes_of_a_device(summary: Mapping[str, Any]) -> float:
 
 def _highest_rate(trial: Trial) -> float | None:
     """Return the highest learning rate of a run's rounds, which can depend on the model."""
-    rates = [rate for rate in trial.metrics().column("lr") if rate is not None]
+    rows, _ = read_metrics(trial.folder / "metrics.jsonl")
+    rates = [rate for rate in Metrics(rows).column("lr") if rate is not None]
     return float(f"{max(rates):.6g}") if rates else trial.config.algorithm.lr
 
 

@@ -31,16 +31,10 @@ from hierfl.encoding import argument
 from hierfl.errors import ConfigError, HierflError, RunFailed, escaped, render
 from hierfl.planning.plan import check_runtime, resolve
 from hierfl.process import slurm
-from hierfl.process.processes import (
-    Command,
-    Process,
-    Processes,
-    describe,
-    failure,
-)
+from hierfl.process.processes import Command, Process, Processes, describe, failure
 from hierfl.runs.folder import RESULTS, claimed, writing
 from hierfl.runs.owner import holder, owner
-from hierfl.runs.results import Metrics, read_metrics, read_summary
+from hierfl.runs.results import read_summary
 from hierfl.runs.resume import differences
 from hierfl.units import duration
 
@@ -84,12 +78,6 @@ class Trial:
         """
         return "__main__:" in self.config.to_yaml()
 
-    def newer_code(self) -> set[Path]:
-        """Return the user's modules in the configuration that have changed since the run's end."""
-        end = (self.folder / "summary.json").stat().st_mtime
-        files = named_files(self.config)
-        return {file for file in files if file.stat().st_mtime > end}
-
     def summary(self) -> Mapping[str, Any]:
         """Return the summary of a finished run; it is empty if the run has failed.
 
@@ -110,11 +98,6 @@ class Trial:
         end = re.split(r"^(?=\S)", log, flags=re.MULTILINE)[-1]
         quoted = re.findall(r"^[ |]*error: (.*)", end, re.MULTILINE)
         return escaped(quoted[-1] if quoted else end.partition("\n")[0])
-
-    def metrics(self) -> Metrics:
-        """Return the metrics of a finished run, one entry per round."""
-        rows, _ = read_metrics(self.folder / "metrics.jsonl")
-        return Metrics(rows)
 
 
 def make_trial(
@@ -245,25 +228,23 @@ def perform(
             first one if its configuration is wrong. The caller must stop the others.
     """
     done = [trial for trial in trials if trial.is_done]
-    if newer := {file for trial in done for file in trial.newer_code()}:
+    if newer := {
+        file
+        for trial in done
+        for file in named_files(trial.config)
+        if file.stat().st_mtime > (trial.folder / "summary.json").stat().st_mtime
+    }:
         more = f" and {len(newer) - 1} more" if len(newer) > 1 else ""
         what = f"{min(newer)}{more} changed after runs that are not repeated"
         print(f"warning: {what}; another --out repeats them", file=sys.stderr)
-    earlier, begin = len(done), time.monotonic()
-    for number, trial in enumerate(_finished(trials, jobs, processes), 1):
-        made, rest = number - earlier, len(trials) - number
+    has_results, begin = False, time.monotonic()
+    for number, (trial, error) in enumerate(_ended(trials, jobs, processes), 1):
+        made, rest = number - len(done), len(trials) - number
+        has_results |= error is None
+        if error and not has_results and (error.exit_code == 2 or not rest):
+            raise error
         left = (time.monotonic() - begin) / made * rest if made > 0 else 0.0
         yield f"{number}/{len(trials)}", trial, f"  {duration(left)} left" if left else ""
-
-
-def _finished(trials: Sequence[Trial], jobs: int, processes: Processes) -> Iterator[Trial]:
-    """Yield the trials as they finish, also those that have failed; see `perform`."""
-    has_results = False
-    for number, (trial, error) in enumerate(_ended(trials, jobs, processes), 1):
-        has_results |= error is None
-        if error and not has_results and (error.exit_code == 2 or number == len(trials)):
-            raise error
-        yield trial
 
 
 def _ended(

@@ -22,13 +22,13 @@ def test_runs_of_before_do_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyP
     each[0].folder.mkdir()
     (each[0].folder / "summary.json").touch()
 
-    def finished(trials: Sequence[Trial], *how: object) -> Iterator[Trial]:
-        yield trials[0]
+    def finished(trials: Sequence[Trial], *how: object) -> Iterator[tuple[Trial, None]]:
+        yield trials[0], None
         for trial in trials[1:]:
             now[0] += 10.0
-            yield trial
+            yield trial, None
 
-    monkeypatch.setattr(trials, "_finished", finished)
+    monkeypatch.setattr(trials, "_ended", finished)
     monkeypatch.setattr("hierfl.experiments.trials.time.monotonic", lambda: now[0])
     said = [(at, left) for at, _, left in perform(each, 1, None)]  # type: ignore[arg-type]
     assert said == [("1/4", ""), ("2/4", "  0:20 left"), ("3/4", "  0:10 left"), ("4/4", "")]
