@@ -7,7 +7,8 @@ import logging
 import subprocess
 import threading
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from queue import Full, Queue
 from urllib.parse import quote
 
@@ -24,45 +25,41 @@ _OF_ADDRESSES = "%:/?#[]@!$&'()*+,;="
 """Signs that mean something in an address; others, such as spaces, are encoded."""
 
 
-class Notifier:
-    """A context manager that sends messages one after the other, in a thread of its own.
+@contextmanager
+def notifying(target: str | None) -> Iterator[Callable[[str], None]]:
+    """Yield a function that queues a message; a thread sends them one after the other.
 
     Args:
         target: a shell command, which receives the message as standard input, or an http(s)
-            address, which receives a POST request with {"text": MESSAGE}.
+            address, which receives a POST request with {"text": MESSAGE}; None: nobody is told.
     """
+    if not target:
+        yield lambda message: None
+        return
+    send = _post if target.startswith(("http://", "https://")) else _pipe
+    waiting: Queue[str | None] = Queue(MOST_WAITING)
 
-    def __init__(self, target: str) -> None:
-        web = target.startswith(("http://", "https://"))
-        self._send: Callable[[str, str], None] = _post if web else _pipe
-        self._target = target
-        self._waiting: Queue[str | None] = Queue(MOST_WAITING)
-        self._thread = threading.Thread(target=self._run, name="notify", daemon=True)
-
-    def __enter__(self) -> Notifier:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
+    def tell(message: str) -> None:
         try:
-            self._waiting.put_nowait(None)
-        except Full:  # nobody listens: what waits is lost
-            return
-        self._thread.join(LONGEST_S)
-
-    def tell(self, message: str) -> None:
-        """Queue a message; it is dropped if the queue is full."""
-        try:
-            self._waiting.put_nowait(message)
+            waiting.put_nowait(message)
         except Full:
             log.warning("notify: the queue is full, a message is dropped")
 
-    def _run(self) -> None:
-        while (message := self._waiting.get()) is not None:
+    def send_all() -> None:
+        while (message := waiting.get()) is not None:
             try:
-                self._send(self._target, message)
+                send(target, message)
             except Exception as error:  # the next message may get through
                 log.warning("notify failed: %s", escaped(str(error) or type(error).__name__))
+
+    thread = threading.Thread(target=send_all, name="notify", daemon=True)
+    thread.start()
+    try:
+        yield tell
+    finally:
+        with suppress(Full):  # nobody listens: what waits is lost
+            waiting.put_nowait(None)
+            thread.join(LONGEST_S)
 
 
 def _pipe(command: str, message: str) -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
-from hierfl.cloud.notify import Notifier
+from hierfl.cloud.notify import notifying
 from hierfl.cloud.status import EventLog, StatusKeeper
 from hierfl.cloud.views.background import Background
 from hierfl.cloud.views.base import EdgePresence, EdgeProgress, Waiting
@@ -116,9 +116,7 @@ class Observers:
     @contextmanager
     def watch(self) -> Iterator[None]:
         """Keep status.json and events.jsonl, and say who is missing, while the context is open."""
-        state, folder, notify = self.state, self._folder, self.state.config.notify
+        state, folder = self.state, self._folder
         state.add(Background(EventLog(state, folder), EVENTS))
-        with ExitStack() as stack:
-            tell = stack.enter_context(Notifier(notify)).tell if notify else None
-            stack.enter_context(StatusKeeper(state, folder, tell))
+        with notifying(state.config.notify) as tell, StatusKeeper(state, folder, tell):
             yield

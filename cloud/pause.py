@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack
 
-from hierfl.cloud.notify import Notifier
+from hierfl.cloud.notify import notifying
 from hierfl.cloud.status import EVERY_S, StatusKeeper
 from hierfl.cloud.views.base import EdgeProgress
 from hierfl.cloud.views.state import RunState
@@ -28,11 +27,12 @@ def wait(following: NextRun) -> Coming:
         return None
     state = RunState(config)
     state.pause(following.text)
-    with ExitStack() as stack:
-        tell = stack.enter_context(Notifier(config.notify)).tell if config.notify else None
-        waiting = stack.enter_context(pausing(config, model=last_model(last.parent)))
-        stack.enter_context(StatusKeeper(state, last, tell))
-        stack.enter_context(Periodic(lambda: _note(waiting, state), EVERY_S, "presence"))
+    with (
+        notifying(config.notify) as tell,
+        pausing(config, model=last_model(last.parent)) as waiting,
+        StatusKeeper(state, last, tell),
+        Periodic(lambda: _note(waiting, state), EVERY_S, "presence"),
+    ):
         began = time.monotonic()
         following.wait(waiting.rows)
         return _assembled(config, waiting, began)

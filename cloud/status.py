@@ -59,6 +59,7 @@ class StatusKeeper(Periodic):
         self._written_at = 0.0
         self._is_paused = state.phase == "paused"
         self._file = folder / (PAUSE if self._is_paused else FILE)
+        self._fresh = PAUSE_FRESH_S if self._is_paused else FRESH_S  # a pause wears out SD cards
         self._repeats = state.config.repeat is not None
         self._settled = _notified(folder.parent / NOTIFIED) if self._repeats else {}
 
@@ -93,11 +94,6 @@ class StatusKeeper(Periodic):
                 replace_file(self._folder.parent / NOTIFIED, dumps(self._settled).encode())
         if self._notify is not None and lines:
             self._notify("\n".join([f"{state.config.name} in {self._folder}:", *lines]))
-
-    @property
-    def _fresh(self) -> float:
-        """The longest interval between two updates; a pause is long, and wears out SD cards."""
-        return PAUSE_FRESH_S if self._is_paused else FRESH_S
 
     def _changes(self, parent: Node, now: float) -> Iterator[str]:
         """Yield a line for each state that differs from the last one that was notified.

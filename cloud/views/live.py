@@ -14,10 +14,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from hierfl.cloud.metrics import Summary, figures_text, worst_text
 from hierfl.cloud.views.base import Event, Problem, RunFinished, View, Waiting
 from hierfl.cloud.views.state import Node, RunState
-from hierfl.cloud.views.summary import closing_lines, title
+from hierfl.cloud.views.summary import closing_lines, in_words, title
 from hierfl.units import duration, size
 
 log = logging.getLogger(__name__)
@@ -51,16 +50,13 @@ class Live(View):
 
     def handle(self, event: Event) -> None:
         """Handle an event; at the end of the run, print the summary."""
-        if isinstance(event, RunFinished):
-            self._finish(event.summary)
-        elif isinstance(event, Waiting | Problem):
-            self._console.print(Text(event.line), soft_wrap=True)  # above the display
-
-    def _finish(self, summary: Summary) -> None:
-        """Update the display for the last time, and print the summary below it."""
-        self.close()
-        for line in closing_lines(summary, self._folder):
-            self._console.print(Text(line), soft_wrap=True)
+        match event:
+            case Waiting(line) | Problem(line):
+                self._console.print(Text(line), soft_wrap=True)  # above the display
+            case RunFinished(summary):
+                self.close()
+                for line in closing_lines(summary, self._folder):
+                    self._console.print(Text(line), soft_wrap=True)
 
     def close(self) -> None:
         """Update the display for the last time, and restore the cursor."""
@@ -138,8 +134,7 @@ def _training(state: RunState) -> RenderableType:
     last = state.last_evaluated or state.metrics
     if last is None:
         return row
-    words = [*figures_text(last.figures).split("  "), worst_text(last.worst)]
-    figures = ", ".join(filter(None, words))
+    figures = in_words(last.figures, last.worst)
     so_far = f"{figures} after round {last.round}" if figures else f"round {last.round} is done"
     return Group(row, Text(so_far, "green"))
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from html import escape
 
-from hierfl.cloud.metrics import figures_text
 from hierfl.cloud.views.base import Event, Problem, RoundEvaluated, View, Waiting
 from hierfl.cloud.views.state import RunState
+from hierfl.cloud.views.summary import in_words
 from hierfl.units import duration
 
 REFRESH_S = 0.25
@@ -32,7 +32,7 @@ class Notebook(View):
                 self._line = line
             case RoundEvaluated():
                 last = self._state.last_evaluated
-                self._line = figures_text(last.figures).replace("  ", ", ") if last else ""
+                self._line = in_words(last.figures) if last else ""
         if time.monotonic() - self._shown > REFRESH_S:
             self._shown = time.monotonic()
             self._handle.update(self._html(self._text()))

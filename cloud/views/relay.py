@@ -8,9 +8,9 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from multiprocessing.connection import Client, Listener
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 from hierfl.cloud.views.background import FLUSH_S, Background
@@ -49,20 +49,18 @@ def receiver(view: View) -> Iterator[str]:
     Yields:
         The address; see `_own_address`.
     """
-    with _own_address() as address:
-        over = threading.Event()
-        with Listener(address, backlog=16) as listener:
-            thread = threading.Thread(
-                target=_receive, args=(listener, view, over), name="events", daemon=True
-            )
-            thread.start()
-            try:
-                yield address
-            finally:
-                over.set()
-                with suppress(OSError):
-                    Client(address).close()  # wakes `accept`
-                thread.join(FLUSH_S)
+    over = threading.Event()
+    with _own_address() as address, Listener(address, backlog=16) as listener:
+        receive = partial(_receive, listener, view, over)
+        thread = threading.Thread(target=receive, name="events", daemon=True)
+        thread.start()
+        try:
+            yield address
+        finally:
+            over.set()
+            with suppress(OSError):
+                Client(address).close()  # wakes `accept`
+            thread.join(FLUSH_S)
 
 
 @contextmanager
@@ -77,23 +75,12 @@ def _own_address() -> Iterator[str]:
 
 
 def _receive(listener: Listener, view: View, over: threading.Event) -> None:
-    while True:
-        try:
-            connection = listener.accept()
-        except OSError:
-            return
-        with connection:
-            any_events = _pass_on(connection, view)
-        if over.is_set() and not any_events:  # the connection that wakes `accept`
-            return
-
-
-def _pass_on(connection: Any, view: View) -> bool:
-    """Forward a cloud's events to the view until it exits; return whether there were any."""
-    any_events = False
-    with suppress(EOFError, OSError):
-        while True:
-            event = connection.recv()
-            any_events = True
-            view.handle(event)
-    return any_events
+    """Forward the events of each cloud until it exits; end at the connection that has none."""
+    any_events = True
+    with suppress(OSError):  # the listener is closed
+        while any_events or not over.is_set():
+            any_events = False
+            with listener.accept() as connection, suppress(EOFError, OSError):
+                while True:
+                    view.handle(connection.recv())
+                    any_events = True

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
-from hierfl.cloud.metrics import Summary, figures_text, worst_text
+from hierfl.cloud.metrics import Figures, Summary, Worst, figures_text, worst_text
 from hierfl.config import Config
 from hierfl.errors import escaped
 from hierfl.planning.forecast import Forecast, times
@@ -18,35 +19,34 @@ def title(config: Config, forecast: Forecast | None) -> str:
     return f"{config.name}: {config.algorithm.name} with {model}, {nodes}"
 
 
-def closing_lines(summary: Summary, folder: Path) -> list[str]:
-    """Return the lines of a run's summary."""
-    faults = [f"{count} {kind}" for kind, count in summary.faults.items() if count]
-    return [
-        *([f"stopped early: {summary.stopped}"] if summary.stopped else []),
-        f"{_figures(summary)}{plural(summary.rounds, 'round')}, {plural(summary.steps, 'step')}, "
-        f"{duration(summary.wall_s)}{' simulated' if summary.simulated else ''} "
-        f"({summary.steps_per_s:.1f} steps/s)",
-        *byte_lines(summary),
-        *_carried(summary),
-        *([f"faults: {', '.join(faults)}"] if faults else []),
-        *_unchanged(summary),
-        f"model {summary.model_sha256}",
-        f"results: {folder}",
-    ]
+def in_words(figures: Figures, worst: Worst | None = None) -> str:
+    """Return metrics and that of the worst device, with commas; "" if there are none."""
+    return ", ".join(filter(None, [*figures_text(figures).split("  "), worst_text(worst)]))
 
 
-def _unchanged(summary: Summary) -> list[str]:
-    """Return a warning about parameters that have not changed, if there are any."""
-    if not summary.unchanged:
-        return []
-    names = join_names([escaped(name) for name in summary.unchanged])
-    return [f"warning: these parameters have not changed, as if they had no gradient: {names}"]
-
-
-def _figures(summary: Summary) -> str:
-    words = [*figures_text(summary.figures).split("  "), worst_text(summary.worst)]
-    figures = ", ".join(filter(None, words))
-    return f"{figures} after " if figures else ""
+def closing_lines(summary: Summary, folder: Path) -> Iterator[str]:
+    """Yield the lines of a run's summary."""
+    if summary.stopped:
+        yield f"stopped early: {summary.stopped}"
+    figures = in_words(summary.figures, summary.worst)
+    yield (
+        f"{figures and f'{figures} after '}{plural(summary.rounds, 'round')}, "
+        f"{plural(summary.steps, 'step')}, {duration(summary.wall_s)}"
+        f"{' simulated' if summary.simulated else ''} ({summary.steps_per_s:.1f} steps/s)"
+    )
+    yield from byte_lines(summary)
+    if summary.wire is not None:  # on a testbed
+        yield f"{'':<12}{'payload':>9}{'messages':>11}{'wire':>11}"
+        for link, wire in summary.wire.items():
+            payload, messages = size(summary.bytes[link]), size(summary.messages[link])
+            yield f"{link.replace('_', ' '):<12}{payload:>9}{messages:>11}{size(wire):>11}"
+    if faults := [f"{count} {kind}" for kind, count in summary.faults.items() if count]:
+        yield f"faults: {', '.join(faults)}"
+    if summary.unchanged:
+        names = join_names([escaped(name) for name in summary.unchanged])
+        yield f"warning: these parameters have not changed, as if they had no gradient: {names}"
+    yield f"model {summary.model_sha256}"
+    yield f"results: {folder}"
 
 
 def byte_lines(summary: Summary) -> list[str]:
@@ -60,15 +60,3 @@ def byte_lines(summary: Summary) -> list[str]:
         + (f"  (float32: {size(there)}, {times(there, here)})" if there else "")  # 0: not numbers
         for name, here, there in rows
     ]
-
-
-def _carried(summary: Summary) -> list[str]:
-    """Return a line per link of a testbed: payload, gRPC messages, bytes on the wire."""
-    if summary.wire is None:
-        return []
-    kinds = (summary.bytes, summary.messages, summary.wire)
-    lines = [f"{'':<12}{'payload':>9}{'messages':>11}{'wire':>11}"]
-    for link in summary.wire:
-        counts = [size(kind[link]) for kind in kinds]
-        lines.append(f"{link.replace('_', ' '):<12}{counts[0]:>9}{counts[1]:>11}{counts[2]:>11}")
-    return lines

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import hmac
 import os
 import secrets
 import socket
@@ -104,8 +103,3 @@ def token_for(endpoint: Endpoint, folder: Path, always: bool = False) -> str:
     except OSError as error:
         raise RunFailed(f"cannot write {file}: {error.strerror}") from None
     return token
-
-
-def is_right(given: str, token: str) -> bool:
-    """Compare tokens in constant time."""
-    return hmac.compare_digest(given.encode(), token.encode())

@@ -6,6 +6,7 @@ The page is a single document, which receives updates as server-sent events.
 from __future__ import annotations
 
 import asyncio
+import hmac
 import json
 import logging
 import threading
@@ -28,7 +29,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from hierfl.cloud.views.base import View
 from hierfl.cloud.views.page import content
-from hierfl.cloud.views.page.endpoint import Endpoint, is_right, token_for
+from hierfl.cloud.views.page.endpoint import Endpoint, token_for
 from hierfl.cloud.views.state import Change, RunState
 from hierfl.config import CLOUD, Config
 from hierfl.errors import HierflError
@@ -149,7 +150,7 @@ class Page(View):
         """Return the message with the charts, which are drawn once for all browsers."""
         rounds, now = self._state.history, time.monotonic()
         if rounds is not self._charted and (at_once or now >= self._charts_due):
-            self._charts = _message("charts", _json(content.charts(rounds)))
+            self._charts = _message("charts", content.charts(rounds))
             self._charted, self._charts_due = rounds, now + CHART_S * len(rounds)
         return self._charts
 
@@ -167,7 +168,8 @@ class Page(View):
         return Starlette(routes=routes, middleware=[guard])
 
     def _refused(self, request: Request) -> Response | None:
-        if is_right(request.query_params.get("token", ""), self._token) or not self._token:
+        given = request.query_params.get("token", "")
+        if not self._token or hmac.compare_digest(given.encode(), self._token.encode()):
             return None
         return PlainTextResponse(
             "The token is missing or wrong: use the address that hierfl printed when it started.\n",
@@ -212,23 +214,23 @@ class Page(View):
                     end, lines = state.end, [*state.lines]
                 whole = content.whole(state, lines, [*self._controls])
                 shown = whole["now"]
-                yield _message("whole", _json(whole))
+                yield _message("whole", whole)
             is_over = ("end", None) in (changes or ())
             if has_charts and (drawn := self._draw_charts(is_over)) != charts:
                 yield (charts := drawn)
             for change in changes or ():
                 kind, data = content.message(change)
                 if kind == "bye":
-                    yield _message("now", _json(content.now(state)))
-                yield _message(kind, _json(data))
+                    yield _message("now", content.now(state))
+                yield _message(kind, data)
                 if kind == "bye":
                     return
             if (now := self._draw()) != shown:
                 before, shown, quiet = shown, now, 0.0
                 if only_changes:
-                    yield _message("change", _json(content.difference(before, shown)))
+                    yield _message("change", content.difference(before, shown))
                 else:
-                    yield _message("now", _json(shown))
+                    yield _message("now", shown)
             elif (quiet := quiet + REFRESH_S) > ALIVE_S:
                 quiet = 0.0
                 yield ": nothing new\n\n"
@@ -297,9 +299,5 @@ def _document() -> str:
     return text.replace("/* charts */", CHARTS)
 
 
-def _json(data: Any) -> str:
-    return json.dumps(data, allow_nan=False, separators=(",", ":"))
-
-
-def _message(kind: str, text: str) -> str:
-    return f"event: {kind}\ndata: {text}\n\n"
+def _message(kind: str, data: Any) -> str:
+    return f"event: {kind}\ndata: {json.dumps(data, allow_nan=False, separators=(',', ':'))}\n\n"

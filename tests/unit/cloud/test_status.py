@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from hierfl.cloud.notify import Notifier
+from hierfl.cloud.notify import notifying
 from hierfl.cloud.status import SETTLED_S, StatusKeeper, awaited_lines
 from hierfl.cloud.views.base import EdgePresence, EdgeProgress, Listening
 from hierfl.cloud.views.state import Phase, RunState
@@ -199,15 +199,15 @@ def test_devices_that_may_leave_are_waited_for_if_they_are_too_few() -> None:
 
 
 def test_a_command_reads_what_has_changed(tmp_path: Path) -> None:
-    with Notifier(f"cat >> {tmp_path / 'told'}") as notifier:
-        notifier.tell("pi-5 is missing")
-        notifier.tell("pi-5 is back")
+    with notifying(f"cat >> {tmp_path / 'told'}") as tell:
+        tell("pi-5 is missing")
+        tell("pi-5 is back")
     assert (tmp_path / "told").read_text() == "pi-5 is missing\npi-5 is back\n"
 
 
 def test_a_command_that_fails_is_said(caplog: pytest.LogCaptureFixture) -> None:
-    with Notifier("exit 3") as notifier:
-        notifier.tell("x")
+    with notifying("exit 3") as tell:
+        tell("x")
     assert "notify failed" in caplog.text
 
 
@@ -235,9 +235,9 @@ def test_a_webhook_is_posted_to() -> None:
 
         thread = threading.Thread(target=answer_twice)
         thread.start()
-        with Notifier(f"http://127.0.0.1:{server.server_port}/my hook") as notifier:
-            notifier.tell("pi-5 is missing")
-            notifier.tell("pi-5 is back")
+        with notifying(f"http://127.0.0.1:{server.server_port}/my hook") as tell:
+            tell("pi-5 is missing")
+            tell("pi-5 is back")
         thread.join(20)
     assert heard == [{"text": "pi-5 is missing"}, {"text": "pi-5 is back"}]
 
