@@ -13,17 +13,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
-from operator import methodcaller
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import IO, TYPE_CHECKING, Any, Protocol
+from typing import IO, TYPE_CHECKING, Any
 
 from hierfl.errors import MAX_LINES, HierflError, RunFailed
 from hierfl.process.program import ENVIRONMENT, Program
 
 if TYPE_CHECKING:
-    from hierfl.process.warm import Warm
+    from hierfl.process.warm import Forked, Order, Warm
 
 IMPORTS = (
     "numpy.ma", "numpy.random", "typer", "rich.console",
@@ -79,19 +78,6 @@ class Command:
     machine: Sequence[str] = ()
 
 
-class Handle(Protocol):
-    """A started program: `Program`, or on Linux `Forked`."""
-
-    def wait(self) -> int:
-        """Wait until it has ended; return its exit code, -N if signal N killed it."""
-
-    def end(self) -> None:
-        """Ask it to end."""
-
-    def kill(self) -> None:
-        """Kill it."""
-
-
 class Process:
     """A process that runs or has ended.
 
@@ -107,8 +93,6 @@ class Process:
         ended: is called when it has ended.
 
     Attributes:
-        command: how it was started.
-        handle: the program.
         since: when it was started, on the monotonic clock, s.
         code: its exit code, -N if signal N killed it; None while it runs.
     """
@@ -116,7 +100,7 @@ class Process:
     def __init__(
         self,
         command: Command,
-        handle: Handle,
+        handle: Program | Forked,
         output: int,
         log: IO[bytes],
         ended: Callable[[Process], None],
@@ -218,22 +202,20 @@ class Processes:
         self._running.append(process)
         return process
 
-    def _start(self, command: Command, output: tuple[int, int]) -> Handle:
+    def _start(self, command: Command, output: tuple[int, int]) -> Program | Forked:
         environment = {**os.environ, **self._environment, **command.environment}
         if self._warm and not self._warm.is_running:
             self._warm.close()
             self._warm = self._new_warm()
         if command.machine or not self._warm:
             return Program(command.arguments, environment, output, command.machine)
-        return self._warm.start(
-            {
-                "arguments": [*command.arguments],
-                "environment": environment,
-                "folder": os.getcwd(),
-                "namespace": command.namespace,
-            },
-            output,
-        )
+        order: Order = {
+            "arguments": [*command.arguments],
+            "environment": environment,
+            "folder": os.getcwd(),
+            "namespace": command.namespace,
+        }
+        return self._warm.start(order, output)
 
     def wait(self, until: float = inf) -> Process | None:
         """Wait for the end of the next process.
@@ -258,21 +240,25 @@ class Processes:
 
         Ends of others are not reported meanwhile.
         """
-        asked = {*processes}
-        for stop in (methodcaller("end"), methodcaller("kill")):
-            until = time.monotonic() + PATIENCE_S
-            for process in asked:
-                stop(process.handle)
-            while any(process.code is None for process in asked) and self.wait(until):
-                pass
+        asked = [*processes]
+        for process in asked:
+            process.handle.end()
+        self._await(asked)
+        self._kill(asked)
+
+    def _kill(self, processes: Sequence[Process]) -> None:
+        for process in processes:
+            process.handle.kill()
+        self._await(processes)
+
+    def _await(self, processes: Sequence[Process]) -> None:
+        until = time.monotonic() + PATIENCE_S
+        while any(process.code is None for process in processes) and self.wait(until):
+            pass
 
     def close(self) -> None:
         """Kill all processes that still run."""
-        for process in self._running:
-            process.handle.kill()
-        until = time.monotonic() + PATIENCE_S
-        while any(process.code is None for process in self._running) and self.wait(until):
-            pass
+        self._kill(self.running)
         if self._warm:  # what it has forked ends with it, even if it was stuck
             self._warm.close()
             self._warm = None

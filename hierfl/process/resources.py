@@ -8,6 +8,7 @@ import gc
 import os
 import stat
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,7 +25,8 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 LARGEST = 1 << 25
 """The largest value of `M_MMAP_THRESHOLD` on 64 bits, in bytes."""
 
-CGROUPS = Path("/sys/fs/cgroup")
+MEMORY_FILES = ("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes")
+"""The limit and the usage of a control group, in versions 2 and 1."""
 
 SOFT_LIMIT = 65_536
 """The soft limit to set; unused descriptors cost nothing."""
@@ -103,7 +105,7 @@ def thaw_heap() -> None:
                 return
 
 
-def available_memory(cgroups: Path = CGROUPS) -> tuple[int, int]:
+def available_memory() -> tuple[int, int]:
     """Return the available bytes of memory and of swap.
 
     The memory of this process counts as available, because it ends before a node starts, and so
@@ -116,7 +118,11 @@ def available_memory(cgroups: Path = CGROUPS) -> tuple[int, int]:
     lines = [line.split() for line in Path("/proc/meminfo").read_text("ascii").splitlines()]
     told = {words[0].rstrip(":"): int(words[1]) * 1024 for words in lines}
     ram, swap = told["MemAvailable"] + _private_memory(), told["SwapFree"]
-    limits = map(memory_left, _control_groups(cgroups))
+    limits = (
+        memory_left((group / limit, group / use))
+        for limit, use in MEMORY_FILES
+        for group in control_groups(limit)
+    )
     left = [limit for limit in limits if limit is not None]
     return (min(ram, *left), 0) if left else (ram, swap)
 
@@ -127,24 +133,15 @@ def _private_memory() -> int:
     return sum(int(line.split()[1]) * 1024 for line in lines if line.startswith("Private_"))
 
 
-def _control_groups(cgroups: Path) -> list[tuple[Path, Path]]:
-    """Return the files with the limit and the usage of this process's control groups."""
-    files = []
-    for line in Path("/proc/self/cgroup").read_text("utf-8").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if not controllers:  # version 2
-            top, limit, use = cgroups, "memory.max", "memory.current"
-        elif "memory" in controllers.split(","):
-            top = cgroups / "memory"
-            limit, use = "memory.limit_in_bytes", "memory.usage_in_bytes"
-        else:
-            continue
-        # Within a container the group may appear as the root group.
-        for folder in (top / path.lstrip("/"), top):
-            if (folder / limit).exists():
-                files.append((folder / limit, folder / use))
-                break
-    return files
+def control_groups(file: str, root: Path = Path("/")) -> Iterator[Path]:
+    """Yield the folders of this process's control groups that have a file, such as `cpu.stat`."""
+    with suppress(OSError):  # only Linux has them
+        for line in (root / "proc/self/cgroup").read_text("utf-8", "replace").splitlines():
+            _, controllers, path = line.split(":", 2)  # version 2 names no controllers
+            if not controllers or file.partition(".")[0] in controllers.split(","):
+                top = root / "sys/fs/cgroup" / controllers
+                folders = (top / path.lstrip("/"), top)  # a container may see its own as the top
+                yield from [folder for folder in folders if (folder / file).exists()][:1]
 
 
 def memory_left(files: tuple[Path, Path]) -> int | None:

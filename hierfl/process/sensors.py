@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hierfl.process.resources import core_count, peak_memory
+from hierfl.process.resources import control_groups, core_count, peak_memory
 
 COMMAND_S = 5.0
 """The time limit of a command, s."""
@@ -93,7 +93,7 @@ class Sensors:
             file for chip in chips if not _PARTS.fullmatch(_text(chip / "name"))
             for file in (_found(chip, "power1_input") or _found(chip, "power1_average"))
         ]  # fmt: skip
-        self._group = _control_group(root)
+        self._group = next(control_groups("cpu.stat", root), None)
         is_pi = _found(root, "usr/bin/vcgencmd")
         self._questions = {"get_throttled", "pmic_read_adc"} if is_pi else set()
         self._last = self._count()
@@ -233,18 +233,6 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
         os.killpg(process.pid, signal.SIGKILL)
     with suppress(subprocess.TimeoutExpired):  # it may be stuck in a driver
         process.wait(1)
-
-
-def _control_group(root: Path) -> Path | None:
-    """Return the folder of the control group that counts this process's processor time."""
-    for line in _text(root / "proc/self/cgroup").splitlines():
-        controllers, _, path = line.partition(":")[2].partition(":")
-        if not controllers or "cpu" in controllers.split(","):
-            top = root / "sys/fs/cgroup" / controllers
-            for folder in (top / path.lstrip("/"), top):  # a container sees its own as the top
-                if _text(folder / "cpu.stat"):
-                    return folder
-    return None
 
 
 def _found(folder: Path, pattern: str) -> list[Path]:

@@ -28,7 +28,7 @@ import gc
 import importlib
 import json
 import os
-import select
+import selectors
 import signal
 import socket
 import subprocess
@@ -37,7 +37,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, TypedDict, cast
 
 from setproctitle import setproctitle
 
@@ -158,50 +158,41 @@ class Forker:
     """Obeys a launcher."""
 
     def __init__(self, control: socket.socket) -> None:
-        self._control = control
-        self._listener: socket.socket | None = None
-        self._callers: dict[int, socket.socket] = {}
-        self._pids: dict[int, int] = {}
         self._variables = {**os.environ}
-        self._wake = _watch_children()
-        self._poll = select.poll()  # select() takes no descriptor above 1023
-        for readable in (control.fileno(), self._wake[0]):
-            self._poll.register(readable, select.POLLIN)
+        self._pids: dict[socket.socket, int] = {}  # the program of each caller that has one
+        self._sockets = selectors.PollSelector()  # each with the method that reads it
+        wake, self._alarm = socket.socketpair()  # a byte comes when a child process ends
+        self._alarm.setblocking(False)
+        signal.signal(signal.SIGCHLD, lambda number, frame: None)
+        signal.set_wakeup_fd(self._alarm.fileno(), warn_on_full_buffer=False)
+        self._watch(control, self._obey)
+        self._watch(wake, self._reap)
 
     def serve(self) -> Task:
         """Obey until the launcher ends. This returns in each forked process, with its task."""
         while True:
-            for ready, _ in self._poll.poll():
-                if task := self._hear(ready):
-                    return task
+            for key, _ in self._sockets.select():
+                is_open = self._sockets.get_map().get(key.fd) is key
+                if is_open and (task := key.data(key.fileobj)):
+                    return cast(Task, task)
 
-    def _hear(self, ready: int) -> Task | None:
-        if ready == self._wake[0]:
-            os.read(ready, 4096)
-            self._reap()
-        elif ready == self._control.fileno():
-            packet, descriptors, _, _ = socket.recv_fds(self._control, LONGEST_ORDER, 4)
-            if not packet:
-                os._exit(0)  # the kernel kills all that was forked
-            return self._obey(json.loads(packet), descriptors)
-        elif self._listener and ready == self._listener.fileno():
-            self._meet(self._listener.accept()[0])
-        elif ready in self._callers:
-            return self._hear_caller(ready)
-        return None
+    def _watch(self, one: socket.socket, read: Callable[[socket.socket], Task | None]) -> None:
+        self._sockets.register(one, selectors.EVENT_READ, read)
 
-    def _obey(self, order: Any, descriptors: Sequence[int]) -> Task | None:
+    def _obey(self, control: socket.socket) -> Task | None:
+        packet, descriptors, _, _ = socket.recv_fds(control, LONGEST_ORDER, 4)
+        if not packet:
+            os._exit(0)  # the kernel kills all that was forked
+        order = json.loads(packet)
         if "import" in order:
             preload(order["import"])
         elif "program" in order:
             self._share(order["program"], order["folder"])
         elif "listen" in order:
-            self._listener = _listen(Path(order["listen"]))
-            self._poll.register(self._listener, select.POLLIN)
+            self._watch(_listen(Path(order["listen"])), self._accept)
         else:
-            caller = socket.socket(fileno=descriptors[0])
-            self._meet(caller)
-            return self._fork(caller.fileno(), order, descriptors[1:])
+            self._watch(caller := socket.socket(fileno=descriptors[0]), self._hear)
+            return self._fork(caller, order, descriptors[1:])
         return None
 
     def _share(self, program: Sequence[str], folder: str) -> None:
@@ -223,43 +214,36 @@ class Forker:
                 return
             del modules[code - 1]
 
-    def _meet(self, caller: socket.socket) -> None:
-        self._callers[caller.fileno()] = caller
-        self._poll.register(caller, select.POLLIN)
+    def _accept(self, listener: socket.socket) -> None:
+        self._watch(listener.accept()[0], self._hear)
 
-    def _hear_caller(self, at: int) -> Task | None:
+    def _hear(self, caller: socket.socket) -> Task | None:
         """Start the program that a caller sends, or send it a signal; kill it if he has gone."""
-        pid = next((pid for pid, caller in self._pids.items() if caller == at), None)
         try:
-            packet, descriptors, _, _ = socket.recv_fds(self._callers[at], LONGEST_ORDER, 3)
+            packet, descriptors, _, _ = socket.recv_fds(caller, LONGEST_ORDER, 3)
         except ConnectionError:
             packet, descriptors = b"", []
-        if pid is None and packet:
-            return self._fork(at, json.loads(packet), descriptors)
-        if pid is not None:
-            os.kill(pid, int(packet or signal.SIGKILL))  # not reaped yet, so it is still the same
+        if caller in self._pids:  # not reaped yet, so it is still the same
+            os.kill(self._pids[caller], int(packet or signal.SIGKILL))
+        elif packet:
+            return self._fork(caller, json.loads(packet), descriptors)
         if not packet:
-            self._pids.pop(pid or 0, None)
-            self._hang_up(at)
+            self._hang_up(caller)
         return None
 
-    def _fork(self, caller: int, order: Order, descriptors: Sequence[int]) -> Task | None:
+    def _fork(self, caller: socket.socket, order: Order, descriptors: Sequence[int]) -> Task | None:
         parent = os.getpid()
         try:
             pid = os.fork()
         except OSError as error:  # there are too many processes
             os.write(descriptors[2], f"it cannot be started: {error.strerror}\n".encode())
-            self._tell(caller, 1)
+            self._hang_up(caller, 1)
         else:
             if pid == 0:
-                variables = {
-                    key: text
-                    for key, text in os.environ.items()
-                    if self._variables.get(key) != text
-                }
+                variables = dict(os.environ.items() - self._variables.items())
                 self._leave()
                 return partial(_become, parent, order, variables, descriptors)
-            self._pids[pid] = caller
+            self._pids[caller] = pid
         for descriptor in descriptors:
             os.close(descriptor)
         return None
@@ -268,26 +252,24 @@ class Forker:
         """Let go, in a forked process, of what belongs to this one."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for end in self._wake:
-            os.close(end)
-        for each in (self._control, self._listener, *self._callers.values()):
-            if each:
-                each.close()
+        self._alarm.close()
+        for key in self._sockets.get_map().values():
+            cast(socket.socket, key.fileobj).close()
 
-    def _reap(self) -> None:
+    def _reap(self, wake: socket.socket) -> None:
+        wake.recv(4096)
+        callers = {pid: caller for caller, pid in self._pids.items()}
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if (caller := self._pids.pop(ended[0], None)) is not None:
-                    self._tell(caller, os.waitstatus_to_exitcode(ended[1]))
+                if ended[0] in callers:
+                    self._hang_up(callers[ended[0]], os.waitstatus_to_exitcode(ended[1]))
 
-    def _tell(self, caller: int, code: int) -> None:
-        with suppress(OSError):  # he has gone
-            self._callers[caller].send(str(code).encode())
-        self._hang_up(caller)
-
-    def _hang_up(self, caller: int) -> None:
-        self._poll.unregister(caller)
-        self._callers.pop(caller).close()
+    def _hang_up(self, caller: socket.socket, code: int = -signal.SIGKILL) -> None:
+        """Tell a caller the exit code of his program, and forget both."""
+        self._pids.pop(caller, None)
+        self._sockets.unregister(caller)
+        with caller, suppress(OSError):  # he has gone
+            caller.send(str(code).encode())
 
 
 def preload(references: Sequence[str]) -> None:
@@ -302,16 +284,6 @@ def preload(references: Sequence[str]) -> None:
             if function:
                 getattr(imported, function)()
     gc.freeze()
-
-
-def _watch_children() -> tuple[int, int]:
-    """Return the ends of a pipe that becomes readable when a child process ends."""
-    ends = os.pipe()
-    for end in ends:
-        os.set_blocking(end, False)
-    signal.signal(signal.SIGCHLD, lambda number, frame: None)
-    signal.set_wakeup_fd(ends[1])
-    return ends
 
 
 def _listen(folder: Path) -> socket.socket:
