@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,7 +23,7 @@ from hierfl.cloud.views.base import EdgeProgress, View
 from hierfl.config import CLOUD, Config
 from hierfl.config.own_code import references
 from hierfl.deploy.launcher.simulation import SimulatedGrid, Simulation
-from hierfl.deploy.launcher.workers import Relay, Workers
+from hierfl.deploy.launcher.workers import Relay, in_workers
 from hierfl.edge.inner_node import InnerNode, make_inner_node
 from hierfl.edge.inner_node import client_app as edge_app
 from hierfl.learning.loaded import Loaded, load_all, load_usable, remarks_on, share_out
@@ -50,7 +50,7 @@ Recorder = Callable[[str, RoundRecord], None]
 
 
 def run_memory(config: Config, out: Path, view: View) -> None:
-    """Run all nodes of a resolved configuration in this process and, if it can, its `Workers`.
+    """Run all nodes of a resolved configuration in this process and, if it can, `in_workers`.
 
     Raises:
         HierflError: for any expected error.
@@ -72,8 +72,7 @@ def run_memory(config: Config, out: Path, view: View) -> None:
             quorum, number = config.quorum_of(parent), min(cores, len(children))
             if parent != CLOUD or number < 2:
                 return MemoryGrid(children, quorum)
-            workers = stack.enter_context(closing(Workers(children, number, relay)))
-            return MemoryGrid(workers.children, quorum, workers.threads.map)
+            return stack.enter_context(in_workers(children, quorum, number, relay))
 
         run_loaded(config, out, relay, held, facts, grid_of, _recorder(config, out), state)
 

@@ -172,10 +172,16 @@ def spread(config: Config, out: Path, machines: Sequence[Machine]) -> Iterator[P
         stack.enter_context(_alone_in_job())
         ips = _ips(machines)
         addresses = {CLOUD: stack.enter_context(Ports()).fix("cloud.address", f"{ips['']}:0")}
-        for machine, names, program in [
-            _reserve(stack, out, machine, ips[machine.name], config, where) for machine in machines
-        ]:
-            addresses |= zip(names, _reserved(machine, program), strict=True)
+        parents = {
+            one: [name for name in config.tree.children if where.get(name) == one]
+            for one in machines
+        }
+        holders = [  # all start at the same time
+            stack.enter_context(_reserve(machine, out, [f"{ips[machine.name]}:0"] * len(names)))
+            for machine, names in parents.items()
+        ]
+        for (machine, names), holder in zip(parents.items(), holders, strict=True):
+            addresses |= zip(names, _reserved(machine, holder), strict=True)
         with writing(out):
             certs = Path(
                 stack.enter_context(tempfile.TemporaryDirectory(prefix=".certs-", dir=out))
@@ -191,12 +197,9 @@ def spread(config: Config, out: Path, machines: Sequence[Machine]) -> Iterator[P
         placed = load_config(out / "config.yaml", sets)
         make_certificates(placed, certs)
         (certs / "ca.key").unlink()
-        yield Placement(
-            placed,
-            [part for text in sets for part in ("--set", text)],
-            machines=_commands(placed, where),
-            line=told(placed, where, machines),
-        )
+        print(told(placed, where, machines), file=sys.stderr, flush=True)
+        arguments = [part for text in sets for part in ("--set", text)]
+        yield Placement(placed, arguments, machines=_commands(placed, where))
 
 
 def _commands(config: Config, where: Mapping[str, Machine]) -> dict[str, list[str]]:
@@ -271,19 +274,10 @@ def _ips(machines: Sequence[Machine]) -> dict[str, str]:
     return {name: f"[{ip}]" if ":" in ip else ip for name, ip in {**found, "": found[here]}.items()}
 
 
-def _reserve(
-    stack: ExitStack,
-    out: Path,
-    machine: Machine,
-    ip: str,
-    config: Config,
-    where: Mapping[str, Machine],
-) -> tuple[Machine, list[str], Program]:
-    """Start a program on a machine that holds a port for each of its parents until the end."""
-    names = [name for name in config.tree.children if where.get(name) == machine]
-    arguments = ["-m", "hierfl.process.ports", str(out.absolute()), *[f"{ip}:0"] * len(names)]
-    program = Program(arguments, os.environ, (subprocess.PIPE, subprocess.PIPE), machine.command())
-    return machine, names, stack.enter_context(program)
+def _reserve(machine: Machine, out: Path, addresses: Sequence[str]) -> Program:
+    """Start a program on a machine that holds a port for each of these addresses until its end."""
+    arguments = ["-m", "hierfl.process.ports", str(out.absolute()), *addresses]
+    return Program(arguments, os.environ, (subprocess.PIPE, subprocess.PIPE), machine.command())
 
 
 def _reserved(machine: Machine, program: Program) -> list[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -69,17 +68,23 @@ def run_local(
     with slurm.requeueing():
         while machines := slurm.machines():
             with suppress(_Lost), spread(config, out, machines) as placement:
-                print(placement.line, file=sys.stderr, flush=True)
                 check = partial(_check, config, machines)
                 run_at(placement, out, processes, build, view, quiet, check)
                 return
-        sets: list[str] = []
-        if hosts := shared_hosts(config, available_memory()[0]):
-            config = config.model_copy(update={"hosts": hosts})
-            sets = ["--set", f"hosts={json.dumps(hosts)}"]
         with Ports() as ports:
-            placement = Placement(config, [*_fixed_addresses(config, ports), *sets])
-            run_at(placement, out, processes, build, view, quiet)
+            run_at(_here(config, ports), out, processes, build, view, quiet)
+
+
+def _here(config: Config, ports: Ports) -> Placement:
+    """Return the placement on this machine, with a free port for each address whose port is 0."""
+    sets = []
+    for key, asked in config.addresses().items():
+        if (fixed := ports.fix(key, asked)) != asked:
+            sets += ["--set", f"{key}={fixed}"]
+    if hosts := shared_hosts(config, available_memory()[0]):
+        config = config.model_copy(update={"hosts": hosts})
+        sets += ["--set", f"hosts={json.dumps(hosts)}"]
+    return Placement(config, sets)
 
 
 def _check(config: Config, machines: Sequence[slurm.Machine]) -> None:
@@ -155,11 +160,3 @@ def shared_hosts(
         return {}
     number = min(cores or os.cpu_count() or 1, len(devices))
     return {f"devices-{i}": tuple(devices[i::number]) for i in range(number)}
-
-
-def _fixed_addresses(config: Config, ports: Ports) -> list[str]:
-    """Return `--set` arguments with the chosen ports of all addresses whose port was 0."""
-    asked = config.addresses()
-    fixed = {key: ports.fix(key, address) for key, address in asked.items()}
-    changed = [key for key in asked if fixed[key] != asked[key]]
-    return [part for key in changed for part in ("--set", f"{key}={fixed[key]}")]

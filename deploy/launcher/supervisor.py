@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from math import inf
+from sched import scheduler
 from time import monotonic
 from typing import NoReturn
 
@@ -42,7 +42,6 @@ class Placement:
         namespaces: node -> its network namespace; nodes that are not listed use the launcher's.
         environment: variables for all nodes.
         machines: process -> what starts it on another machine; see `Command.machine`.
-        line: says where the nodes run; "": on this machine.
     """
 
     config: Config
@@ -50,7 +49,6 @@ class Placement:
     namespaces: Mapping[str, str] = field(default_factory=dict)
     environment: Mapping[str, str] = field(default_factory=dict)
     machines: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    line: str = ""
 
 
 class Supervisor:
@@ -75,7 +73,7 @@ class Supervisor:
         self._processes = processes
         self._restart = restart
         self._endless = endless
-        self._timers: list[tuple[float, Callable[[], object]]] = []
+        self._timers = scheduler()
         self._backoff: dict[str, float] = {}
 
     def run(self, commands: Sequence[Command]) -> None:
@@ -97,21 +95,17 @@ class Supervisor:
 
     def _supervise(self) -> None:
         """Wait until the cloud has finished, then a limited time for the other nodes."""
-        while not ((ended := self._processes.wait(self._due())) and self._is_done(ended)):
-            if ended:
-                self._handle_end(ended)
-            now = monotonic()
-            due = [act for at, act in self._timers if at <= now]
-            self._timers = [(at, act) for at, act in self._timers if at > now]
-            for act in due:
-                act()
+        while True:
+            delay = self._timers.run(blocking=False)  # until the next one is due
+            ended = self._processes.wait(inf if delay is None else monotonic() + delay)
+            if ended is None:
+                continue
+            if ended.code == 0 and ended.command.role == "cloud" and not self._endless:
+                break
+            self._handle_end(ended)
         until = monotonic() + GOODBYE_S
         while self._processes.running and self._processes.wait(until):
             pass
-
-    def _due(self) -> float:
-        """Return when the next timer is due, on the monotonic clock."""
-        return min((at for at, _ in self._timers), default=inf)
 
     def _handle_end(self, process: Process) -> None:
         code = process.code
@@ -119,16 +113,12 @@ class Supervisor:
             code == ParentFailed.exit_code and not self._restart
         ):
             # The cause of its end is in its parent's log.
-            self._timers.append((monotonic() + GOODBYE_S, partial(self._fail, process)))
+            self._timers.enter(GOODBYE_S, 0, self._fail, (process,))
         elif not self._restart or _is_final(process):
             self._fail(process)
         else:
             self._check()
             self._start_again(process)
-
-    def _is_done(self, process: Process) -> bool:
-        """Whether the run is over: the cloud has exited with code 0."""
-        return process.code == 0 and process.command.role == "cloud" and not self._endless
 
     def _start_again(self, process: Process) -> None:
         command, (first, longest) = process.command, BACKOFF_S
@@ -140,7 +130,7 @@ class Supervisor:
         end = f"--- ended with {describe(process.code)}; restarts in {delay:g} s\n"
         with open_log(command.log) as log, suppress(OSError):  # a full disk does not stop the run
             log.write(end.encode())
-        self._timers.append((monotonic() + delay, partial(self._processes.start, command)))
+        self._timers.enter(delay, 0, self._processes.start, (command,))
 
     def _fail(self, process: Process) -> NoReturn:
         self._check()

@@ -9,9 +9,9 @@ from __future__ import annotations
 import gc
 import logging
 import signal
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from logging.handlers import QueueHandler
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
@@ -21,54 +21,40 @@ from threading import Lock
 from hierfl.cloud.views.base import Event, View
 from hierfl.errors import RunFailed
 from hierfl.link.frames import WireFrame
-from hierfl.link.memory_grid import Answering
+from hierfl.link.memory_grid import Answering, MemoryGrid
 
 
 class Relay(View):
-    """Passes events on to a view, also from a worker."""
-
-    def __init__(self, view: View) -> None:
-        self._view = view
-        self._cloud: Connection | None = None
-
-    def handle(self, event: Event) -> None:
-        if self._cloud is None:
-            self._view.handle(event)
-        else:
-            self._cloud.send(event)
-
-    def leads_to(self, cloud: Connection) -> None:
-        """Send the events of this process, a worker, to the cloud's."""
-        self._cloud = cloud
-
-
-class Workers:
-    """The worker processes of a run, which share its cloud's children.
+    """Passes events on to a view, also from a worker.
 
     Attributes:
-        children: the same, as the cloud's grid can call them.
-        threads: call them at the same time.
+        send: takes the events; a worker replaces it.
     """
 
-    def __init__(self, children: Mapping[str, Answering], number: int, relay: Relay) -> None:
-        names = list(children)
-        self._workers: list[_Worker] = []
-        for first in range(number):
-            mine = {name: children[name] for name in names[first::number]}
-            others = [worker.connection for worker in self._workers]
-            self._workers.append(_Worker(mine, others, relay))
-        self.children = {
-            name: _Remote(self._workers[i % number], name) for i, name in enumerate(names)
-        }
-        self.threads = ThreadPoolExecutor(number, "worker")
+    def __init__(self, view: View) -> None:
+        self.send: Callable[[Event], None] = view.handle
 
-    def close(self) -> None:
-        """Kill the workers; they have no state that the run needs."""
-        for worker in self._workers:
-            worker.kill()
-        self.threads.shutdown()
-        for worker in self._workers:
-            worker.connection.close()
+    def handle(self, event: Event) -> None:
+        self.send(event)
+
+
+@contextmanager
+def in_workers(
+    children: Mapping[str, Answering], quorum: float, number: int, relay: Relay
+) -> Iterator[MemoryGrid]:
+    """Yield the grid of a cloud whose children are shared among `number` worker processes."""
+    names, workers = list(children), list[_Worker]()
+    with ExitStack() as connections, ThreadPoolExecutor(number, "worker") as threads:
+        try:
+            for first in range(number):
+                mine = {name: children[name] for name in names[first::number]}
+                workers.append(_Worker(mine, [one.connection for one in workers], relay))
+                connections.enter_context(workers[-1].connection)
+            remote = {name: _Remote(workers[i % number], name) for i, name in enumerate(names)}
+            yield MemoryGrid(remote, quorum, threads.map)
+        finally:
+            for worker in workers:
+                worker.kill()  # it has no state that the run needs
 
 
 class _Worker:
@@ -152,19 +138,12 @@ def _work(
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the cloud's process, too
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     gc.freeze()  # what belongs to the other process must not be finalized here
-    relay.leads_to(cloud)
+    relay.send = cloud.send
     for logger in map(logging.getLogger, (None, "hierfl", "flwr")):
         logger.handlers = [_Forward(cloud)] if logger.handlers else []
     with suppress(EOFError, BrokenPipeError):
         while True:
-            _answer(children, cloud, *cloud.recv())
-
-
-def _answer(
-    children: Mapping[str, Answering], cloud: Connection, name: str, frame: WireFrame | None
-) -> None:
-    if frame is None:
-        children[name].clear_cache()
-        cloud.send(WireFrame(b""))
-    else:
-        cloud.send(children[name].answer(frame))
+            name, frame = cloud.recv()
+            if frame is None:
+                children[name].clear_cache()
+            cloud.send(WireFrame(b"") if frame is None else children[name].answer(frame))
