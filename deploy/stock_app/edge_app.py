@@ -154,7 +154,7 @@ class EdgeApp(ClientApp):
             if isinstance(self._strategy, OneBit):
                 self._strategy.forget_model()
             else:
-                self._grid = CompressedGrid(self._plain, Compression(down.uplink, down.downlink))
+                self._grid = CompressedGrid(self._plain, Compression(*down.specs()))
         return onebit()(message, context, self._answer)
 
     def _answer(self, message: Message, context: Context) -> Message:

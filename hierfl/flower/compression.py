@@ -5,14 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 
-import numpy as np
 from flwr.app import ArrayRecord, Message, RecordDict
-from numpy.typing import NDArray
 
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.flower import unchanged
 from hierfl.flower.reference import Reference
-from hierfl.flower.wire import CLIPPING_NORM, KEY, CodecSpec, is_train, take_update
+from hierfl.flower.wire import CLIPPING_NORM, KEY, CodecSpec, codec_of, is_train, take_update
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +30,6 @@ class Compression:
         self._codec = codec
         self._downlink = downlink
         self._reference: Reference | None = None
-        self._model: NDArray[np.float64] = np.empty(0)
         self._held: dict[int, int] = {}
         self._asked: set[int] = set()
 
@@ -52,8 +49,8 @@ class Compression:
             raise too_little_noise("the differential privacy of this strategy")
         arrays = _common_model(asked)
         if self._reference is None:
-            self._reference = Reference.start(arrays, self._codec, self._downlink)
-        self._model = self._reference.publish(arrays)
+            self._reference = Reference(arrays, self._codec, self._downlink)
+        self._reference.publish(arrays)
         made: dict[tuple[int | None, int], RecordDict] = {}
         for message in asked:
             node, content = message.metadata.dst_node_id, message.content
@@ -61,7 +58,7 @@ class Compression:
             if which not in made:
                 down, rest = self._reference.down(self._held.get(node))
                 key = next(iter(content.array_records))
-                made[which] = RecordDict({**content, key: rest, KEY: down.to_record()})
+                made[which] = RecordDict({**content, key: rest, KEY: down})
             message.content = made[which]
             self._asked.add(node)
         return messages
@@ -100,9 +97,9 @@ class Compression:
             )
         key, payload, spec = update
         try:
-            change = reference.codec(spec).decode(payload)
+            change = codec_of(spec, reference.tensors).decode(payload)
             rest = content.array_records[key]
-            content[key] = reference.tensors.join(self._model + change, rest)
+            content[key] = reference.tensors.join(reference.model + change, rest)
         except (PayloadError, KeyError, ValueError) as error:
             log.warning("the reply of node %d is left out: %s", node, error)
             return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ from hierfl.codecs import AnyCodec, encode
 from hierfl.errors import PayloadError
 from hierfl.flower import unchanged
 from hierfl.flower.prediction import PredictiveCodec
-from hierfl.flower.tensors import Tensors, add
+from hierfl.flower.tensors import Tensors
 from hierfl.flower.wire import (
     FINER,
     FINEST,
@@ -78,7 +79,7 @@ def _onebit(message: Message, context: Context, call_next: Handler) -> Message:
     arrays.clear()
     arrays.update(node.tensors.join(node.reference, node.rest))
     is_trained = is_train(message)
-    sent = unchanged.arrays_of(message) if down.knows_finest else {}
+    sent = unchanged.arrays_of(message) if down.finest else {}
     reply = call_next(message, context)
     if is_trained and reply.has_content():
         _compress(reply.content, key, node, down, context)
@@ -86,14 +87,14 @@ def _onebit(message: Message, context: Context, call_next: Handler) -> Message:
     return reply
 
 
+@dataclass
 class _NodeState:
     """The state of a node between messages, stored in `context.state`."""
 
-    def __init__(self, tensors: Tensors, rest: ArrayRecord, reference: Vector, last: bytes) -> None:
-        self.tensors = tensors
-        self.rest = rest
-        self.reference = reference
-        self.last = last
+    tensors: Tensors
+    rest: ArrayRecord
+    reference: Vector
+    last: bytes
 
     @classmethod
     def read(cls, down: Down, state: RecordDict) -> _NodeState:
@@ -128,7 +129,7 @@ class _NodeState:
 
 def _receive(down: Down, arrays: ArrayRecord, context: Context) -> _NodeState:
     """Update the reference to the server's version."""
-    if down.is_whole:
+    if down.whole:
         if context.state.config_records.get(KEY, ConfigRecord()).get("session") != down.session:
             context.state.pop(f"{KEY}.residual", None)  # it belongs to another model
         tensors = Tensors.of(arrays)
@@ -136,10 +137,10 @@ def _receive(down: Down, arrays: ArrayRecord, context: Context) -> _NodeState:
         node = _NodeState(tensors, tensors.rest(arrays), reference, down.last)
     else:
         node = _NodeState.read(down, context.state)
-        codec = codec_of(down.downlink, node.tensors)
+        codec = codec_of(down.specs()[1], node.tensors)
         changes = PredictiveCodec(codec, node.tensors.layout, node.last)
         for payload in down.changes:
-            add(node.reference, changes.decode(payload))
+            node.reference += changes.decode(payload)
         node.last = changes.last
         node.rest = arrays
     if checksum(node.reference) != down.checksum:
@@ -164,9 +165,10 @@ def _compress(
     update = node.tensors.flatten(arrays) - node.reference
     if not np.isfinite(update).all():
         raise ValueError("the app replied with a model that is not finite")
+    uplink, _ = down.specs()
     spec = _choose(update.astype(np.float32), node, down)
     codec, name, state = codec_of(spec, node.tensors), f"{KEY}.residual", context.state
-    keeps = codec.contracts and spec == down.uplink  # otherwise the residual could grow, or is tiny
+    keeps = codec.contracts and spec == uplink  # otherwise the residual could grow, or is tiny
     draws = generator(0, str(context.node_id), down.version, 0, "flower uplink")
     if not keeps:
         pass
@@ -185,10 +187,11 @@ def _compress(
 
 def _choose(update: Vector, node: _NodeState, down: Down) -> CodecSpec:
     """Return the codec for an update: the ServerApp's, or a finer one."""
-    if not is_coarse(codec_of(down.uplink, node.tensors), node.tensors):
-        return down.uplink
-    spec = FINER if down.is_early else down.uplink
-    if down.knows_finest:
+    uplink, _ = down.specs()
+    if not is_coarse(codec_of(uplink, node.tensors), node.tensors):
+        return uplink
+    spec = FINER if down.early else uplink
+    if down.finest:
         codec, draws = codec_of(spec, node.tensors), generator(0, "trial", 0, 0, "flower uplink")
         error = update - codec.decode(encode(codec, update, draws))
         if is_too_large(error, update, node.reference, node.tensors.layout):

@@ -17,7 +17,6 @@ from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
 from hierfl.errors import PayloadError
-from hierfl.numerics.buffers import Vector
 from hierfl.numerics.layout import Layout
 
 WHOLE = ("running_mean", "running_var")
@@ -32,8 +31,8 @@ class Tensors:
 
     >>> record = ArrayRecord([np.ones((2, 3), np.float32), np.array(7)])
     >>> tensors = Tensors.of(record)
-    >>> tensors.layout.d, tensors.whole
-    (6, ('1',))
+    >>> tensors.layout.d, list(tensors.rest(record))
+    (6, ['1'])
     """
 
     items: tuple[tuple[str, tuple[int, ...], str], ...]
@@ -48,11 +47,6 @@ class Tensors:
         """The positions of the compressed arrays in the flat vector."""
         chosen = [(name, shape) for name, shape, dtype in self.items if _is_vector(name, dtype)]
         return Layout(tuple(name for name, _ in chosen), tuple(shape for _, shape in chosen))
-
-    @cached_property
-    def whole(self) -> tuple[str, ...]:
-        """The names of the arrays that are not compressed."""
-        return tuple(name for name, _, dtype in self.items if not _is_vector(name, dtype))
 
     def flatten(self, record: ArrayRecord) -> NDArray[np.float64]:
         """Return the compressed arrays of a record as one float64[d].
@@ -71,12 +65,8 @@ class Tensors:
 
         If a strategy averages integers, the result is a float64, which is rounded.
         """
-        rest = {}
-        for name, _, dtype in self.items:
-            if name in self.whole:
-                array = record[name].numpy()
-                rest[name] = Array(np.asarray(_as(array, dtype)))
-        return ArrayRecord(rest)
+        whole = [(name, dtype) for name, _, dtype in self.items if not _is_vector(name, dtype)]
+        return ArrayRecord({name: Array(_as(record[name].numpy(), dtype)) for name, dtype in whole})
 
     def join(self, flat: NDArray[Any], rest: ArrayRecord) -> ArrayRecord:
         """Undo `flatten` and `rest`, in the dtypes of these tensors.
@@ -99,8 +89,6 @@ class Tensors:
         """Raise ValueError if a record has other arrays, or other shapes."""
         ours = {name: shape for name, shape, _ in self.items}
         theirs = {name: tuple(each.shape) for name, each in record.items()}
-        if ours == theirs:
-            return
         for name in {**ours, **theirs}:
             if ours.get(name) != theirs.get(name):
                 raise ValueError(
@@ -118,15 +106,10 @@ class Tensors:
         return cls(tuple((name, tuple(shape), dtype) for name, shape, dtype in json.loads(text)))
 
 
-def add(reference: Vector, change: Vector) -> None:
-    """Add a decoded change to a reference in place; the sum has the same bits on all nodes."""
-    np.add(reference, change, out=reference)
-
-
 def _as(array: NDArray[Any], dtype: str) -> NDArray[Any]:
     if np.issubdtype(dtype, np.integer) and not np.issubdtype(array.dtype, np.integer):
         array = np.rint(array)
-    return array.astype(dtype)
+    return np.asarray(array, dtype)
 
 
 def _is_vector(name: str, dtype: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any
 
 import numpy as np
@@ -51,7 +51,10 @@ def codec_of(spec: CodecSpec, tensors: Tensors) -> AnyCodec:
     Raises:
         ConfigError: there is no such codec, or an option is wrong.
     """
-    name, options = (spec, {}) if isinstance(spec, str) else _only(spec)
+    named = {spec: {}} if isinstance(spec, str) else spec
+    if len(named) != 1:
+        raise ConfigError("codec", f"expected one name with its options, got {spec!r}")
+    ((name, options),) = named.items()
     codec = make_codec(name, tensors.layout, **options)
     halve_zeros(codec)
     return codec
@@ -79,13 +82,6 @@ def is_too_large(error: Vector, change: Vector, weights: Vector, layout: Layout)
     return squares[0] > LARGEST_ERROR**2 * squares[1]
 
 
-def _only(spec: Mapping[str, Mapping[str, int | float]]) -> tuple[str, dict[str, int | float]]:
-    if len(spec) != 1:
-        raise ConfigError("codec", f"expected one name with its options, got {spec!r}")
-    ((name, options),) = spec.items()
-    return name, dict(options)
-
-
 def checksum(reference: Vector) -> int:
     """Return the CRC-32 of a reference, with which nodes compare theirs to the server's."""
     return zlib.crc32(np.ascontiguousarray(reference).view(np.uint8).data)
@@ -95,50 +91,37 @@ def checksum(reference: Vector) -> int:
 class Down:
     """The update of a node's reference, the model at which all nodes compute.
 
+    The attributes are the keys of its record; those with defaults are missing from 0.1.0.
+
     Attributes:
         session: identifies the run of the server.
         version: the version of the reference after the update.
-        changes: payloads of the downlink codec, one per version; empty if `is_whole`.
-        is_whole: whether the message has the reference itself.
+        changes: payloads of the downlink codec, one per version; empty if `whole`.
+        whole: whether the message has the reference itself.
         last: with it, the last change, see `PredictiveCodec`.
         checksum: the checksum of the reference at `version`.
-        uplink: the codec of replies.
-        downlink: the codec of changes.
-        is_early: whether the reply should be encoded by `FINER`. Nodes of 0.1.0 do not know this,
-            and use `uplink`.
+        codecs: the codec of replies and that of changes, a list in JSON.
+        early: whether the reply should be encoded by `FINER`.
         numbers: how many numbers the changes stand for; 0 if there are none.
-        knows_finest: whether the server decodes replies that are encoded by `FINEST`, and puts back
+        finest: whether the server decodes replies that are encoded by `FINEST`, and puts back
             unchanged arrays.
     """
 
     session: str
     version: int
-    changes: tuple[bytes, ...]
-    is_whole: bool
+    changes: list[bytes]
+    whole: bool
     last: bytes
     checksum: int
-    uplink: CodecSpec
-    downlink: CodecSpec
-    is_early: bool = False
+    codecs: str
+    early: bool = False
     numbers: int = 0
-    knows_finest: bool = True
+    finest: bool = False
 
-    def to_record(self) -> ConfigRecord:
-        """Convert it to a record of a message."""
-        return ConfigRecord(
-            {
-                "session": self.session,
-                "version": self.version,
-                "changes": list(self.changes),
-                "whole": self.is_whole,
-                "last": self.last,
-                "checksum": self.checksum,
-                "codecs": json.dumps([self.uplink, self.downlink]),
-                "early": self.is_early,
-                "numbers": self.numbers,
-                "finest": self.knows_finest,
-            }
-        )
+    def specs(self) -> tuple[CodecSpec, CodecSpec]:
+        """Return the codec of replies and that of changes."""
+        uplink, downlink = json.loads(self.codecs)
+        return uplink, downlink
 
     @classmethod
     def of(cls, content: RecordDict) -> Down | None:
@@ -151,21 +134,10 @@ class Down:
             return None
         record: Any = content[KEY]
         try:
-            uplink, downlink = json.loads(record["codecs"])
-            return cls(
-                record["session"],
-                record["version"],
-                tuple(record["changes"]),
-                record["whole"],
-                record["last"],
-                record["checksum"],
-                uplink,
-                downlink,
-                record.get("early", False) is True,
-                record.get("numbers", 0),
-                record.get("finest", False) is True,
-            )
-        except (KeyError, TypeError, ValueError) as error:
+            down = cls(**{key.name: record[key.name] for key in fields(cls) if key.name in record})
+            down.specs()
+            return down
+        except (TypeError, ValueError) as error:
             raise PayloadError(f"a message's {KEY!r} is malformed: {error}") from None
 
 
