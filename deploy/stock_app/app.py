@@ -6,7 +6,6 @@ import difflib
 import hashlib
 import logging
 import os
-import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -113,15 +112,18 @@ def read_app(folder: Path, overrides: Sequence[str]) -> FlowerApp:
         raise ConfigError(
             str(file), "[tool.flwr.app.components] needs both serverapp and clientapp"
         )
-    _refuse_names(folder)
+    for own in (folder / "hierfl.py", folder / "hierfl" / "__init__.py"):
+        if own.is_file():
+            raise ConfigError(str(own), "has the name of hierfl's own package", "Rename it.")
     dependencies = project["project"].get("dependencies", [])
+    warnings = check_installed(str(file), dependencies)
     found = FlowerApp(
         folder=folder,
         server=parts["serverapp"],
         client=parts["clientapp"],
         run_config=flatten_dict(app.get("config", {})),
-        requires=frozenset(map(_package, dependencies)),
-        warnings=check_installed(str(file), dependencies),
+        requires=frozenset(Requirement(text).name.lower() for text in dependencies),
+        warnings=warnings,
     )
     return found.override(parse_texts(overrides, "--run-config"), "--run-config")
 
@@ -135,18 +137,6 @@ def app_of(config: Config) -> FlowerApp:
     if config.app is None:
         raise ConfigError("app", "this topology has no Flower app")
     return read_app(config.app.path, []).override(config.app.run_config, "app.run_config")
-
-
-def _refuse_names(folder: Path) -> None:
-    """Raise ConfigError if a module of the app is named as hierfl itself."""
-    for file in (folder / "hierfl.py", folder / "hierfl" / "__init__.py"):
-        if file.is_file():
-            raise ConfigError(str(file), "has the name of hierfl's own package", "Rename it.")
-
-
-def _package(requirement: str) -> str:
-    """Return the name of the package in a requirement: torch for `torch>=2.5`."""
-    return re.split(r"[^\w.-]", requirement.strip(), maxsplit=1)[0].lower()
 
 
 def parse_texts(texts: Sequence[str], option: str) -> dict[str, Value]:

@@ -79,9 +79,7 @@ def weight_of(strategy: Strategy) -> str:
 
 def _load(reference: str, folder: Path | None) -> Strategy:
     made = load(reference, KEY, folder)
-    if not isinstance(made, Strategy):
-        if not callable(made):
-            raise _no_strategy(reference, made)
+    if callable(made) and not isinstance(made, Strategy):
         try:
             made = made()
         except Exception as error:
@@ -92,15 +90,10 @@ def _load(reference: str, folder: Path | None) -> Strategy:
                 "of the app's that returns it.",
             ) from error
     if not isinstance(made, Strategy):
-        raise _no_strategy(reference, made)
+        raise ConfigError(
+            KEY,
+            f"{reference} gives a {type(made).__module__}.{type(made).__qualname__}, "
+            "where a flwr.serverapp.strategy.Strategy is needed",
+            "Strategies of flwr.server, Flower's older interface, cannot run at an edge.",
+        )
     return made
-
-
-def _no_strategy(reference: str, made: object) -> ConfigError:
-    kind = type(made)
-    return ConfigError(
-        KEY,
-        f"{reference} gives a {kind.__module__}.{kind.__qualname__}, "
-        "where a flwr.serverapp.strategy.Strategy is needed",
-        "Strategies of flwr.server, Flower's older interface, cannot run at an edge.",
-    )

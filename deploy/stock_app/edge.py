@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
 from pathlib import Path
 
-from flwr.serverapp.strategy import Strategy
-
-from hierfl.config import App, Config
+from hierfl.config import Config
 from hierfl.deploy.stock_app.app import app_of, log_as_node, run_id_of
 from hierfl.deploy.stock_app.cluster_strategy import cluster_strategy
 from hierfl.deploy.stock_app.edge_app import EdgeApp
@@ -25,7 +22,7 @@ from hierfl.link.loop import LinkLoop
 from hierfl.link.parent_options import child_options, parent_options
 from hierfl.loader import add_folder
 from hierfl.protocol.presence import PresenceReporter
-from hierfl.protocol.progress import LinkTraffic, NodeProgress, Progress, StepDone, to_json
+from hierfl.protocol.progress import LinkTraffic, Progress, StepDone, to_json
 from hierfl.protocol.tier_traffic import TierTraffic
 
 log = logging.getLogger(__name__)
@@ -53,58 +50,17 @@ def run_edge(config: Config, name: str, state: Path) -> None:
     strategy = cluster_strategy(chosen, app_of(config).folder if chosen else None, least)
     wait_for_address(options["address"])
 
-    client: LinkClient
-    presence: PresenceReporter
+    own, begun = config.tree.find(name).node, time.monotonic()
+    rounds, timeout = config.app.edge_rounds, config.quorum.step_timeout
+    if own.edges:
+        rounds, timeout = own.rounds, config.round_timeout(name)
 
     def send(progress: Progress) -> None:
         client.progress(to_json(progress))
 
-    forwarding = Forwarding(config.tree, send)
-
     def tell(line: str) -> None:
         log.warning("%s", line)
         presence.check()
-
-    with (
-        LinkLoop() as loop,
-        SharedGrid(
-            **options,
-            loop=loop,
-            joining=joining_of(config, name, state),
-            on_progress=forwarding.receive,
-        ) as grid,
-    ):
-
-        def welcome(welcome: pb.Welcome) -> None:
-            assume_identity(run_id_of(welcome.run))  # of the messages to its devices
-            if grid.is_open:
-                forwarding.again()
-            else:
-                wait_for_address(options["address"])  # another process may have taken it since
-                grid.open(model=welcome.model, run=welcome.run)
-            presence.repeat()
-
-        app = _edge_app(config, config.app, name, grid, strategy, tell, send)
-        presence = PresenceReporter(grid, send, lambda: app.faults)
-        client = LinkClient(**upstream, app=app, loop=loop, on_welcome=welcome)
-        with presence:
-            client.serve()
-
-
-def _edge_app(
-    config: Config,
-    chosen: App,
-    name: str,
-    grid: SharedGrid,
-    strategy: Strategy,
-    tell: Callable[[str], None],
-    send: Callable[[NodeProgress], None],
-) -> EdgeApp:
-    """Return the app that runs a strategy on a node's children and sends progress to its parent."""
-    own, begun = config.tree.find(name).node, time.monotonic()
-    rounds, timeout = chosen.edge_rounds, config.quorum.step_timeout
-    if own.edges:
-        rounds, timeout = own.rounds, config.round_timeout(name)
 
     def on_round(number: int, step: int, replies: int) -> None:
         sent, seconds = grid.ledger.traffic(), time.monotonic() - begun
@@ -118,5 +74,24 @@ def _edge_app(
         sent, full = (tuple(one.to_list()) for one in ledgers)
         send(LinkTraffic(sent, full, tuple(grid.faults().to_list())))
 
-    screen = not chosen.edge_strategy
-    return EdgeApp(name, grid, strategy, rounds, timeout, screen, tell, on_round, on_exchange)
+    def welcome(welcome: pb.Welcome) -> None:
+        assume_identity(run_id_of(welcome.run))  # of the messages to its devices
+        if grid.is_open:
+            forwarding.again()
+        else:
+            wait_for_address(options["address"])  # another process may have taken it since
+            grid.open(model=welcome.model, run=welcome.run)
+        presence.repeat()
+
+    forwarding, joining = Forwarding(config.tree, send), joining_of(config, name, state)
+    with (
+        LinkLoop() as loop,
+        SharedGrid(**options, loop=loop, joining=joining, on_progress=forwarding.receive) as grid,
+    ):
+        app = EdgeApp(
+            name, grid, strategy, rounds, timeout, not chosen, tell, on_round, on_exchange
+        )
+        presence = PresenceReporter(grid, send, lambda: app.faults)
+        client = LinkClient(**upstream, app=app, loop=loop, on_welcome=welcome)
+        with presence:
+            client.serve()

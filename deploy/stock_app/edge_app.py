@@ -27,30 +27,22 @@ OLDER = ("fitins.", "evaluateins.", "getparametersins.", "getpropertiesins.")
 """The prefix of record names in Flower's older interface (`server_fn`, `NumPyClient`)."""
 
 
-@dataclass(frozen=True)
 class Order:
     """A message of the cloud with a model.
 
     Attributes:
         message: the message.
         arrays_key: the name of the record with the model.
+        arrays: the model.
         config_key: the name of the record with the configuration, in which strategies of Flower put
             `server-round`.
         number: the cloud's round, from 1.
+
+    Raises:
+        RunFailed: if an edge cannot handle it.
     """
 
-    message: Message
-    arrays_key: str
-    config_key: str
-    number: int
-
-    @classmethod
-    def of(cls, message: Message) -> Order:
-        """Read the cloud's message.
-
-        Raises:
-            RunFailed: if an edge cannot handle it.
-        """
+    def __init__(self, message: Message) -> None:
         content = message.content
         if older := [key for key in content if key.startswith(OLDER)]:
             raise RunFailed(
@@ -66,25 +58,18 @@ class Order:
             )
         configs = content.config_records
         numbered = [key for key, config in configs.items() if "server-round" in config]
-        config_key = next(iter(numbered or configs), "config")
-        number = configs.get(config_key, ConfigRecord()).get("server-round", 1)
-        return cls(
-            message,
-            next(iter(content.array_records)),
-            config_key,
-            number if isinstance(number, int) else 1,
-        )
-
-    @property
-    def arrays(self) -> ArrayRecord:
-        """The model."""
-        return self.message.content.array_records[self.arrays_key]
+        self.message = message
+        self.arrays_key, self.arrays = next(iter(content.array_records.items()))
+        self.config_key = next(iter(numbered or configs), "config")
+        number = self.config().get("server-round")
+        self.number = number if isinstance(number, int) else 1
 
     def config(self) -> ConfigRecord:
         """A copy of the configuration, which a strategy may modify."""
         return ConfigRecord({**self.message.content.config_records.get(self.config_key, {})})
 
 
+@dataclass(eq=False)
 class EdgeApp(ClientApp):
     """Handles the cloud's messages on behalf of an edge's devices.
 
@@ -110,30 +95,21 @@ class EdgeApp(ClientApp):
         faults: device -> why its last reply is missing or was dropped.
     """
 
-    def __init__(
-        self,
-        name: str,
-        grid: Grid,
-        strategy: Strategy,
-        rounds: int,
-        timeout: float,
-        screen: bool,
-        tell: Callable[[str], None],
-        on_round: Callable[[int, int, int], None] = lambda number, step, replies: None,
-        on_exchange: Callable[[], None] = lambda: None,
-    ) -> None:
+    name: str
+    grid: Grid
+    strategy: Strategy
+    rounds: int
+    timeout: float
+    screen: bool
+    tell: Callable[[str], None]
+    on_round: Callable[[int, int, int], None] = lambda number, step, replies: None
+    on_exchange: Callable[[], None] = lambda: None
+
+    def __post_init__(self) -> None:
         super().__init__()
-        self._name = name
-        self._grid = self._plain = grid
+        self._grid = self.grid  # or the same with compressed models
         self._session: str | None = None
-        self._names: Mapping[int, str] = getattr(grid, "names", {})
-        self._strategy = strategy
-        self._rounds = rounds
-        self._timeout = timeout
-        self._screen = screen
-        self._tell = tell
-        self._on_round = on_round
-        self._on_exchange = on_exchange
+        self._names: Mapping[int, str] = getattr(self.grid, "names", {})
         self.faults: dict[str, str] = {}
 
     def __call__(self, message: Message, context: Context) -> Message:
@@ -147,19 +123,19 @@ class EdgeApp(ClientApp):
         """
         down = Down.of(message.content)
         if down is None:
-            self._grid, self._session = self._plain, None
+            self._grid, self._session = self.grid, None
             return self._answer(message, context)
         if down.session != self._session:
             self._session = down.session
-            if isinstance(self._strategy, OneBit):
-                self._strategy.forget_model()
+            if isinstance(self.strategy, OneBit):
+                self.strategy.forget_model()
             else:
-                self._grid = CompressedGrid(self._plain, Compression(*down.specs()))
+                self._grid = CompressedGrid(self.grid, Compression(*down.specs()))
         return onebit()(message, context, self._answer)
 
     def _answer(self, message: Message, context: Context) -> Message:
-        order = Order.of(message)
-        for layer in layers(self._strategy):
+        order = Order(message)
+        for layer in layers(self.strategy):
             for name, key in (
                 ("arrayrecord_key", order.arrays_key),
                 ("configrecord_key", order.config_key),
@@ -172,41 +148,41 @@ class EdgeApp(ClientApp):
 
     def _train(self, order: Order) -> RecordDict:
         arrays, content = order.arrays, RecordDict()
-        if self._screen and {array.dtype for array in arrays.values()} == {"uint8"}:
+        if self.screen and {array.dtype for array in arrays.values()} == {"uint8"}:
             raise RunFailed(
                 "the app's model is made of bytes, as that of FedXgbBagging and FedXgbCyclic, and "
                 "an edge cannot average it",
                 "Run the app without --edges, or name a strategy for the edges that can merge it.",
             )
         is_private = CLIPPING_NORM in order.config()
-        if is_private and (self._rounds > 1 or not self._screen):
+        if is_private and (self.rounds > 1 or not self.screen):
             raise RunFailed(
                 "the cloud's noise is for the mean of updates that nodes have clipped: it is too "
                 "small for the update of an edge with several rounds or another strategy",
                 "Use one round and FedAvg at the edges.",
             )
-        first = (order.number - 1) * self._rounds + 1
-        for number in range(first, first + self._rounds):
-            asked = [*self._strategy.configure_train(number, arrays, order.config(), self._grid)]
+        first = (order.number - 1) * self.rounds + 1
+        for number in range(first, first + self.rounds):
+            asked = [*self.strategy.configure_train(number, arrays, order.config(), self._grid)]
             replies = self._ask(order, asked, arrays)
             if is_private and len(_good(replies)) < max(len(asked), len(self._names)):
                 raise self._failure("the cloud's noise is made for updates of all devices")
-            merged, metrics = self._strategy.aggregate_train(number, replies)
+            merged, metrics = self.strategy.aggregate_train(number, replies)
             if merged is None:
                 raise self._failure("no device gave a model")
             arrays = merged
             content = self._reply(order, replies, metrics)
-            self._on_round(order.number, number - first + 1, len(_good(replies)))
+            self.on_round(order.number, number - first + 1, len(_good(replies)))
             arrays_key = next((key for r in _good(replies) for key in r.content.array_records),
                               order.arrays_key)  # fmt: skip
         return RecordDict({arrays_key: arrays, **content})
 
     def _evaluate(self, order: Order) -> RecordDict:
-        asked = self._strategy.configure_evaluate(
+        asked = self.strategy.configure_evaluate(
             order.number, order.arrays, order.config(), self._grid
         )
         replies = self._ask(order, [*asked], None)
-        metrics = self._strategy.aggregate_evaluate(order.number, replies)
+        metrics = self.strategy.aggregate_evaluate(order.number, replies)
         if metrics is None:
             raise self._failure("no device gave metrics")
         return self._reply(order, replies, metrics)
@@ -219,18 +195,18 @@ class EdgeApp(ClientApp):
             message.metadata.message_type = order.message.metadata.message_type
             for key, record in order.message.content.items():
                 message.content.setdefault(key, record)
-        replies = list(self._grid.send_and_receive(messages, timeout=self._timeout))
-        self._on_exchange()
+        replies = list(self._grid.send_and_receive(messages, timeout=self.timeout))
+        self.on_exchange()
         faults = {
             reply.metadata.src_node_id: reason(reply) for reply in replies if reply.has_error()
         }
-        if self._screen:
-            found = flaws(_good(replies), arrays, weight_of(self._strategy))
+        if self.screen:
+            found = flaws(_good(replies), arrays, weight_of(self.strategy))
             faults |= {node: f"{flaw}: its reply is left out" for node, flaw in found.items()}
             replies = [reply for reply in replies if reply.metadata.src_node_id not in found]
         self.faults = {self._child(node): why for node, why in faults.items()}
         for child, why in self.faults.items():
-            self._tell(f"{child}: {why}")
+            self.tell(f"{child}: {why}")
         return replies
 
     def _child(self, node: int) -> str:
@@ -240,7 +216,7 @@ class EdgeApp(ClientApp):
         self, order: Order, replies: list[Message], metrics: MetricRecord | None
     ) -> RecordDict:
         """Return the metrics and the number of examples over which they are averaged."""
-        key = weight_of(self._strategy)
+        key = weight_of(self.strategy)
         records = [
             (name, record)
             for reply in _good(replies)
@@ -249,13 +225,13 @@ class EdgeApp(ClientApp):
         weights = [record[key] for _, record in records if key in record]
         total = sum(weight for weight in weights if isinstance(weight, int | float))
         name = records[0][0] if records else "metrics"
-        more = node_metrics.answer(order.message.content, self._strategy, _good(replies))
+        more = node_metrics.answer(order.message.content, self.strategy, _good(replies))
         return RecordDict({name: MetricRecord({**(metrics or {}), key: total}), **more})
 
     def _failure(self, what: str) -> RunFailed:
         reasons = [f"{child}: {why}" for child, why in self.faults.items()]
         example = f", for example {reasons[0]}" if reasons else ""
-        return RunFailed(f"{self._name}: {what}{example}")
+        return RunFailed(f"{self.name}: {what}{example}")
 
 
 def _good(replies: list[Message]) -> list[Message]:

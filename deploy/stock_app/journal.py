@@ -17,6 +17,7 @@ import os
 import random
 import re
 import shutil
+import struct
 import sys
 import threading
 from collections.abc import Sequence
@@ -146,8 +147,7 @@ class ReplyJournal:
         Raises:
             RunFailed: if the replies before them could not be written.
         """
-        numbers = (len(nodes), *nodes)
-        parts = [asked.result(), *(number.to_bytes(LENGTH, "little") for number in numbers)]
+        parts = [asked.result(), struct.pack(f"<Q{len(nodes)}Q", len(nodes), *nodes)]
         for reply in replies:
             frame, _ = Serializer().frame(reply)
             parts += [len(frame.data).to_bytes(LENGTH, "little"), frame.data, *frame.payloads]
@@ -184,11 +184,10 @@ class ReplyJournal:
             if data[:DIGEST] != hashlib.sha256(data[DIGEST:]).digest():
                 self._forget()
                 return None
-            asked, data = bytes(data[DIGEST : 2 * DIGEST]), data[2 * DIGEST :]
-            end = LENGTH * (1 + int.from_bytes(data[:LENGTH], "little"))
-            ids = range(LENGTH, end, LENGTH)
-            nodes = [int.from_bytes(data[at : at + LENGTH], "little") for at in ids]
-            self._ahead = _Exchange(asked, nodes, data[end:])
+            asked, count = struct.unpack_from(f"<{DIGEST}sQ", data, DIGEST)
+            data = data[2 * DIGEST + LENGTH :]
+            nodes = struct.unpack_from(f"<{count}Q", data)
+            self._ahead = _Exchange(asked, [*nodes], data[count * LENGTH :])
         return self._ahead
 
     def _forget(self) -> None:

@@ -7,7 +7,7 @@ import sys
 import traceback
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
 from time import monotonic
@@ -48,7 +48,7 @@ from hierfl.errors import HierflError, RunFailed
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, assume_identity
 from hierfl.link.parent_options import parent_options
-from hierfl.link.traffic import FaultCounts, Traffic
+from hierfl.link.traffic import Traffic
 from hierfl.process.resources import keep_freed_memory
 from hierfl.protocol.attendance import missing_edges_error
 from hierfl.protocol.progress import DeviceStates
@@ -59,22 +59,6 @@ log = logging.getLogger(__name__)
 FLOWER = Path(flwr.__file__).parent
 LAST_FRAMES = 4
 """Of a ServerApp's traceback, beside the first: the screen has room for so many."""
-
-
-@dataclass(frozen=True)
-class Served:
-    """What a run came to: seconds that the ServerApp ran, and what it sent and got meanwhile."""
-
-    seconds: float
-    traffic: Traffic
-
-    def __str__(self) -> str:
-        up, down = self.traffic.up, self.traffic.down
-        return (
-            f"{plural(down.frames, 'message')} answered by {up.frames:,} in {self.seconds:.2f} s "
-            f"({down.frames / self.seconds:,.1f} messages/s)\n"
-            f"down {size(down.messages):>9}\nup   {size(up.messages):>9}"
-        )
 
 
 def run_cloud(config: Config, out: Path, state: RunState) -> None:
@@ -128,11 +112,23 @@ def run_cloud(config: Config, out: Path, state: RunState) -> None:
         if missing := grid.wait_for_children(patience):
             raise missing_edges_error(missing, patience)
         with closing(rounds), calls.seen():
-            served = _serve(app, grid, found.run_config)
-        faults = grid.faults() + rounds.faults_below()
-        summary = finish(seen, out, rounds, served, faults, state)
+            seconds = _serve(app, grid, found.run_config)
+        summary = _summary(seen, grid, rounds, seconds)
+        write_summary(out, summary.to_json())
+        state.handle(RunFinished(summary))
+        served = _served(grid.ledger.traffic(), seconds)
     journal.delete()
     print(served, *byte_lines(summary), f"results: {out}", sep="\n")
+
+
+def _served(traffic: Traffic, seconds: float) -> str:
+    """Return lines about what the ServerApp has sent and received in so many seconds."""
+    up, down = traffic.up, traffic.down
+    return (
+        f"{plural(down.frames, 'message')} answered by {up.frames:,} in {seconds:.2f} s "
+        f"({down.frames / seconds:,.1f} messages/s)\n"
+        f"down {size(down.messages):>9}\nup   {size(up.messages):>9}"
+    )
 
 
 def _devices(config: Config, name: str) -> int:
@@ -140,7 +136,8 @@ def _devices(config: Config, name: str) -> int:
     return sum(len(one.node.devices) for one in config.tree.below(name)) or 1
 
 
-def _serve(app: ServerApp, grid: SharedGrid, run_config: Mapping[str, Value]) -> Served:
+def _serve(app: ServerApp, grid: SharedGrid, run_config: Mapping[str, Value]) -> float:
+    """Run the ServerApp; return the seconds that it took."""
     began = monotonic()
     try:
         app(grid, Context(grid.run.run_id, 0, {}, RecordDict(), dict(run_config)))
@@ -151,7 +148,7 @@ def _serve(app: ServerApp, grid: SharedGrid, run_config: Mapping[str, Value]) ->
             raise _failed(error, grid.last_errors()) from error
     seconds = monotonic() - began
     grid.refuse_ruin()
-    return Served(seconds, grid.ledger.traffic())
+    return seconds
 
 
 def _failed(error: Exception | SystemExit, of_nodes: list[str]) -> RunFailed:
@@ -208,22 +205,12 @@ class Lines(View):
                 self._said[edge] = troubles
 
 
-def finish(
-    config: Config, out: Path, rounds: Rounds, served: Served, faults: FaultCounts, view: View
-) -> Summary:
-    """Write report.html and summary.json, say that the run is done, and return its summary.
-
-    Args:
-        config: the topology, as views have it.
-        out: the run folder.
-        rounds: the run's rounds.
-        served: what the ServerApp has sent and received.
-        faults: what went wrong on the links and was survived.
-        view: receives the end.
-    """
+def _summary(config: Config, grid: SharedGrid, rounds: Rounds, seconds: float) -> Summary:
+    """Return the summary of a run, given the topology as views have it and the ServerApp's time."""
+    traffic = grid.ledger.traffic()
     last, roles = rounds.last, list(config.tree.roles.values())
-    steps, wall = (last.steps, last.wall_s) if last else (0, round(served.seconds, 3))
-    summary = Summary(
+    steps, wall = (last.steps, last.wall_s) if last else (0, round(seconds, 3))
+    return Summary(
         algorithm=config.algorithm.name,
         model=config.model_name,
         parameters=rounds.parameters,
@@ -238,11 +225,8 @@ def finish(
         bytes=rounds.payload(),
         float32=rounds.float32(),
         messages=rounds.messages(),
-        faults=asdict(faults),
+        faults=asdict(grid.faults() + rounds.faults_below()),
         failures=rounds.failures or None,
-        messages_up=served.traffic.up.frames,
-        messages_down=served.traffic.down.frames,
+        messages_up=traffic.up.frames,
+        messages_down=traffic.down.frames,
     )
-    write_summary(out, summary.to_json())
-    view.handle(RunFinished(summary))
-    return summary

@@ -95,9 +95,15 @@ class SharedGrid(LinkGrid):
         Raises:
             RunFailed: if all children were asked to train, and every reply is an error.
         """
-        messages = list(messages)
+        messages, journal = list(messages), self._journal
         self._ask(messages)
-        replies = self._answers(messages, timeout)
+        if journal is None:
+            replies = self._exchange_all(messages, timeout)
+        elif (saved := journal.recall(asked := journal.hash(messages))) is not None:
+            replies = saved
+        else:
+            replies = self._exchange_all(messages, timeout)
+            journal.keep(asked, replies, self._known)
         self._receive(replies)
         return replies
 
@@ -110,6 +116,7 @@ class SharedGrid(LinkGrid):
 
     def _receive(self, replies: Sequence[Message]) -> None:
         """Look at the replies."""
+        self._note(replies)
         if self.rounds is not None:
             self.rounds.receive([(self.names[one.metadata.src_node_id], one) for one in replies])
 
@@ -121,21 +128,9 @@ class SharedGrid(LinkGrid):
             size = sizes[id(one.content)] if one.has_content() else 0
             self.full.add(self.names[node], way, payload=size, message=size)
 
-    def _answers(self, messages: list[Message], timeout: float | None) -> list[Message]:
-        if self._journal is None:
-            return self._exchange_all(messages, timeout)
-        asked = self._journal.hash(messages)
-        replies = self._journal.recall(asked)
-        if replies is None:
-            if self.rounds is not None:
-                self.rounds.leave_journal()
-            replies = self._exchange_all(messages, timeout)
-            self._journal.keep(asked, replies, self._known)
-        else:
-            self._note(replies)
-        return replies
-
     def _exchange_all(self, messages: list[Message], timeout: float | None) -> list[Message]:
+        if self.rounds is not None:
+            self.rounds.leave_journal()
         limits = [limit for limit in (timeout, self._longest) if limit is not None]
         with self._asking:
             stream = self.stream(messages, timeout=min(limits, default=None))
@@ -147,8 +142,10 @@ class SharedGrid(LinkGrid):
         for reply in replies:
             sent = unchanged.arrays_of(asked[reply.metadata.reply_to_message_id])
             unchanged.put_back(reply, sent)
-        self._note(replies)
-        if _is_ruin(messages, replies) and len(messages) >= len(self.names):
+        # Flower's strategies would go on with the old model. `OneBit` sends one that is lacking.
+        failed = sum(reply.has_error() and not lacks_model(reply) for reply in replies)
+        if failed == len(messages) >= len(self.names) and all(map(is_train, messages)):
+            self._note(replies)  # the ServerApp may catch the error
             raise self._ruin(replies[0])
         return sorted(replies, key=lambda reply: reply.metadata.src_node_id)
 
@@ -176,7 +173,6 @@ class SharedGrid(LinkGrid):
             self._count(replies, "up")
             for reply in replies:
                 unchanged.put_back(reply, self._pushed.pop(reply.metadata.reply_to_message_id, {}))
-            self._note(replies)
             self._receive(replies)
         return replies
 
@@ -189,11 +185,8 @@ class SharedGrid(LinkGrid):
 
     def _note(self, replies: Sequence[Message]) -> None:
         self._last_errors = [reply for reply in replies if reply.has_error()]
-        for reply in replies:
-            if not reply.has_error():
-                self._was_answered = True
-            elif self._failed is None:
-                self._failed = reply
+        self._was_answered |= len(self._last_errors) < len(replies)
+        self._failed = self._failed or next(iter(self._last_errors), None)
 
     def _ruin(self, reply: Message) -> RunFailed:
         name = self.names[reply.metadata.src_node_id]
@@ -201,14 +194,3 @@ class SharedGrid(LinkGrid):
             f"every node failed; {name} said: {reason(reply)}",
             "See the logs of the nodes.",
         )
-
-
-def _is_ruin(messages: Sequence[Message], replies: Sequence[Message]) -> bool:
-    """Whether all replies to a round of training are errors.
-
-    Flower's strategies would continue with the old model. Nodes that lack a compressed model have
-    not failed: `OneBit` sends it again.
-    """
-    trains = [*map(is_train, messages)]
-    failed = [reply.has_error() and not lacks_model(reply) for reply in replies]
-    return bool(failed) and all(trains) and all(failed) and len(failed) == len(trains)

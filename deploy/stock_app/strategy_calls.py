@@ -7,7 +7,7 @@ loop, that of `Strategy.start` or one of the app's own, calls the strategy's met
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import wraps
 from inspect import signature
 from typing import Any
@@ -132,7 +132,6 @@ def wrapped(base: type, wrappers: Mapping[str, Method]) -> Iterator[None]:
         wrappers: for the name of a method, what is called instead, with the method and its
             arguments.
     """
-    replaced: list[tuple[type, str, Method]] = []
 
     def around(method: Method, wrapper: Method) -> Method:
         return wraps(method)(lambda *given, **named: wrapper(method, *given, **named))
@@ -140,7 +139,7 @@ def wrapped(base: type, wrappers: Mapping[str, Method]) -> Iterator[None]:
     def wrap(kind: type) -> None:
         for name, wrapper in wrappers.items():
             if callable(method := vars(kind).get(name)):
-                replaced.append((kind, name, method))
+                undo.callback(setattr, kind, name, method)
                 setattr(kind, name, around(method, wrapper))
 
     def below(kind: type) -> Iterator[type]:
@@ -154,12 +153,9 @@ def wrapped(base: type, wrappers: Mapping[str, Method]) -> Iterator[None]:
         super(base, kind).__init_subclass__(**options)  # type: ignore[arg-type]
         wrap(kind)
 
-    for kind in dict.fromkeys(below(base)):
-        wrap(kind)
-    base.__init_subclass__ = classmethod(derive)  # type: ignore[assignment, arg-type]
-    try:
+    with ExitStack() as undo:
+        for kind in dict.fromkeys(below(base)):
+            wrap(kind)
+        base.__init_subclass__ = classmethod(derive)  # type: ignore[assignment, arg-type]
+        undo.callback(delattr, base, "__init_subclass__")
         yield
-    finally:
-        del base.__init_subclass__
-        for kind, name, method in replaced:
-            setattr(kind, name, method)

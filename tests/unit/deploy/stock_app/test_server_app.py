@@ -56,7 +56,7 @@ def test_a_server_app_may_call_exit(code: str, tmp_path: Path) -> None:
     app = load_part(f"{name}:server", "serverapp", ServerApp, tmp_path)
     grid = SharedGrid("127.0.0.1:0", ["a"])
     if code in ("", "0"):
-        assert _serve(app, grid, {}).traffic.down.frames == 0
+        assert _serve(app, grid, {}) > 0 and grid.ledger.traffic().down.frames == 0
         return
     with pytest.raises(RunFailed, match="the ServerApp failed: SystemExit: no data"):
         _serve(app, grid, {})
