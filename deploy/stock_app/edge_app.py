@@ -15,8 +15,7 @@ from hierfl.deploy.stock_app import node_metrics
 from hierfl.deploy.stock_app.cluster_strategy import layers, weight_of
 from hierfl.deploy.stock_app.replies import flaws, reason
 from hierfl.errors import RunFailed
-from hierfl.flower.compression import Compression
-from hierfl.flower.grid import CompressedGrid
+from hierfl.flower.compression import CompressedGrid, Compression
 from hierfl.flower.mod import onebit
 from hierfl.flower.strategy import OneBit
 from hierfl.flower.wire import CLIPPING_NORM, Down, is_train

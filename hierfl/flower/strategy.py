@@ -15,8 +15,7 @@ from flwr.serverapp.strategy import (
 )
 
 from hierfl.errors import ConfigError
-from hierfl.flower.compression import Compression, too_little_noise
-from hierfl.flower.grid import CompressedGrid
+from hierfl.flower.compression import CompressedGrid, Compression, too_little_noise
 from hierfl.flower.wire import CodecSpec
 
 CLIPPED_BY_NODES = (

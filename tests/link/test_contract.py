@@ -13,8 +13,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, 
 from flwr.clientapp import ClientApp
 from flwr.common.constant import ErrorCode
 
-from hierfl.flower.compression import Compression
-from hierfl.flower.grid import CompressedGrid
+from hierfl.flower.compression import CompressedGrid, Compression
 from hierfl.link import flower_compat, frames
 from hierfl.link.client import parse_request
 from hierfl.link.flower_compat import payload_bytes, to_message
