@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from io import BytesIO
+from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from hierfl.flower import wire
-from hierfl.link.flower_compat import payload_bytes
 
 FLOATS = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 """The size of a number in bytes."""
@@ -31,11 +31,7 @@ def as_float32(content: RecordDict) -> int:
         if isinstance(record, ArrayRecord):
             total += sum(map(_array, record.values()))
         elif isinstance(record, ConfigRecord):
-            total += (
-                wire.as_float32(record)
-                if name == wire.KEY
-                else payload_bytes(RecordDict({name: record}))
-            )
+            total += wire.as_float32(record) if name == wire.KEY else _bytes(record)
     return total
 
 
@@ -60,3 +56,10 @@ def _form(array: Array) -> tuple[tuple[int, ...], str]:
     except ValueError:  # the app has a format of its own
         return (0,), ""
     return shape, dtype.name
+
+
+def _bytes(record: ConfigRecord) -> int:
+    values: list[Any] = [
+        one for value in record.values() for one in (value if isinstance(value, list) else [value])
+    ]
+    return sum(len(value) for value in values if isinstance(value, bytes))
