@@ -199,8 +199,11 @@ def history(folder: Path) -> list[str]:
     lines = []
     for run in runs_in(folder):
         if summary := _summary(run):
-            names = [name for name in (*MAIN_METRICS, "loss") if name in summary]
-            shown = [f"{name} {summary[name]:.4g}" for name in names]
+            shown = [
+                f"{name} -" if summary[name] is None else f"{name} {summary[name]:.4g}"
+                for name in (*MAIN_METRICS, "loss")
+                if name in summary
+            ]
             worse = summary.get("worse_than_former")
             what = worse_text(worse) if worse else ", ".join(shown[:2]) or "done"
             lines.append(f"run {run.name}, {moment(_began(run))}: {what}")

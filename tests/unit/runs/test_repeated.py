@@ -105,6 +105,13 @@ def test_the_last_model_is_the_one_that_nodes_keep(tmp_path):
     assert history(tmp_path)[-1].endswith("the last one, which stays: mse -, not 0.2500")
 
 
+def test_the_history_has_a_run_whose_loss_is_not_finite(tmp_path):
+    a_run(tmp_path, "1", done=True)
+    summary = {"bytes": dict.fromkeys(LINKS, 0), "accuracy": 0.25, "loss": None}
+    (tmp_path / "1" / "summary.json").write_text(json.dumps(summary))
+    assert history(tmp_path)[0].endswith(": accuracy 0.25, loss -")
+
+
 def with_rows(number: int) -> Config:
     return load_config(None, ["data.partition={kind: own}", f"repeat={{when: {{rows: {number}}}}}"])
 
