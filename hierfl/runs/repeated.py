@@ -148,7 +148,7 @@ def last_model(folder: Path) -> Path | None:
     """Return the weights that the nodes keep: those of the last run that was not worse, if any."""
     for run in reversed(runs_in(folder)):
         has_model = (run / "summary.json").exists() and (run / MODEL).exists()
-        if has_model and not _summary(run).get("worse_than_former"):
+        if has_model and not summary_of(run).get("worse_than_former"):
             return model_of(run)
     return None
 
@@ -158,7 +158,7 @@ def model_of(run: Path) -> Path:
     return run / (BEST if (run / BEST).exists() else MODEL)
 
 
-def _summary(run: Path) -> Mapping[str, Any]:
+def summary_of(run: Path) -> Mapping[str, Any]:
     """Return the summary of a run; it is empty if there is none, or if it cannot be read."""
     with suppress(HierflError):
         return read_summary(run / "summary.json") or {}
@@ -198,7 +198,7 @@ def history(folder: Path) -> list[str]:
     """Return a line for each finished run, with its main metric."""
     lines = []
     for run in runs_in(folder):
-        if summary := _summary(run):
+        if summary := summary_of(run):
             shown = [
                 f"{name} -" if summary[name] is None else f"{name} {summary[name]:.4g}"
                 for name in (*MAIN_METRICS, "loss")

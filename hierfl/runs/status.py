@@ -17,9 +17,8 @@ from hierfl.errors import ConfigError, HierflError, escaped
 from hierfl.protocol.progress import MAX_TIME
 from hierfl.runs.costs import cost_text, energy_text
 from hierfl.runs.folder import LOCK
-from hierfl.runs.lines import summary
 from hierfl.runs.owner import holder
-from hierfl.runs.repeated import worse_text
+from hierfl.runs.repeated import summary_of, worse_text
 from hierfl.runs.results import RunResult, load_run, no_run
 from hierfl.units import metric_text, plural
 
@@ -93,7 +92,9 @@ def read(run: Path) -> dict[str, Any]:
         raise no_run(run) from None
     except (OSError, ValueError, RecursionError):
         raise ConfigError(str(run / FILE), "cannot be read") from None
-    found = _of_summary(run) if state == "finished" else {}
+    names = "failures", "messages_down", "worse_than_former"  # only a summary has these
+    summary = summary_of(run)
+    found = {name: summary[name] for name in names if name in summary}
     if (pause := parsed(run / PAUSE)) is not None:
         found["pause"] = pause
     return {"state": state, "running": running, **status, **found}
@@ -132,15 +133,6 @@ def _all(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
         yield node
         if node["state"] not in GONE:
             yield from _all(node.get("devices", ()))
-
-
-def _of_summary(run: Path) -> dict[str, Any]:
-    """Return what only the summary of a run says, if it can be read."""
-    with suppress(OSError):
-        found = summary((run / "summary.json").read_bytes()) or {}
-        names = "failures", "messages_down", "worse_than_former"
-        return {name: found[name] for name in names if name in found}
-    return {}
 
 
 def _of_results(run: RunResult) -> dict[str, Any]:
