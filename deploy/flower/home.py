@@ -34,7 +34,7 @@ LOCK, PARTS = "up.lock", "up.txt"
 
 def flower_home() -> Path:
     """Return FLWR_HOME, Flower's folder on this machine."""
-    return Path(os.environ.get("FLWR_HOME", Path.home() / ".flwr"))
+    return Path(os.environ.get("FLWR_HOME") or Path.home() / ".flwr")
 
 
 @contextmanager

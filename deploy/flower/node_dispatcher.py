@@ -44,7 +44,6 @@ AT_ONCE_S = 30.0
 FAREWELL_S = 30.0
 """Seconds in which the nodes must reply after the end of the run."""
 
-
 T = TypeVar("T")
 
 
@@ -91,10 +90,8 @@ class NodeDispatcher:
         Raises:
             RunFailed: if nodes are missing or fail.
         """
-        what, wait = (
-            "edges" if self.invitation.parent == CLOUD else "children",
-            self.invitation.wait,
-        )
+        wait = self.invitation.wait
+        what = "edges" if self.invitation.parent == CLOUD else "children"
         attached = gather(self._grid, least, wait, what)
         rendezvous = Rendezvous(address, self.invitation.token, attached, identity)
         self._rendezvous = rendezvous.__enter__()
@@ -169,14 +166,11 @@ class NodeDispatcher:
         busy = {node_id for node_id, _ in self._asked.notes.values()} | self._dropped
         names = nodes(self._grid)
         self._attached = len(names)
-        invitations = {
-            (node_id, time.monotonic()): replace(self.invitation, registered=name).to_message(
-                node_id
-            )
-            for node_id, name in names.items()
-            if node_id not in busy
-        }
-        self._asked.send([*invitations.items()])
+        messages = [
+            replace(self.invitation, registered=names[node_id]).to_message(node_id)
+            for node_id in names.keys() - busy
+        ]
+        self._asked.send([((one.metadata.dst_node_id, time.monotonic()), one) for one in messages])
 
     def _hear(self) -> None:
         """Process the replies that have arrived."""
