@@ -121,7 +121,7 @@ def outcome(name: str, way: str, gradients: list[np.ndarray]) -> np.ndarray:
     algorithm = SCALED[name](LAYOUT, Settings(steps=1, options={"aggregation": way}))
     round_ = cast(algorithm, gradients)
     if isinstance(algorithm, EFSignSGD):
-        return round_._signs.combine(AT)  # type: ignore[attr-defined,no-any-return]
+        return round_.combine(AT)  # type: ignore[attr-defined,no-any-return]
     round_.decide(AT)
     return round_._sum  # type: ignore[attr-defined,no-any-return]
 
@@ -153,7 +153,7 @@ def test_a_cluster_with_unequal_samples_is_weighted_in_a_mean_and_not_in_a_media
         round_ = algorithm.edge_round(algorithm.edge_state(), [1, 1, 6])
         for device, gradient in enumerate(flat(2.0, 0.0, 5.0)):
             round_.add(device, algorithm.ballot(algorithm.device_state(), gradient, AT))
-        np.testing.assert_allclose(round_._signs.combine(AT), expected, rtol=1e-6)  # type: ignore[attr-defined]
+        np.testing.assert_allclose(round_.combine(AT), expected, rtol=1e-6)  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("name", SCALED)
@@ -197,7 +197,7 @@ def test_with_trust_who_says_the_opposite_is_left_out(
         for k, vector in enumerate(sent):
             last.add(k, algorithm.codec.encode(vector))
         mean = np.mean([algorithm.codec.decode(algorithm.codec.encode(v)) for v in sent[2:]], 0)
-        np.testing.assert_allclose(last._signs.combine(AT), mean, rtol=1e-5)  # type: ignore[attr-defined]
+        np.testing.assert_allclose(last.combine(AT), mean, rtol=1e-5)  # type: ignore[attr-defined]
 
 
 def test_trust_begins_anew_with_another_cluster_and_knows_nothing_before_a_change() -> None:
