@@ -23,12 +23,11 @@ import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.base import Change, Settings, State, Step, WeightedReport
-from hierfl.algorithms.hier_sgd import HierSGD
+from hierfl.algorithms.hier_sgd import HierSGD, decode_float32
 from hierfl.algorithms.local_steps import LocalSteps
 from hierfl.algorithms.mean import mean_change, update_momentum
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.layout import Layout
-from hierfl.protocol.vectors import to_bytes, whole_from_bytes
 
 
 class HierFedAvg(HierSGD, LocalSteps):
@@ -62,7 +61,7 @@ class HierFedAvg(HierSGD, LocalSteps):
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Take the last local step, and return the sum of all local steps."""
         self._move(state, gradient, at)
-        moved = to_bytes(to_host(state["moved"]))
+        moved = to_host(state["moved"]).astype("<f4", copy=False).tobytes()
         state["moved"][:] = 0
         return moved
 
@@ -75,7 +74,7 @@ class HierFedAvg(HierSGD, LocalSteps):
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
         """Move to the average of the cluster's models."""
-        weights -= whole_from_bytes(decision, self.layout.d)
+        weights -= decode_float32(decision, self.layout)
 
     def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
         """Average the edges' models."""

@@ -36,9 +36,11 @@ from hierfl.algorithms.base import (
 )
 from hierfl.algorithms.mean import WeightedMean, mean_change, update_momentum
 from hierfl.codecs import Float32, error_feedback
+from hierfl.errors import PayloadError
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.layout import Layout
-from hierfl.protocol.vectors import to_bytes, whole_from_bytes
+
+_F32 = np.dtype("<f4")
 
 
 class HierSGD(Algorithm):
@@ -67,11 +69,11 @@ class HierSGD(Algorithm):
         """Return the momentum."""
         momentum = state["momentum"]
         update_momentum(momentum, gradient, self.settings.momentum)
-        return to_bytes(to_host(momentum))
+        return to_host(momentum).astype(_F32, copy=False).tobytes()
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
         """Take one step along the cluster's average."""
-        weights -= at.lr * whole_from_bytes(decision, self.layout.d)
+        weights -= at.lr * decode_float32(decision, self.layout)
 
     def edge_state(self) -> State:
         """Return the unreported part r_q, float32[d]."""
@@ -91,6 +93,20 @@ class HierSGD(Algorithm):
         return PayloadLengths(size, size, report=self.reports.sizes().most)
 
 
+def decode_float32(payload: bytes, layout: Layout) -> np.ndarray:
+    """Return a payload as float32[d], without a copy.
+
+    Raises:
+        PayloadError: if it has another length or a value that is not finite.
+    """
+    if len(payload) != 4 * layout.d:
+        raise PayloadError(f"{len(payload)} bytes, not {4 * layout.d}")
+    values = np.frombuffer(payload, _F32)
+    if not np.isfinite(values).all():
+        raise PayloadError("values that are not finite")
+    return values
+
+
 class _Round(EdgeRound):
     """Averages float32 ballots and sums the averages of a round."""
 
@@ -106,13 +122,13 @@ class _Round(EdgeRound):
 
     def add(self, device: int, ballot: bytes) -> None:
         """Store a ballot until the step is closed."""
-        self._mean.add(device, whole_from_bytes(ballot, self._layout.d))
+        self._mean.add(device, decode_float32(ballot, self._layout))
 
     def decide(self, at: Step) -> bytes:
         """Return the average, weighted by samples."""
         mean = self._mean.combine(at)
         self._unreported += mean
-        return to_bytes(mean)
+        return mean.astype(_F32, copy=False).tobytes()
 
     def report(self, at: Step) -> bytes:
         """Return the sum of the round's averages and the residual, encoded."""

@@ -23,6 +23,30 @@ SCHEDULES: dict[str, Callable[[int, int], float]] = {
 """The factor of the learning rate, by the number of rounds that are done, and of all rounds."""
 
 
+def learning_rate(schedule: str, lr: float, round_: int, rounds: int) -> np.float32:
+    """Return the learning rate of a round.
+
+    Args:
+        schedule: one of `SCHEDULES`, or `module:function` of the user's, which is called with t and
+            R, and returns the factor of the learning rate.
+        lr: the learning rate.
+        round_: t, from 1 to R.
+        rounds: R.
+
+    Raises:
+        ConfigError: if there is no such function, or its factor is not a number of at least 0.
+
+    >>> [float(learning_rate(name, 1.0, 3, 4)) for name in ("constant", "linear", "step")]
+    [1.0, 0.5, 0.10000000149011612]
+    """
+    if schedule in SCHEDULES:
+        return np.float32(lr * SCHEDULES[schedule](round_ - 1, rounds))
+    factor = load(schedule, KEY)(round_, rounds)
+    if not isinstance(factor, int | float) or not 0 <= factor < math.inf:
+        raise ConfigError(KEY, f"{schedule} returned {factor!r:.80} for round {round_}")
+    return np.float32(lr * factor)
+
+
 HIGHEST = 4500.0
 """The largest `steepness` with which models learn at the usual rates of sign descent."""
 
@@ -70,14 +94,13 @@ class Schedule:
     """The learning rate of every round of a run.
 
     Attributes:
-        kind: one of `SCHEDULES`, or `module:function` of the user's, which is called with t and R,
-            and returns the factor of the learning rate.
+        kind: see `learning_rate`.
         lr: the learning rate of the first round.
         rounds: R.
         warmup: W, the rounds t in which the rate is multiplied by t / (W + 1).
 
-    >>> [float(Schedule(name, 1.0, 4).rate(3)) for name in ("constant", "linear", "step")]
-    [1.0, 0.5, 0.10000000149011612]
+    >>> Schedule("constant", 0.5, 3).rate(2)
+    np.float32(0.5)
     >>> [float(Schedule("constant", 1.0, 9, warmup=3).rate(t)) for t in range(1, 6)]
     [0.25, 0.5, 0.75, 1.0, 1.0]
     """
@@ -88,18 +111,8 @@ class Schedule:
     warmup: int = 0
 
     def rate(self, round_: int) -> np.float32:
-        """Return the learning rate of a round t, from 1 to R.
-
-        Raises:
-            ConfigError: if there is no such function, or its factor is not a number of at least 0.
-        """
-        if self.kind in SCHEDULES:
-            factor = SCHEDULES[self.kind](round_ - 1, self.rounds)
-        else:
-            factor = load(self.kind, KEY)(round_, self.rounds)
-            if not isinstance(factor, int | float) or not 0 <= factor < math.inf:
-                raise ConfigError(KEY, f"{self.kind} returned {factor!r:.80} for round {round_}")
-        rate = np.float32(self.lr * factor)
+        """Return the learning rate of a round, from 1 to R."""
+        rate = learning_rate(self.kind, self.lr, round_, self.rounds)
         return rate if round_ > self.warmup else rate * np.float32(round_ / (self.warmup + 1))
 
 

@@ -24,6 +24,8 @@ class VoteCounter:
     >>> bits, ties = votes.majority()
     >>> bits, ties
     (array([1], dtype=uint8), array([2], dtype=uint8))
+    >>> break_ties(bits, ties, b"\x06")
+    array([3], dtype=uint8)
     >>> votes.add(b"\x06")  # one more vote decides the ties, and nothing else
     >>> votes.majority()
     (array([3], dtype=uint8), None)
@@ -112,3 +114,16 @@ def check_sum(planes: bytes, d: int, voters: int) -> Bits:
     if above(checked, voters).any():
         raise PayloadError(f"a sum of more than {voters} ballots")
     return checked
+
+
+def break_ties(bits: BytesLike, ties: BytesLike | None, replacement: BytesLike) -> Bits:
+    """Return `bits`, with the bits where `ties` is 1 replaced by those of `replacement`.
+
+    All have the same length. The result is read-only. The spare bits of `replacement` are ignored.
+    """
+    chosen = np.frombuffer(bits, np.uint8).copy()
+    if ties is not None:
+        change = np.bitwise_xor(chosen, np.frombuffer(replacement, np.uint8))
+        change &= np.frombuffer(ties, np.uint8)
+        chosen ^= change
+    return frozen(chosen)
