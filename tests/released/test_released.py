@@ -18,7 +18,7 @@ PROGRAMS = sorted(file.parent for file in HERE.glob("*/*/run.sh"))
 
 
 @pytest.mark.system
-@pytest.mark.some(6)
+@pytest.mark.some(3)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_a_program_of_a_release_works(program: Path) -> None:

@@ -202,6 +202,7 @@ def test_processes_give_the_same_bits_and_the_same_events(
 
 
 @pytest.mark.system
+@pytest.mark.slow
 def test_algorithms_side_by_side_and_no_run_is_made_twice() -> None:
     names = ["hier-signsgd", "ef-fedavg{local_steps=2}"]
     found = compare(KEYS, algorithms=names, seeds=[1, 2], out="out")

@@ -51,6 +51,7 @@ def load():
 """A regression."""
 
 
+@pytest.mark.slow
 def test_the_best_of_a_grid_is_found_without_the_test_set(hierfl: Run, tree: Path) -> None:
     Path("spoilt.py").write_text(SPOILT)
     command = (

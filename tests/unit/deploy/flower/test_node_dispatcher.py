@@ -49,6 +49,7 @@ class Refusing(Busy):
 
 def test_refused_messages_fail_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_dispatcher, "EVERY_S", 0.01)
+    monkeypatch.setattr(node_dispatcher, "FAREWELL_S", 0.0)
     grid: Any = Refusing(1, 2, 3, 9)
     invitation = Invitation("east", "127.0.0.1:1", "", 1.0)
     messages = [invitation.to_message(node) for node in grid.listed]

@@ -84,7 +84,8 @@ def test_all_run_again_after_the_end_of_the_warm_process(federation: Launch) -> 
     os.kill(server, signal.SIGKILL)
     again(run)
     assert run.server() != server
-    run.nodes["cloud"].order("exit 0")
+    for node in run.nodes.values():
+        node.order("exit 0")
     assert run.end()[0] == 0
 
 
@@ -97,7 +98,8 @@ def test_a_warm_process_that_dies_with_an_order_unread(federation: Launch) -> No
     wait_until(lambda: log in open_files(run.launcher.pid))  # it is ordered at once
     os.kill(server, signal.SIGKILL)
     again(run)
-    run.nodes["cloud"].order("exit 0")
+    for node in run.nodes.values():
+        node.order("exit 0")
     assert run.end()[0] == 0
 
 
