@@ -12,7 +12,7 @@ from hierfl.algorithms.hier_signsgd import MajorityVote
 from hierfl.errors import PayloadError
 from hierfl.numerics.rng import random_bits
 from hierfl.numerics.signs import pack, packed_size
-from hierfl.numerics.vote import SignSum, VoteCounter, check_sum
+from hierfl.numerics.vote import SignSum, VoteCounter, break_ties, check_sum
 
 
 def ballots(voters: int, d: int, seed: int = 0) -> np.ndarray:
@@ -157,3 +157,19 @@ def test_keyed_signs_decide_the_ties_and_nothing_else(pairs, d, seed, prepared) 
     drawn = np.unpackbits(random_bits(at.draw("tie"), (d + 7) // 8), count=d, bitorder="little")
     expected = np.where(negative.sum(0) == pairs, drawn, negative.sum(0) > pairs)
     assert count.decide(at) == np.packbits(expected, bitorder="little").tobytes()
+
+
+@given(st.binary(min_size=5, max_size=5), st.binary(min_size=5, max_size=5), st.binary(min_size=5))
+def test_settle_takes_the_replacement_where_tied(bits: bytes, ties: bytes, other: bytes) -> None:
+    other = other[:5]
+    expected = [b & ~t & 0xFF | t & o for b, t, o in zip(bits, ties, other, strict=True)]
+    assert break_ties(bits, ties, other).tolist() == expected
+    assert break_ties(bits, None, other).tolist() == list(bits)
+
+
+def test_settled_ties_keep_spare_bits_clear() -> None:
+    votes = VoteCounter(3)
+    votes.add(b"\x01")
+    votes.add(b"\x04")
+    bits, ties = votes.majority()
+    assert break_ties(bits, ties, b"\xff").tolist() == [0b101]
