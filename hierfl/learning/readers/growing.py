@@ -12,10 +12,13 @@ from pathlib import Path
 from hierfl.config.data_section import Csv
 from hierfl.errors import DataError
 from hierfl.learning.readers.dialect import is_data
-from hierfl.learning.readers.records import SAMPLE, Block, CsvFile, Groups, decoding
+from hierfl.learning.readers.records import Block, CsvFile, Groups, decoding
 from hierfl.learning.tables import Columns
 
 log = logging.getLogger(__name__)
+
+TITLES = 20
+"""So many lines may arrive before the names, as from a board that starts."""
 
 ROWS = 4
 """From so many rows on, names that have not arrived are an error; fewer lines can be titles."""
@@ -77,7 +80,7 @@ class GrowingCsv:
                 return None
             self._read = self._begin(file)
         except DataError:
-            if last or len(lines) > SAMPLE or _are_rows(lines[-ROWS:]):
+            if last or len(lines) > TITLES or _are_rows(lines[-ROWS:]):
                 raise
             return None
         return file

@@ -176,6 +176,8 @@ def test_titles_with_numbers_can_arrive_before_the_names():
     assert fed("Model,TBS\nSerial,1234\n2024-01-15\n" + day(0)) == [*range(24)]
     with pytest.raises(DataError, match="there is no column 'load'"):
         fed(day(0, names="time,power,wet"))
+    with pytest.raises(DataError, match="there is no column 'load'"):
+        fed("sky,wind\n" + "sun,weak\nfog,none\n" * 15)
 
 
 def test_other_files_decide_the_decimal_sign(tmp_path):
