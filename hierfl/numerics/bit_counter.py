@@ -35,7 +35,6 @@ class BitCounter:
         self._used = 0  # planes that hold counts; the others are spare memory
         self._limit = 0  # an upper bound of the counts
         self._buffered: list[tuple[int, Bits]] = []
-        self._scratch = np.empty((BATCH + 1, min(BLOCK, size)), np.uint8)
 
     def add(self, vector: Bits, weight: int = 0) -> None:
         """Add `2**weight` where the bit of `vector` (uint8[size]) is 1.
@@ -70,39 +69,23 @@ class BitCounter:
         while len(self._planes) < needed:
             self._planes.append(np.empty(self._size, np.uint8))
         for block in blocks(self._size, BLOCK):
-            spare = self._scratch[:, : block.stop - block.start]
-            carries: list[Bits] = []
-            for j, plane in enumerate(self._planes[:needed]):
-                addends = carries + [
-                    vector[block] for weight, vector in self._buffered if weight == j
-                ]
-                total = plane[block]
+            addends: list[list[Bits]] = [[] for _ in range(needed + 1)]  # by weight
+            for weight, vector in self._buffered:
+                addends[weight].append(vector[block])
+            for j in range(needed):
+                total = self._planes[j][block]
                 if j >= self._used:
-                    total[:] = addends.pop() if addends else 0
-                carries = _add(total, addends, spare[j % 2 : -1 : 2], spare[-1])
+                    total[:] = addends[j].pop() if addends[j] else 0
+                _add(total, addends[j], addends[j + 1])
         self._used = needed
         self._buffered.clear()
 
 
-def _add(total: Bits, addends: list[Bits], carries: Bits, scratch: Bits) -> list[Bits]:
-    """Add bits of one weight to `total` modulo 2; return the carries, written to `carries`.
-
-    All arrays are uint8[n]; `carries` is uint8[m, n], with m at least half the number of addends.
-    The addends must not overlap `carries`.
-    """
-    pairs = len(addends) // 2
-    for a, b, carry in zip(addends[0::2], addends[1::2], carries, strict=False):
-        _full_adder(total, a, b, carry, scratch)
-    if len(addends) % 2:
-        np.bitwise_and(total, addends[-1], carries[pairs])
-        np.bitwise_xor(total, addends[-1], total)
-    return list(carries[: pairs + len(addends) % 2])
-
-
-def _full_adder(total: Bits, a: Bits, b: Bits, carry: Bits, scratch: Bits) -> None:
-    """Compute (carry, total) = a + b + total."""
-    np.bitwise_xor(a, b, scratch)
-    np.bitwise_and(scratch, total, carry)
-    np.bitwise_xor(scratch, total, total)
-    np.bitwise_and(a, b, scratch)
-    np.bitwise_or(carry, scratch, carry)
+def _add(total: Bits, addends: list[Bits], carries: list[Bits]) -> None:
+    """Move bits of one weight into `total`, modulo 2, and append the carries; all are uint8[n]."""
+    while addends:
+        carries.append(total & addends[-1])
+        total ^= addends.pop()
+        if addends:  # two half adders are a full one: at most one of them has a carry
+            carries[-1] |= total & addends[-1]
+            total ^= addends.pop()
