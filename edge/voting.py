@@ -180,7 +180,7 @@ class Voting:
             self._progress(step, ballots, step / max(taken, 1e-9))
         if goes_on:  # the first call is before the next requests are written, the second after it
             later = self._children.grid.exchange.thread.call
-            later(later, self._count.prepare_step, self._at(), ballots)
+            later(later, lambda: self._count.prepare_step(self._at(), ballots))
         return goes_on
 
     # -- beyond StepRound ------------------------------------------------------------------------
