@@ -30,8 +30,9 @@ class GrowingCsv:
     A line that cannot be read is left out with a warning, because those after it still count.
 
     Args:
-        path: the file. Its dialect is decided when it has a row, the decimal sign when a number
-            shows it.
+        path: the file. Its dialect stands when a row has been read by it, or after `TITLES` lines;
+            until then, all lines are read again with each new one. The decimal sign stands when a
+            number shows it.
         keys: the settings of the reader.
         begin: returns what is read of it, once it has a dialect; see `CsvFile.read`.
 
@@ -45,6 +46,7 @@ class GrowingCsv:
         self._path, self._keys, self._begin = path, keys, begin
         self._file: CsvFile | None = None
         self._text, self._line, self.size = "", 1, 0
+        self._warned = 0  # the last line that could not be read
 
     def feed(self, data: bytes, last: bool = False) -> list[Block]:
         """Return the rows whose lines are complete with the next bytes.
@@ -64,13 +66,13 @@ class GrowingCsv:
         self._text += self._decoder.decode(data, last)
         *lines, rest = self._text.split("\n")
         lines = [f"{line}\n" for line in (*lines, *[rest] * last)]
-        if self._file is None:
-            if (file := self._with_rows(lines, last)) is None:
-                return []
-            self._file, self._line = file, file.dialect.start + 1
-            lines = lines[file.dialect.start :]
-        self._text, self._line = rest, self._line + len(lines)
-        return self._blocks(self._file, lines, self._line - len(lines))
+        if (file := self._file or self._with_rows(lines, last)) is None:
+            return []
+        above = 0 if self._file else file.dialect.start
+        blocks = self._blocks(file, lines[above:], self._line + above)
+        if self._file or blocks or len(lines) > TITLES:
+            self._file, self._text, self._line = file, rest, self._line + len(lines)
+        return blocks
 
     def _with_rows(self, lines: Sequence[str], last: bool) -> CsvFile | None:
         """Return the file that begins with some lines; None if the names or rows may still come."""
@@ -94,7 +96,9 @@ class GrowingCsv:
             if half := len(lines) // 2:
                 blocks = self._blocks(file, lines[:half], first)
                 return blocks + self._blocks(file, lines[half:], first + half)
-            log.warning("%s", error.message)
+            if first > self._warned:
+                self._warned = first
+                log.warning("%s", error.message)
             return []
         return [block] if block.lines else []
 

@@ -166,13 +166,34 @@ def test_files_that_begin_like_the_largest_have_its_dialect(tmp_path, monkeypatc
     assert decided == ["time,load,wet\n", "time;load;wet\n", "time,load,wet\n"]
 
 
-def test_titles_with_numbers_can_arrive_before_the_names():
-    def fed(text):
-        keys, columns = Csv(features=["load"]), Columns(["load"], {})
-        table = GrowingCsv(Path("pipe"), keys, lambda file: file.places(["load"]) and (columns, ()))
-        blocks = [block for line in text.splitlines(True) for block in table.feed(line.encode())]
-        return [block.rows[0, 0] for block in blocks]
+def fed(text):
+    """Return the column `load` of a table that arrives line by line."""
+    keys, columns = Csv(features=["load"]), Columns(["load"], {})
+    table = GrowingCsv(Path("pipe"), keys, lambda file: file.places(["load"]) and (columns, ()))
+    blocks = [block for line in text.splitlines(True) for block in table.feed(line.encode())]
+    return [load for block in blocks for load in block.rows[:, 0]]
 
+
+@pytest.mark.parametrize(
+    ("text", "loads"),
+    [
+        ("load wet\n1 4.5 7\n2 5.5 8\n3 6.5 9\n", [4.5, 5.5, 6.5]),  # R counts the rows
+        ("load;sky\n43.889;sun\n3444.045;fog\n98.224;sun\n", [43.889, 3444.045, 98.224]),
+        ("load\nkW\n1,5\n2,5\n", [1.5, 2.5]),
+    ],
+)
+def test_what_the_first_row_leaves_open_is_decided_by_the_next(text, loads):
+    assert fed(text) == loads
+
+
+@pytest.mark.parametrize("count", [1, 3, 30])
+def test_damaged_first_rows_are_told_once_each(count, caplog):
+    assert fed("load,wet\n" + "x7,1\n" * count + "5,2\n6,3\n") == [5, 6]
+    told = [message.split(",")[1] for message in caplog.messages if "not a number" in message]
+    assert told == [f" line {line}" for line in range(2, 2 + count)]
+
+
+def test_titles_with_numbers_can_arrive_before_the_names():
     assert fed("Model,TBS\nSerial,1234\n2024-01-15\n" + day(0)) == [*range(24)]
     with pytest.raises(DataError, match="there is no column 'load'"):
         fed(day(0, names="time,power,wet"))
