@@ -33,7 +33,7 @@ from hierfl.link.line import Line
 from hierfl.link.parent_options import ChildOptions, child_options
 from hierfl.planning.plan import make_plan
 from hierfl.planning.sums import total_of
-from hierfl.process.parallel import run_parallel
+from hierfl.process.periodic import run_parallel
 from hierfl.process.resources import freeze_heap
 from hierfl.protocol.checkpoint_files import CheckpointStore
 from hierfl.protocol.costs import CostReporter

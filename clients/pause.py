@@ -9,7 +9,7 @@ from pathlib import Path
 from hierfl.config import Config
 from hierfl.link.parent_options import child_options
 from hierfl.link.pause import wait_for_run
-from hierfl.process.parallel import run_parallel
+from hierfl.process.periodic import run_parallel
 from hierfl.rounds.missed_model import get_model
 from hierfl.runs.new_rows import NewRows, remembered
 from hierfl.tls.policy import identity, wait_until_valid

@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.cloud.write_file import write_file, writing
-from hierfl.process.replace_file import move
-from hierfl.process.retry import retry
+from hierfl.process.replace_file import move, retry
 from hierfl.runs.lines import line as parse_line
 
 log = logging.getLogger(__name__)

@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.errors import HierflError
-from hierfl.process.replace_file import replace_file
-from hierfl.process.retry import retry
+from hierfl.process.replace_file import replace_file, retry
 from hierfl.report import page
 from hierfl.runs.results import load_run
 

@@ -44,10 +44,19 @@ def find_spec(name: str) -> ModuleSpec | None:
 
 MOVED = {
     "hierfl.api.comparison": "hierfl.experiments.comparison",
+    "hierfl.deploy.doctor.stock_app": "hierfl.deploy.doctor.main",
+    "hierfl.deploy.doctor.versions": "hierfl.deploy.doctor.main",
+    "hierfl.deploy.ssh.facts": "hierfl.deploy.ssh.apply",
+    "hierfl.deploy.ssh.systemctl": "hierfl.deploy.ssh.fleet",
+    "hierfl.deploy.ssh.units": "hierfl.deploy.ssh.desired_state",
+    "hierfl.deploy.testbed.registry": "hierfl.deploy.testbed.link_control",
+    "hierfl.deploy.testbed.shape": "hierfl.deploy.testbed.build",
     "hierfl.link.responder": "hierfl.link.client",
     "hierfl.link.server": "hierfl.link.link_grid",
     "hierfl.numerics.draws": "hierfl.numerics.rng",
     "hierfl.numerics.quantize": "hierfl.codecs",
+    "hierfl.process.flower_log": "hierfl.process.log_throttle",
+    "hierfl.process.retry": "hierfl.process.replace_file",
 }
 """The present names of modules that users import."""
 

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import os
+import platform
 from collections.abc import Generator, Iterator
+from importlib.metadata import Distribution, PackageNotFoundError, distribution, version
+
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import split
 from hierfl.config.hosts import nodes_in
-from hierfl.deploy.doctor import network, stock_app, tls
-from hierfl.deploy.doctor.finding import Finding, failed, failure
-from hierfl.deploy.doctor.versions import versions
+from hierfl.deploy.doctor import network, tls
+from hierfl.deploy.doctor.finding import Finding, failed, failure, ok, warning
 from hierfl.deploy.launcher.local import shared_hosts
+from hierfl.deploy.stock_app.app import app_of, fingerprint
 from hierfl.errors import ConfigError, pip_install
 from hierfl.process.ports import Ports
 from hierfl.process.resources import available_memory
@@ -45,7 +50,7 @@ def findings(config: Config, node: str | None) -> Iterator[Finding]:
     """Yield the findings one by one."""
     yield from versions()
     if config.app is not None:
-        model = yield from stock_app.of(config)
+        model = yield from stock_app(config)
     else:
         model = yield from _workload(config, node)
     yield from filter(None, (network.proxies(os.environ), tls.revoked(config)))
@@ -130,3 +135,69 @@ def _who_can_be_here(config: Config) -> list[str]:
     places = _places(config)
     here = [node for node, (_, address) in places.items() if network.is_here(split(address)[0])]
     return list(config.tree.roles) if len(here) == len(places) else here
+
+
+# -- what is installed -----------------------------------------------------------------------------
+
+
+def stock_app(config: Config) -> Generator[Finding, None, str]:
+    """Check that the app can be read here, and has its packages; return its fingerprint."""
+    try:
+        app = app_of(config)
+        code = fingerprint(app.folder)
+    except ConfigError as error:
+        yield failed("app", error, "See `hierfl docs flower-apps`.")
+        return ""
+    if app.warnings:
+        text = f"{'; '.join(app.warnings)}."
+        yield warning("app", text, "Install these versions if the app fails.")
+    else:
+        yield ok("app", f"{app.folder} has its packages; its code is {code[:12]}")
+    return code
+
+
+NAMED = ("hierfl", "flwr", "grpcio", "torch", "numpy")
+"""The packages whose versions are always shown."""
+
+
+def versions() -> Iterator[Finding]:
+    """Compare the installed packages with the requirements in hierfl's metadata."""
+    try:
+        own = distribution("hierfl")
+    except PackageNotFoundError:
+        yield warning(
+            "versions",
+            f"{_installed()}; hierfl is not installed, so its requirements are not known.",
+            "Install it with pip.",
+        )
+        return
+    wrong = [*_unmet(own)]
+    yield from wrong or [ok("versions", _installed())]
+
+
+def _unmet(own: Distribution) -> Iterator[Finding]:
+    """Yield the requirements that are not met, without those of extras."""
+    python, wanted = platform.python_version(), own.metadata["Requires-Python"] or ""
+    if not SpecifierSet(wanted).contains(python, prereleases=True):
+        text = f"is {python}, and hierfl needs {wanted}."
+        yield failure("python", text, "Create its venv with another one.")
+    for need in map(Requirement, own.requires or ()):
+        if need.marker and not need.marker.evaluate({"extra": ""}):
+            continue
+        remedy = pip_install(str(need))
+        if (here := _version(need.name)) is None:
+            yield failure(need.name, "is not installed.", remedy)
+        elif not need.specifier.contains(here, prereleases=True):
+            yield failure(need.name, f"is {here}, and hierfl needs {need.specifier}.", remedy)
+
+
+def _installed() -> str:
+    there = [f"{name} {here}" for name in NAMED if (here := _version(name))]
+    return ", ".join([f"python {platform.python_version()} ({platform.machine()})", *there])
+
+
+def _version(package: str) -> str | None:
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return None

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import socket
 import ssl
+import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
+import grpc
 from cryptography.x509 import Certificate, load_der_x509_certificate, load_pem_x509_certificate
 
 from hierfl.config import Config
 from hierfl.config.addresses import split
 from hierfl.config.digest import digest
-from hierfl.deploy.doctor import probe
 from hierfl.deploy.doctor.finding import Finding, failed, failure, ok, warning
 from hierfl.deploy.doctor.network import REACH_S, way
-from hierfl.deploy.doctor.probe import Verdict
-from hierfl.errors import HierflError, LinkError
+from hierfl.errors import HierflError, LinkError, shortened
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
+from hierfl.link.caller import Caller
+from hierfl.link.frames import PROBE_METHOD
 from hierfl.link.parent_options import proxy_to
-from hierfl.tls.identity import Identity, common_name, expiring, is_issued_by
+from hierfl.tls.identity import Identity, ParentCredentials, common_name, expiring, is_issued_by
 from hierfl.tls.policy import identity, revocation_file, revocations
 from hierfl.tls.x509 import EARLY
 
@@ -84,7 +87,7 @@ def welcome(
     try:
         credentials = mine.for_parent(parent) if mine else None
         proxy = proxy_to(config, parent)
-        verdict = probe.request(address, hello, 2 * REACH_S, credentials, proxy)
+        verdict = request(address, hello, 2 * REACH_S, credentials, proxy)
     except LinkError as error:
         reached = way(parent, key, address)
         yield reached
@@ -172,3 +175,63 @@ def _shown(mine: Identity, address: str) -> Certificate | None:
     except OSError:
         return None
     return load_der_x509_certificate(data) if data else None
+
+
+# -- a hello that only asks ------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The parent's reply.
+
+    Attributes:
+        code: the code of the goodbye that the hello would get; UNSPECIFIED if it is valid.
+        reason: the reason of this goodbye.
+        clock_offset: seconds by which the parent's clock is ahead of this machine's.
+        clock_error: the maximum error of `clock_offset`: half of the round-trip time, in seconds.
+    """
+
+    code: pb.Goodbye.Code
+    reason: str
+    clock_offset: float
+    clock_error: float
+
+
+def request(
+    address: str,
+    hello: bytes,
+    timeout: float,
+    credentials: ParentCredentials | None = None,
+    proxy: str | None = None,
+) -> Verdict:
+    """Send a hello to a parent, and return its reply, without a connection of the child.
+
+    The parent checks the hello as usual, before a run or during one, and adds its time.
+
+    Args:
+        address: "host:port" of the parent.
+        hello: the first frame of the child.
+        timeout: seconds in total.
+        credentials: this node's certificate and key for the parent; None: plain text.
+        proxy: see `Caller`.
+
+    Raises:
+        LinkError: if the parent does not reply, or has no valid certificate.
+    """
+    deadline = time.monotonic() + timeout
+    with Caller(address, "", credentials=credentials, proxy=proxy).channel() as channel:
+        call = channel.unary_unary(PROBE_METHOD, response_deserializer=pb.Verdict.FromString)
+        try:
+            call(hello, timeout=timeout)  # the first one also opens the connection
+            sent_at = time.time()
+            answer = call(hello, timeout=max(0.1, deadline - time.monotonic()))
+            received_at = time.time()
+        except grpc.RpcError as error:
+            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                raise LinkError(
+                    f"the server at {address} is not a parent, or has another version of hierfl"
+                ) from None
+            details = error.details() or error.code().name
+            raise LinkError((credentials and credentials.explain(details)) or details) from None
+    offset = answer.time - (sent_at + received_at) / 2
+    return Verdict(answer.code, shortened(answer.reason), offset, (received_at - sent_at) / 2)

@@ -29,7 +29,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.steps import StepRound
 from hierfl.planning.plan import Plan
 from hierfl.planning.sums import total_of
-from hierfl.process.flower_log import quiet_flower
+from hierfl.process.log_throttle import quiet_flower
 from hierfl.process.resources import raise_limit
 
 

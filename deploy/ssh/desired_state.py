@@ -11,11 +11,11 @@ from itertools import chain
 from pathlib import Path, PurePosixPath
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.digest import digest
 from hierfl.config.dotted import changed
 from hierfl.config.folder import as_written
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.deploy.ssh.package import Package
-from hierfl.deploy.ssh.units import Unit, run_folder, unit_file, unit_text, units_of
 from hierfl.tls.identity import CA
 from hierfl.tls.policy import identity, revocation_file
 from hierfl.tls.revocation import FILE
@@ -208,3 +208,132 @@ def _certificates(config: Config, folder: Path, units: list[Unit]) -> Iterator[P
             identity(config, name)
         yield certificate
         yield certificate.with_suffix(".key")
+
+
+# -- systemd's units: one for the cloud, and a template each for edges and devices -----------------
+
+UNITS = "/etc/systemd/system"
+ROLES = ("cloud", "edge", "device")
+
+
+@dataclass(frozen=True)
+class Unit:
+    """The systemd unit of a node.
+
+    Attributes:
+        role: cloud, edge or device.
+        node: its name in the topology.
+        devices: the devices that it runs, if it is one of the topology's `hosts`.
+    """
+
+    role: str
+    node: str
+    devices: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """The unit's name without a suffix."""
+        return "hierfl-cloud" if self.role == "cloud" else f"hierfl-{self.role}@{self.node}"
+
+    @property
+    def identities(self) -> tuple[str, ...]:
+        """The names in its certificates."""
+        return self.devices or (self.node,)
+
+    @property
+    def service(self) -> str:
+        """The unit's full name; the suffix is needed for a node that is called pi.mount."""
+        return f"{self.name}.service"
+
+
+def units_of(config: Config, host: Host) -> list[Unit]:
+    """Return the units of a host's nodes: parents before children."""
+    roles = {**config.tree.roles, **dict.fromkeys(config.hosts, "device")}
+    units = [Unit(roles[node], node, config.hosts.get(node, ())) for node in host.nodes]
+    return sorted(units, key=lambda unit: ROLES.index(unit.role))
+
+
+def unit_file(role: str) -> str:
+    """Return the path of a role's unit."""
+    return f"{UNITS}/hierfl-{role}{'' if role == 'cloud' else '@'}.service"
+
+
+def run_folder(config: Config, host: Host) -> str:
+    """Return the cloud's run folder.
+
+    Each configuration has its own, but runs that follow each other have one for all: the next one
+    starts from the last model.
+    """
+    place = f"{host.paths.state}/runs/{config.name}"
+    return place if config.repeat is not None else f"{place}-{digest(config).hex[:8]}"
+
+
+def unit_text(role: str, config: Config, host: Host, python: str) -> str:
+    """Return the unit file of a role on a host.
+
+    After a run, the cloud and edges stay, and tell nodes that connect later that it is over. A node
+    with exit code 2 (wrong configuration) is not restarted, and exit code 130 means that it was
+    stopped. Writable and executable memory is allowed because PyTorch compiles kernels, and all of
+    /proc because it reads the processor's features there. Nodes that may compute on a GPU see the
+    machine's devices.
+    """
+    paths, out = host.paths, run_folder(config, host)
+    if role == "cloud":
+        what, place = "cloud", f"--out {out}" + (f" --page {host.page}" if host.page else "")
+    else:
+        what, place = f"{role} %i", f"--name %i --state {paths.state}/nodes"
+    if role != "device":
+        place += " --stay"
+    units = [unit for unit in units_of(config, host) if unit.role == role]
+    private = all(config.processor_of(node) == "cpu" for unit in units for node in unit.identities)
+    return f"""\
+# Written by `hierfl deploy`, which overwrites changes.
+[Unit]
+Description=hierfl {what}
+Wants=network-online.target
+After=network-online.target time-sync.target
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+User={host.user}
+WorkingDirectory={paths.code}
+Environment=PYTHONUNBUFFERED=1 HIERFL_DATA={paths.state}/data
+ExecStart={python} -P -m hierfl {role} {paths.topology} {place}
+Restart=on-failure
+RestartSec=5
+RestartPreventExitStatus=2
+SuccessExitStatus=130
+TimeoutStopSec=30
+LimitNOFILE=65536
+MemoryMax={host.memory}
+UMask=0077
+NoNewPrivileges=yes
+CapabilityBoundingSet=
+ProtectSystem=strict
+ReadWritePaths={paths.state}
+ProtectHome=read-only
+PrivateTmp=yes
+PrivateDevices={"yes" if private else "no"}
+ProtectClock=yes
+ProtectHostname=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+ProtectControlGroups=yes
+ProtectProc=invisible
+RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+LockPersonality=yes
+RemoveIPC=yes
+KeyringMode=private
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+SystemCallFilter=~@privileged @resources
+SystemCallErrorNumber=EPERM
+
+[Install]
+WantedBy=multi-user.target
+"""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -15,14 +15,15 @@ from hierfl.config.addresses import is_loopback, split
 from hierfl.config.hosts import nodes_in
 from hierfl.config.own_files import own_code
 from hierfl.deploy.ssh.apply import Say, apply
-from hierfl.deploy.ssh.desired_state import DesiredState, Topologies, needs
+from hierfl.deploy.ssh.desired_state import UNITS, DesiredState, Topologies, needs, run_folder
 from hierfl.deploy.ssh.inventory import Hosts, read_hosts
 from hierfl.deploy.ssh.package import Package, package
 from hierfl.deploy.ssh.ssh import Remote
-from hierfl.deploy.ssh.systemctl import VERBS, absent_at_cloud, status
-from hierfl.deploy.ssh.units import UNITS, run_folder
 from hierfl.deploy.stock_app.app import app_of
 from hierfl.errors import ConfigError, HierflError, RunFailed, escaped, render
+from hierfl.runs.lines import summary
+from hierfl.runs.repeated import worse_text
+from hierfl.runs.status import FILE, PAUSE, absent, parsed
 from hierfl.tls.policy import refuse_exposure, revocations
 from hierfl.units import plural, size
 
@@ -231,3 +232,75 @@ def _refuse_free_ports(config: Config) -> None:
         if not split(address)[1]:
             hint = "Choose a port: nodes on other machines must know it."
             raise ConfigError(key, f"port 0 of {address} means any free port", hint)
+
+
+# -- start, stop, status and logs, for the units on one host ---------------------------------------
+
+LINES = 20
+"""Lines shown of each node's log."""
+
+
+def _turn(verb: str, remote: Remote, needs: DesiredState, say: Say) -> None:
+    """Start the units that are not running, or stop all; they start again at the next boot."""
+    if needs.units:
+        remote.root(f"systemctl {verb} {' '.join(unit.service for unit in needs.units)}")
+    status(remote, needs, say)
+
+
+def status(
+    remote: Remote, needs: DesiredState, say: Say, absent: Mapping[str, str] | None = None
+) -> None:
+    """Report the state of each unit, and what `absent_at_cloud` has returned of its nodes."""
+    properties = "--property=ActiveState --property=SubState --property=Result"
+    script = [
+        f"echo {unit.name} $(systemctl show {properties} --value {unit.service})"
+        for unit in needs.units
+    ]
+    nodes = {unit.name: unit.identities for unit in needs.units}
+    width = max((len(unit.name) for unit in needs.units), default=0)
+    for line in remote.root("\n".join(script)).splitlines():
+        name, result, active, sub = (*line.split(), "", "", "")[:4]
+        failed = f", {result}" if active == "failed" else ""
+        say(f"{name:{width}}  {active} ({sub}{failed})")
+        for node in nodes.get(name, ()):
+            if absent and node in absent:
+                say(f"{name:{width}}  {node} is {absent[node]}")
+
+
+def absent_at_cloud(remote: Remote, runs: str, say: Say) -> dict[str, str]:
+    """Report how the last run is, and return the nodes that take no part; see `absent`.
+
+    Args:
+        remote: the cloud's host.
+        runs: the cloud's run folder there.
+        say: receives the lines.
+    """
+    script = f"""
+cd {runs} 2>/dev/null || exit 0
+cd "./$(ls | grep -x '[0-9][0-9]*' | sort -n | tail -n 1)"
+for file in {FILE} {PAUSE} summary.json; do
+  if [ -f $file ]; then tr -d '\\n' < $file; fi
+  echo
+done
+"""
+    texts = (*remote.root(script).split("\n"), "", "")
+    run, pause, results = parsed(texts[0]), parsed(texts[1]), summary(texts[2].encode())
+    if worse := (results or {}).get("worse_than_former"):
+        say(f"the last run: {worse_text(worse)}")
+    return absent(run or {"edges": []}, pause)
+
+
+def logs(remote: Remote, needs: DesiredState, say: Say) -> None:
+    """Show the last lines of each unit's log."""
+    for unit in needs.units:
+        options = f"--lines {LINES} --no-pager --output cat"
+        for line in remote.root(f"journalctl --unit {unit.service} {options}").splitlines():
+            say(f"{unit.node}: {line}")
+
+
+VERBS: dict[str, Callable[[Remote, DesiredState, Say], None]] = {
+    "start": partial(_turn, "start"),
+    "stop": partial(_turn, "stop"),
+    "status": status,
+    "logs": logs,
+}

@@ -14,7 +14,7 @@ from hierfl.api.topology import Topology, as_topology, describe
 from hierfl.cloud.views.base import View
 from hierfl.config import Config
 from hierfl.errors import ConfigError
-from hierfl.process.flower_log import quiet_flower
+from hierfl.process.log_throttle import quiet_flower
 from hierfl.runs import results
 from hierfl.runs.folder import claimed, is_finished
 from hierfl.runs.results import RunResult

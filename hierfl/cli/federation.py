@@ -23,7 +23,7 @@ from hierfl.cli.parts import (
 from hierfl.cli.repeating import one_process_per_run, repeated
 from hierfl.errors import ConfigError
 from hierfl.learning.torch_settings import configure_torch
-from hierfl.process.flower_log import quiet_flower
+from hierfl.process.log_throttle import quiet_flower
 from hierfl.process.processes import Processes
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from hierfl.cli.options import Required, Sets, out_option
 from hierfl.cli.parts import configuration
 from hierfl.errors import ConfigError
 from hierfl.former_names import warn
-from hierfl.process.flower_log import quiet_flower
+from hierfl.process.log_throttle import quiet_flower
 
 testbed = typer.Typer(
     help="Cut or restore a link of a running testbed (`hierfl run --testbed`).",

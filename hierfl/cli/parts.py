@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from hierfl.cli.repeating import PAGE
 from hierfl.encoding import shell_path
 from hierfl.learning.torch_settings import configure_torch
-from hierfl.process.flower_log import quiet_flower
+from hierfl.process.log_throttle import quiet_flower
 
 if TYPE_CHECKING:
     from hierfl.cloud.views.page.endpoint import Endpoint

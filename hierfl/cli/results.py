@@ -12,7 +12,7 @@ from hierfl.cli.options import Sets, out_option
 from hierfl.cli.parts import configuration
 from hierfl.errors import ConfigError
 from hierfl.learning.torch_settings import configure_torch
-from hierfl.process.flower_log import quiet_flower
+from hierfl.process.log_throttle import quiet_flower
 
 Runs = Annotated[list[Path], typer.Argument(metavar="RUN...", help="Run folders.")]
 

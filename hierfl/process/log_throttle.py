@@ -1,7 +1,8 @@
-"""Limits the lines in a log: about unknown or faulty peers, and about a node that waits."""
+"""Limits the lines in a log: about unknown or faulty peers, about a node that waits, Flower's."""
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -81,3 +82,10 @@ class NewLines:
             self._last, self._at = line, now
             if line and (self._at_once or not is_new):
                 self._say(line)
+
+
+def quiet_flower() -> None:
+    """Set the level of Flower's logger to WARNING."""
+    import flwr.app  # noqa: F401  (the import sets the level of its logger)
+
+    logging.getLogger("flwr").setLevel(logging.WARNING)

@@ -1,17 +1,28 @@
-"""Atomic file writes."""
+"""Writes files atomically, and again while descriptors, disk space or memory are exhausted."""
 
 from __future__ import annotations
 
+import errno
+import logging
 import os
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
-BUSY_S = 3.0
-"""Seconds that `move` waits for other programs."""
+log = logging.getLogger(__name__)
 
-PAUSE_S = 0.02
+TEMPORARY_ERRORS = {errno.EMFILE, errno.ENFILE, errno.ENOSPC, errno.EDQUOT, errno.ENOMEM}
+
+TIMEOUT_S = 20.0
+PAUSE_S = 0.5
+
+T = TypeVar("T")
+
+BUSY_S, BUSY_PAUSE_S = 3.0, 0.02
+"""Seconds that `move` waits for other programs, and between its tries."""
 
 
 def replace_file(
@@ -68,7 +79,7 @@ def move(old: Path, new: Path) -> None:
         except PermissionError:
             if sys.platform != "win32" or time.monotonic() >= until:
                 raise
-            time.sleep(PAUSE_S)
+            time.sleep(BUSY_PAUSE_S)
 
 
 def _sync_folder(folder: Path) -> None:
@@ -80,3 +91,28 @@ def _sync_folder(folder: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def retry(function: Callable[[], T], action: str, timeout: float | None = None) -> T:
+    """Call a function, and repeat the call while it raises one of `TEMPORARY_ERRORS`.
+
+    Args:
+        function: the function.
+        action: what it does, for the log: "write FILE".
+        timeout: seconds after which the error is propagated; None: `TIMEOUT_S`.
+
+    Raises:
+        OSError: any other error, or the last one after the timeout.
+    """
+    deadline = time.monotonic() + (TIMEOUT_S if timeout is None else timeout)
+    logged = False
+    while True:
+        try:
+            return function()
+        except OSError as error:
+            if error.errno not in TEMPORARY_ERRORS or time.monotonic() >= deadline:
+                raise
+            if not logged:
+                log.warning("cannot %s now: %s; trying again", action, error.strerror)
+                logged = True
+        time.sleep(PAUSE_S)

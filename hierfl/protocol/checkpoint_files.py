@@ -19,8 +19,7 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from hierfl.errors import CheckpointError, HierflError, OtherRelease, PayloadError
-from hierfl.process.replace_file import replace_file
-from hierfl.process.retry import retry
+from hierfl.process.replace_file import replace_file, retry
 from hierfl.protocol.checkpoint import Checkpoint, Json, load, to_parts
 
 log = logging.getLogger(__name__)

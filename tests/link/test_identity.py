@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from hierfl.deploy.doctor.probe import request
+from hierfl.deploy.doctor.tls import request
 from hierfl.errors import LinkError, NoParent
 from hierfl.link import link_pb2 as pb
 from hierfl.link.link_grid import LinkGrid

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from hierfl.config import load_config, make_config, read_config
-from hierfl.deploy.doctor.probe import request
+from hierfl.deploy.doctor.tls import request
 from hierfl.errors import ConfigError, LinkError, PeerRefused
 from hierfl.link import link_pb2 as pb
 from hierfl.link.frames import REVISION

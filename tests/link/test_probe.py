@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
-from hierfl.deploy.doctor import probe
+from hierfl.deploy.doctor.tls import request
 from hierfl.errors import LinkError
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
@@ -43,7 +43,7 @@ def test_the_answer_is_that_to_a_hello_and_leaves_no_trace(
         address = grid.open(model="model")
         with RawChild(address, hello("b")) as child:
             child.welcomed()
-            verdict = probe.request(address, first, LIMIT_S)
+            verdict = request(address, first, LIMIT_S)
             assert grid.missing() == ["a"]
     assert verdict.code == code
     assert verdict.reason.startswith(reason)
@@ -62,7 +62,7 @@ def test_the_difference_between_the_clocks(monkeypatch: pytest.MonkeyPatch, amis
             return true() + (amiss if parents else 0.0)
 
         monkeypatch.setattr(time, "time", clock)
-        verdict = probe.request(address, hello("a"), LIMIT_S)
+        verdict = request(address, hello("a"), LIMIT_S)
     assert abs(verdict.clock_offset - amiss) <= verdict.clock_error + 0.01
     assert verdict.clock_error < LIMIT_S
 
@@ -74,8 +74,8 @@ def test_no_server_and_another_server() -> None:
     server.start()
     try:
         with pytest.raises(LinkError, match="is not a parent"):
-            probe.request(address, hello("a"), LIMIT_S)
+            request(address, hello("a"), LIMIT_S)
     finally:
         server.stop(None).wait()
     with pytest.raises(LinkError, match="refused"):
-        probe.request(address, hello("a"), LIMIT_S)
+        request(address, hello("a"), LIMIT_S)

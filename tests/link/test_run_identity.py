@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from hierfl.config import Config, load_config
-from hierfl.deploy.doctor import probe
+from hierfl.deploy.doctor.tls import request
 from hierfl.errors import PeerRefused
 from hierfl.link import frames
 from hierfl.link.caller import Caller
@@ -55,7 +55,7 @@ def at_link(config: Config, child: ChildOptions) -> None:
 
 def at_probe(config: Config, child: ChildOptions) -> None:
     with LinkGrid(**parent_options(config, PARENT)) as grid:
-        if reason := probe.request(grid.open(), hello(child), LIMIT_S).reason:
+        if reason := request(grid.open(), hello(child), LIMIT_S).reason:
             raise PeerRefused(reason)
 
 

@@ -13,9 +13,8 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.config.own_files import own_code
-from hierfl.deploy.ssh.desired_state import needs
+from hierfl.deploy.ssh.desired_state import ROLES, needs, unit_text
 from hierfl.deploy.ssh.inventory import Host, Paths
-from hierfl.deploy.ssh.units import ROLES, unit_text
 from hierfl.planning.plan import resolve
 from hierfl.process.ports import Ports
 from tests.system.harness import ENVIRONMENT, LIMIT_S, hierfl, summary

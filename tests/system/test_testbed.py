@@ -14,8 +14,7 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.deploy.testbed.build import testbed as build
-from hierfl.deploy.testbed.link_control import turn
-from hierfl.deploy.testbed.registry import FOLDER
+from hierfl.deploy.testbed.link_control import FOLDER, turn
 from hierfl.deploy.testbed.topology import Wiring
 from hierfl.errors import ConfigError
 from hierfl.process.warm import NAMESPACES

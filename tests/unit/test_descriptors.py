@@ -8,8 +8,8 @@ import resource
 import pytest
 
 from hierfl.link.channel_options import MAX_STREAMS, server_options
+from hierfl.process.replace_file import retry
 from hierfl.process.resources import RESERVE, SOFT_LIMIT, max_connections, raise_limit
-from hierfl.process.retry import retry
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_a_parent_of_many_has_room_for_all(limits: dict[str, tuple[int, int]]) -
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ENFILE, errno.ENOSPC])
 def test_temporary_errors_are_retried(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hierfl.process.retry.PAUSE_S", 0.0)
+    monkeypatch.setattr("hierfl.process.replace_file.PAUSE_S", 0.0)
     errors = iter([OSError(number, "not now")] * 3)
 
     def write() -> str:
@@ -84,7 +84,7 @@ def test_other_errors_are_raised_at_once(number: int) -> None:
 
 
 def test_retries_end_after_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hierfl.process.retry.PAUSE_S", 0.01)
+    monkeypatch.setattr("hierfl.process.replace_file.PAUSE_S", 0.01)
 
     def write() -> None:
         raise OSError(errno.ENOSPC, "full")

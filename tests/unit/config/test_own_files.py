@@ -16,12 +16,11 @@ from hierfl.config import Config, load_config
 from hierfl.config.own_files import MOST_BYTES, own_code
 from hierfl.config.read import read_config
 from hierfl.deploy.containers.compose import compose
-from hierfl.deploy.ssh.desired_state import needs
-from hierfl.deploy.ssh.facts import survey
+from hierfl.deploy.ssh.apply import survey
+from hierfl.deploy.ssh.desired_state import Unit, needs, unit_text
 from hierfl.deploy.ssh.inventory import Host, Paths
 from hierfl.deploy.ssh.package import Package
 from hierfl.deploy.ssh.ssh import Remote
-from hierfl.deploy.ssh.units import Unit, unit_text
 from hierfl.errors import ConfigError
 from tests.system.flower_apps import EMPTY, write_app
 

@@ -17,9 +17,8 @@ from hierfl.config import Config, load_config
 from hierfl.config.digest import digest
 from hierfl.deploy.doctor import network, tls, workload
 from hierfl.deploy.doctor.finding import Finding
-from hierfl.deploy.doctor.main import findings
-from hierfl.deploy.doctor.probe import Verdict
-from hierfl.deploy.doctor.versions import versions
+from hierfl.deploy.doctor.main import findings, versions
+from hierfl.deploy.doctor.tls import Verdict
 from hierfl.errors import pip_install
 from hierfl.learning import processor, sources
 from hierfl.link import link_pb2 as pb

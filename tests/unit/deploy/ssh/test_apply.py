@@ -15,14 +15,13 @@ import pytest
 
 from hierfl.config import Cloud, Config, Edge
 from hierfl.config.sections import Algorithm, Repeat, Security
-from hierfl.deploy.ssh import units
+from hierfl.deploy.ssh import desired_state
 from hierfl.deploy.ssh.apply import apply
 from hierfl.deploy.ssh.desired_state import needs
-from hierfl.deploy.ssh.fleet import Fleet
+from hierfl.deploy.ssh.fleet import Fleet, absent_at_cloud, status
 from hierfl.deploy.ssh.inventory import Host, Paths
 from hierfl.deploy.ssh.package import Package
 from hierfl.deploy.ssh.ssh import Remote
-from hierfl.deploy.ssh.systemctl import absent_at_cloud, status
 from hierfl.errors import RunFailed
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users")
@@ -43,7 +42,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
         (programs / name).write_text(f"#!/bin/sh\n{text}\n")
         (programs / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
-    monkeypatch.setattr(units, "UNITS", str(tmp_path))
+    monkeypatch.setattr(desired_state, "UNITS", str(tmp_path))
     places = {name: str(tmp_path / name) for name in ("venv", "config", "state")}
     return Host(name="here", nodes=("pi",), user="nobody", paths=Paths(**places))
 
@@ -136,7 +135,7 @@ def test_runs_that_follow_each_other_stay_together(host: Host) -> None:
     """Also those that 0.1.0 has written, into a folder for each configuration."""
     at_cloud, runs = host.model_copy(update={"nodes": ("cloud",)}), Path(host.paths.state, "runs")
     told(at_cloud)
-    before = re.search(r"--out (\S+)", Path(units.unit_file("cloud")).read_text())
+    before = re.search(r"--out (\S+)", Path(desired_state.unit_file("cloud")).read_text())
     assert before is not None
     Path(before[1], "1").mkdir(parents=True)
     nightly = CONFIG.model_copy(update={"repeat": Repeat(at="03:00")})

@@ -14,10 +14,19 @@ import pytest
 
 from hierfl.cli import main
 from hierfl.config import Cloud, Config, Edge, Security
-from hierfl.deploy.ssh.desired_state import DesiredState, Entry, needs, packed
+from hierfl.deploy.ssh.desired_state import (
+    ROLES,
+    DesiredState,
+    Entry,
+    Unit,
+    needs,
+    packed,
+    unit_file,
+    unit_text,
+    units_of,
+)
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.deploy.ssh.package import Package
-from hierfl.deploy.ssh.units import ROLES, Unit, unit_file, unit_text, units_of
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve
 from hierfl.tls.authority import make_certificates

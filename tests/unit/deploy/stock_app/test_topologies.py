@@ -9,7 +9,7 @@ import pytest
 from hierfl.config import Config, load_config, make_config, read_config
 from hierfl.config.digest import digest
 from hierfl.deploy.containers.compose import containers
-from hierfl.deploy.doctor import stock_app
+from hierfl.deploy.doctor.main import stock_app
 from hierfl.deploy.stock_app.accelerate import topology
 from hierfl.deploy.stock_app.app import app_of, described, fingerprint, read_app
 from hierfl.errors import ConfigError
@@ -127,7 +127,7 @@ def test_an_app_that_pins_other_versions_runs(tmp_path: Path) -> None:
     one, two = read_app(tmp_path, []).warnings
     assert one.startswith("the app asks for flwr==1.0, and runs with flwr 1.")
     assert two.startswith("the app asks for numpy==1.0.*, and runs with numpy ")
-    (finding,) = stock_app.of(config(path=str(tmp_path), run_config={}))
+    (finding,) = stock_app(config(path=str(tmp_path), run_config={}))
     assert finding.grade == "warning" and one in finding.text
 
 
@@ -135,7 +135,7 @@ def test_what_is_said_of_an_app() -> None:
     said = described(config(edge_rounds=2))
     assert "quickstart_numpy.server_app:app" in said and "east-0, east-1" in said
     assert "FedAvg, 2 rounds per round of the cloud" in said
-    (finding,) = stock_app.of(config())
+    (finding,) = stock_app(config())
     assert finding.grade == "ok"
-    (finding,) = stock_app.of(config(path="/nowhere"))
+    (finding,) = stock_app(config(path="/nowhere"))
     assert finding.grade == "failure" and "pyproject.toml" in finding.text

@@ -8,8 +8,8 @@ import pytest
 
 from hierfl.config import Link, load_config
 from hierfl.config.quantities import bits_per_second, microseconds
+from hierfl.deploy.testbed.build import disciplines
 from hierfl.deploy.testbed.iproute import require
-from hierfl.deploy.testbed.shape import disciplines
 from hierfl.deploy.testbed.topology import Wiring
 from hierfl.errors import ConfigError
 from hierfl.runs import interface_counters
