@@ -31,7 +31,7 @@ from hierfl.cloud.views.base import (
 )
 from hierfl.cloud.views.costs import RunCosts
 from hierfl.config import CLOUD, Config
-from hierfl.config.nodes import numbered
+from hierfl.config.tree import numbered
 from hierfl.numerics.client_sampling import sample_size
 from hierfl.protocol.presence import STATES, ChildState
 from hierfl.protocol.progress import Costs, DevicesAttached, DeviceStates, StepDone

@@ -21,7 +21,7 @@ from flwr.app import Message
 
 from hierfl.clients.device import Device
 from hierfl.config import Config
-from hierfl.config.speeds import gradient_seconds
+from hierfl.config.quantities import gradient_seconds
 from hierfl.edge.overlap import InPlace
 from hierfl.link.base_grid import Batch, PendingReplies
 from hierfl.link.client import Responder

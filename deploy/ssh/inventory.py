@@ -19,8 +19,17 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.error_report import explain
 from hierfl.config.hosts import nodes_in
 from hierfl.config.read import read_mapping
-from hierfl.config.types import Address, Int, Name, Part, Place, not_empty
-from hierfl.config.validators import refuse_duplicates, refuse_unknown, wrong
+from hierfl.config.types import (
+    Address,
+    Int,
+    Name,
+    Part,
+    Place,
+    not_empty,
+    refuse_duplicates,
+    refuse_unknown,
+    wrong,
+)
 
 _LEAST = "\nhosts:\n  - {name: hub, ssh: root@192.0.2.1, nodes: [cloud]}"
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Literal
 
 from hierfl.config import Config
-from hierfl.config.validators import no_such
+from hierfl.config.types import no_such
 from hierfl.deploy.testbed.iproute import batch, require
 from hierfl.deploy.testbed.topology import Wiring
 from hierfl.errors import ConfigError, HierflError

@@ -52,7 +52,7 @@ def schema() -> None:
 
     Example: hierfl schema > hierfl.schema.json
     """
-    from hierfl.config.json_schema import json_schema
+    from hierfl.config.reference import json_schema
 
     print(json.dumps(json_schema(), indent=2))
 

@@ -8,7 +8,6 @@ from hierfl.config.data_section import (
     Partition,
     Shards,
 )
-from hierfl.config.nodes import Cloud, Edge
 from hierfl.config.read import load_config, make_config, read_config
 from hierfl.config.schema import Config
 from hierfl.config.sections import (
@@ -24,7 +23,7 @@ from hierfl.config.sections import (
     Security,
     Uplink,
 )
-from hierfl.config.tree import CLOUD, Role, Tree
+from hierfl.config.tree import CLOUD, Cloud, Edge, Role, Tree
 
 __all__ = [
     "CLOUD",

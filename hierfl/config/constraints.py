@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 
 from hierfl.config.addresses import split
 from hierfl.config.data_section import Data
+from hierfl.config.quantities import gradient_seconds
 from hierfl.config.sections import (
     Algorithm,
     Evaluate,
@@ -16,9 +17,8 @@ from hierfl.config.sections import (
     Quorum,
     Repeat,
 )
-from hierfl.config.speeds import gradient_seconds
 from hierfl.config.tree import CLOUD, Tree
-from hierfl.config.validators import refuse_duplicates, refuse_unknown, wrong
+from hierfl.config.types import refuse_duplicates, refuse_unknown, wrong
 
 LEAST_EPSILON = 0.01
 

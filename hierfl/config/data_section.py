@@ -24,8 +24,8 @@ from hierfl.config.types import (
     Spec,
     Text,
     not_empty,
+    wrong,
 )
-from hierfl.config.validators import wrong
 
 log = logging.getLogger(__name__)
 

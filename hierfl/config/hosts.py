@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from hierfl.config.schema import Config
 from hierfl.config.tree import Role
-from hierfl.config.validators import no_such
+from hierfl.config.types import no_such
 from hierfl.errors import ConfigError
 
 

@@ -12,8 +12,6 @@ from hierfl.config import constraints
 from hierfl.config.data_section import Data
 from hierfl.config.dotted import changed
 from hierfl.config.formats import header, without_unused
-from hierfl.config.nodes import Cloud, Edge
-from hierfl.config.power import Meter, Watts
 from hierfl.config.sections import (
     Algorithm,
     App,
@@ -31,10 +29,11 @@ from hierfl.config.sections import (
     Security,
     Uplink,
 )
-from hierfl.config.tree import CLOUD, Tree
+from hierfl.config.tree import CLOUD, Cloud, Edge, Tree
 from hierfl.config.types import (
     Bool,
     Int,
+    Meter,
     Name,
     Names,
     Part,
@@ -44,10 +43,11 @@ from hierfl.config.types import (
     Speed,
     Text,
     Url,
+    Watts,
     name_of,
     not_empty,
+    wrong,
 )
-from hierfl.config.validators import wrong
 from hierfl.config.yaml_dialect import Dumper
 
 _REPLACED_BY_APP = (

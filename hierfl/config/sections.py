@@ -32,8 +32,8 @@ from hierfl.config.types import (
     Share,
     Text,
     Url,
+    wrong,
 )
-from hierfl.config.validators import wrong
 
 MODES: dict[str, Literal["min", "max"]] = {
     "loss": "min", "mse": "min", "mae": "min", "perplexity": "min",

@@ -1,12 +1,13 @@
-"""The types of a configuration's values.
+"""The types of a configuration's values, and the errors for wrong values and unknown names.
 
 YAML's numbers and booleans are not converted into each other.
 """
 
 from __future__ import annotations
 
+import difflib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -21,11 +22,46 @@ from pydantic import (
     Strict,
     StringConstraints,
 )
+from pydantic_core import PydanticCustomError
 
 from hierfl.config.addresses import check_url, split
-from hierfl.config.quantities import bits_per_second, duration, microseconds, seconds
-from hierfl.config.speeds import read_speed
-from hierfl.config.validators import wrong
+from hierfl.config.quantities import bits_per_second, duration, microseconds, read_speed, seconds
+from hierfl.errors import ConfigError
+
+
+def wrong(message: str) -> PydanticCustomError:
+    """Return a validation error whose text is exactly `message`."""
+    return PydanticCustomError("hierfl", "{message}", {"message": message})
+
+
+def refuse_duplicates(what: str, placed: Iterable[tuple[str, str]]) -> None:
+    """Raise an error if two of the (key, value) pairs have the same value."""
+    seen: dict[str, str] = {}
+    for place, value in placed:
+        if value in seen:
+            raise wrong(f"{place} and {seen[value]} have the same {what} {value!r}")
+        seen[value] = place
+
+
+def refuse_unknown(what: str, placed: Iterable[tuple[str, str]], known: list[str]) -> None:
+    """Raise an error if a name of the (key, name) pairs is not known."""
+    there = set(known)
+    for place, name in placed:
+        if name not in there:
+            raise wrong(f"{place}: no {what} is named {name!r}{_nearest(name, known)}")
+
+
+def _nearest(name: str, known: list[str]) -> str:
+    close = difflib.get_close_matches(name, known, n=1)
+    return f"; did you mean {close[0]}?" if close else ""
+
+
+def no_such(what: str, name: str, known: list[str]) -> ConfigError:
+    """Return the error for a name that no node has."""
+    close = difflib.get_close_matches(name, known, n=1)
+    listed = ", ".join(known[:20]) + (", ..." if len(known) > 20 else "")
+    hint = f"Did you mean {close[0]}?" if close else f"Known: {listed}"
+    return ConfigError("", f"the configuration has no {what} named {name!r}", hint)
 
 
 def not_empty(items: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -128,6 +164,22 @@ def name_of(spec: str | dict[str, dict[str, Any]]) -> str:
 def options_of(spec: str | dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Return the options in a `Spec`."""
     return {} if isinstance(spec, str) else next(iter(spec.values()))
+
+
+MOST_WATTS = 1_000_000
+
+
+def _by_pattern(value: Any) -> Any:
+    if not isinstance(value, dict):
+        raise wrong("should be a mapping from names of nodes, or patterns such as pi-*, to values")
+    return value
+
+
+Watts = Annotated[
+    dict[Text, Annotated[Float, Field(gt=0, le=MOST_WATTS)]], BeforeValidator(_by_pattern)
+]
+Meter = Annotated[dict[Text, Text], BeforeValidator(_by_pattern)]
+"""Values by the names of nodes, or by patterns of them."""
 
 
 class Part(BaseModel):

@@ -25,7 +25,7 @@ from hierfl.config import Config, load_config
 from hierfl.config.dotted import dotted
 from hierfl.config.folder import fixed
 from hierfl.config.formats import FIRST, INDIVIDUAL
-from hierfl.config.own_files import named_files
+from hierfl.config.own_code import named_files
 from hierfl.config.read import read_tree
 from hierfl.encoding import argument
 from hierfl.errors import ConfigError, HierflError, RunFailed, escaped, render

@@ -19,7 +19,7 @@ import numpy as np
 from hierfl.config import Config, make_config
 from hierfl.config.folder import DESCRIPTION, MODEL
 from hierfl.config.formats import header
-from hierfl.config.own_files import own_code
+from hierfl.config.own_code import own_code
 from hierfl.errors import ConfigError, HierflError, PayloadError
 from hierfl.loader import add_folder
 from hierfl.process.replace_file import move, replace_file

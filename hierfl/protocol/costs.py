@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.config import Config
-from hierfl.config.power import MOST_WATTS, value_of
+from hierfl.config.quantities import value_of
+from hierfl.config.types import MOST_WATTS
 from hierfl.errors import escaped
 from hierfl.link.roster import Child
 from hierfl.process.periodic import Periodic

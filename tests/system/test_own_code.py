@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import load_config
-from hierfl.config.own_files import own_code
+from hierfl.config.own_code import own_code
 from hierfl.deploy.ssh.desired_state import ROLES, needs, unit_text
 from hierfl.deploy.ssh.inventory import Host, Paths
 from hierfl.planning.plan import resolve

@@ -14,7 +14,7 @@ from hierfl import loader
 from hierfl.api.topology import Topology
 from hierfl.config import load_config
 from hierfl.config.folder import as_written
-from hierfl.config.own_files import own_code
+from hierfl.config.own_code import own_code
 from hierfl.deploy.containers.compose import compose
 from hierfl.deploy.ssh.desired_state import needs
 from hierfl.deploy.ssh.inventory import Host

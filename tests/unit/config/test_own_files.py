@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from hierfl.config import Config, load_config
-from hierfl.config.own_files import MOST_BYTES, own_code
+from hierfl.config.own_code import MOST_BYTES, own_code
 from hierfl.config.read import read_config
 from hierfl.deploy.containers.compose import compose
 from hierfl.deploy.ssh.apply import survey

@@ -6,7 +6,7 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.config.digest import digest
-from hierfl.config.speeds import USUAL_S, gradient_seconds
+from hierfl.config.quantities import USUAL_S, gradient_seconds
 from hierfl.errors import ConfigError
 
 
