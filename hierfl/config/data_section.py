@@ -220,7 +220,8 @@ class Dataset(Part):
     @model_validator(mode="after")
     def _is_one(self) -> Dataset:
         if len([value for _, value in self if value is not None]) != 1:
-            raise wrong(f"should be a name, or one of {', '.join(self._readers())} with its keys")
+            readers = ", ".join(key for key, _ in self if key != "name")
+            raise wrong(f"should be a name, or one of {readers} with its keys")
         return self
 
     @model_serializer
@@ -234,10 +235,6 @@ class Dataset(Part):
     def reader(self) -> tuple[str, Csv | Npz | Images | TextFiles]:
         """The name of the reader and its settings, if `name` is not set."""
         return next((key, value) for key, value in self if key != "name" and value is not None)
-
-    @classmethod
-    def _readers(cls) -> list[str]:
-        return [key for key in cls.model_fields if key != "name"]
 
     def __str__(self) -> str:
         """Return the name of the data set or of the reader."""
@@ -285,13 +282,9 @@ class Data(Part):
     window: Annotated[Int, Field(ge=1, le=65536)] | None = None
 
     @model_validator(mode="after")
-    def _has_series(self) -> Data:
+    def _is_consistent(self) -> Data:
         if self.window is not None and self.dataset.csv is None:
             raise wrong("window: needs the reader csv; your own code returns its series itself")
-        return self
-
-    @model_validator(mode="after")
-    def _encodes_once(self) -> Data:
         if self.encoder is not None and self.augment:
             raise wrong(
                 "augment: should be empty with an encoder: it sees each sample once, and a varied "
@@ -299,10 +292,6 @@ class Data(Part):
             )
         if self.encoder is not None and self.window is not None:
             raise wrong("window: should be null with an encoder, which sees single samples")
-        return self
-
-    @model_validator(mode="after")
-    def _targets_are_no_features(self) -> Data:
         csv = self.dataset.csv or Csv()
         both = {*(csv.target or ())} & {*(csv.features or ())}
         if both and self.window is None:  # in a series, a feature is earlier than the target

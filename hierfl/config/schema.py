@@ -1,17 +1,20 @@
-"""The configuration as a whole."""
+"""The configuration as a whole, and the rules between its sections."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import yaml
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from hierfl.config import constraints
+from hierfl.config.addresses import split
 from hierfl.config.data_section import Data
 from hierfl.config.dotted import changed
 from hierfl.config.formats import header, without_unused
+from hierfl.config.quantities import gradient_seconds
 from hierfl.config.sections import (
     Algorithm,
     App,
@@ -46,9 +49,13 @@ from hierfl.config.types import (
     Watts,
     name_of,
     not_empty,
+    refuse_duplicates,
+    refuse_unknown,
     wrong,
 )
 from hierfl.config.yaml_dialect import Dumper
+
+LEAST_EPSILON = 0.01
 
 _REPLACED_BY_APP = (
     "seed", "task", "model", "start_from", "data", "loss", "evaluate", "device", "algorithm",
@@ -158,58 +165,16 @@ class Config(Part):
 
     @model_validator(mode="after")
     def _is_consistent(self) -> Config:
-        tree = self.tree
-        constraints.check_names(tree, self.addresses(), self.hosts)
+        _check_tree(self)
         if self.app is not None:
-            self._check_app()
-        else:
-            constraints.check_leaves(tree)
-        constraints.check_least(tree, self.algorithm.participation)
-        constraints.check_overlap(self.overlap, tree, self.evaluate, self.algorithm)
-        constraints.check_evaluation(self.evaluate, self.data, self.privacy)
-        constraints.check_privacy(self.privacy)
-        constraints.check_recipe(self.algorithm, self.privacy)
-        constraints.check_round_time(self.algorithm, self.quorum, self.privacy)
-        constraints.check_loss(self.loss, self.task, self.privacy)
-        constraints.check_repeat(self.repeat, self.data)
-        constraints.check_personal(self.personal, self.evaluate, self.privacy, self.overlap)
-        self._check_named_nodes(tree)
+            _check_app(self)
+        if self.overlap.rounds:
+            _check_overlap(self)
+        if self.privacy is not None:
+            _check_privacy(self, self.privacy)
+        _check_training(self)
+        _check_named_nodes(self)
         return self
-
-    def _check_named_nodes(self, tree: Tree) -> None:
-        """The nodes that other sections name exist."""
-        nodes = [*tree.roles]
-        below = [name for name in nodes if name != CLOUD]
-        constraints.check_devices("faults", self.faults, tree)
-        if isinstance(self.device, dict):
-            constraints.check_keys("device", self.device, "node", nodes)
-        constraints.check_devices("hosts", self.hosts.items(), tree)
-        constraints.check_keys(
-            "machines", self.machines, "device, edge or host", [*below, *self.hosts]
-        )
-        if self.data.homes is not None:
-            constraints.check_homes(self.data.homes, tree)
-        constraints.check_reach(self.reach, tree)
-        constraints.check_keys("links.nodes", self.links.nodes, "device or edge", below)
-        constraints.check_patterns("watts", self.watts, "node", nodes)
-        constraints.check_patterns("meter", self.meter, "node", nodes)
-        constraints.check_speeds(self.speeds, tree)
-
-    def _check_app(self) -> None:
-        for key in _REPLACED_BY_APP:
-            if getattr(self, key) != type(self).model_fields[key].default:
-                raise wrong(f"{key}: should not be set: the Flower app defines it")
-        for key, _, _, node in self.tree.inner:
-            if node.uplink != Uplink():
-                raise wrong(f"{key}.uplink: should not be set: the Flower app defines it")
-        if self.runtime != "process":
-            raise wrong("runtime: should be process: a Flower app needs a process for each node")
-        if self.speeds:
-            raise wrong("speeds: should not be set: a Flower app runs in real time")
-        if self.hosts:
-            raise wrong("hosts: should not be set: a Flower app needs a process for each device")
-        if self.repeat is not None:
-            raise wrong("repeat: should not be set: a Flower app has one run")
 
     def to_yaml(self) -> str:
         """Return the configuration as YAML with every key; `read_config` reads it back equal."""
@@ -322,3 +287,159 @@ class Config(Part):
 
 def _dump(tree: dict[str, Any]) -> str:
     return yaml.dump(tree, Dumper=Dumper, sort_keys=False, default_flow_style=None, width=100)
+
+
+def _check_tree(config: Config) -> None:
+    """Names and fixed ports are unique, and each node has the children that it needs."""
+    tree, addresses = config.tree, config.addresses().items()
+    refuse_duplicates("address", [(key, at) for key, at in addresses if split(at)[1]])
+    names = [(CLOUD, CLOUD)]
+    for key, _, _, node in tree.inner:
+        names += [(f"{key}.name", node.name), *_placed(key, [("devices", node.devices)])]
+    refuse_duplicates("name", names + [(f"hosts.{host}", host) for host in config.hosts])
+    for key, _, _, node in tree.inner:
+        if node.is_device and config.app is None:  # an edge counts votes, and the cloud does not
+            raise wrong(f"{key}: should have devices, or edges below it")
+        if node.capacity is not None and node.capacity < len(node.devices):
+            raise wrong(f"{key}.capacity: {node.name} has {len(node.devices)} devices")
+    for name, least in tree.least.items():
+        if least > (count := len(tree.children[name])):
+            below = "devices" if name in tree.clusters else "edges"
+            raise wrong(f"{tree.key_of(name)}.least: should not be more than its {count} {below}")
+        if name in tree.clusters and config.algorithm.participation < 1:
+            raise wrong(
+                f"algorithm.participation: should be 1: the devices of {name} may join and leave, "
+                "and those that are drawn for a round may not be there"
+            )
+
+
+def _check_app(config: Config) -> None:
+    """A Flower app defines what is learnt and how, and has a process for each node."""
+    for key in _REPLACED_BY_APP:
+        if getattr(config, key) != Config.model_fields[key].default:
+            raise wrong(f"{key}: should not be set: the Flower app defines it")
+    for key, _, _, node in config.tree.inner:
+        if node.uplink != Uplink():
+            raise wrong(f"{key}.uplink: should not be set: the Flower app defines it")
+    if config.runtime != "process":
+        raise wrong("runtime: should be process: a Flower app needs a process for each node")
+    if config.speeds:
+        raise wrong("speeds: should not be set: a Flower app runs in real time")
+    if config.hosts:
+        raise wrong("hosts: should not be set: a Flower app needs a process for each device")
+    if config.repeat is not None:
+        raise wrong("repeat: should not be set: a Flower app has one run")
+
+
+def _check_overlap(config: Config) -> None:
+    """Rounds overlap only between the cloud and edges, whose devices never hold the newest base."""
+    if config.tree.has_regions:
+        raise wrong("overlap.rounds: should be 0 with regions: only edges run ahead")
+    if config.evaluate.at == "devices":
+        raise wrong("evaluate.at: should be cloud: with overlap, devices are one base behind")
+    if config.algorithm.adapt_lr:
+        raise wrong("algorithm.adapt_lr: should be false: with overlap, edges have the schedule")
+    if config.personal:
+        raise wrong(
+            "personal: should not be set with overlap.rounds: only devices can evaluate the model, "
+            "and they are one base behind"
+        )
+
+
+def _check_privacy(config: Config, privacy: Privacy) -> None:
+    """A guarantee has both of its numbers, and nothing else shows a device's data."""
+    if config.evaluate.at == "devices":
+        raise wrong("evaluate.at: should be cloud: privacy does not let devices send metrics")
+    if config.algorithm.round_time:
+        raise wrong(
+            "algorithm.round_time: should not be set with privacy, whose noise and masks are made "
+            "for a number of steps that is known before"
+        )
+    if config.personal:
+        raise wrong(
+            "personal: should not be set with privacy: these parameters are trained without its "
+            "noise, and the votes on the others depend on them"
+        )
+    if privacy.kind == "secure-sum" and not privacy.epsilon + privacy.delta:  # masks, no noise
+        return
+    if privacy.epsilon < LEAST_EPSILON:
+        raise wrong(f"privacy.epsilon: should be at least {LEAST_EPSILON:g}")
+    if privacy.kind == "sign-dp" and privacy.noise == "shared":
+        raise wrong("privacy.noise: should be own: shared belongs to kind: secure-sum")
+    if not privacy.delta:
+        raise wrong("privacy.delta: should be above 0, and below 1 / the samples of a device")
+    if config.data.is_own and config.data.standardize != "none":
+        raise wrong(
+            "data.standardize: should be none: each sample of a device changes the mean and the "
+            "deviation of its data, which privacy does not cover"
+        )
+    if config.algorithm.clip is not None:
+        raise wrong("algorithm.clip: should not be set with privacy, which has privacy.clip")
+    if config.loss.balance:
+        raise wrong(
+            "loss.balance: should not be set with privacy, which lets no device send counts"
+        )
+
+
+def _check_training(config: Config) -> None:
+    """Warm-up and rounds end in time, and keys have the task or the data that they need."""
+    algorithm, timeout = config.algorithm, config.quorum.round_timeout
+    if algorithm.warmup >= algorithm.rounds:
+        raise wrong(
+            f"algorithm.warmup: should be below algorithm.rounds, {algorithm.rounds}: it is a "
+            "number of rounds, not of steps"
+        )
+    if algorithm.round_seconds is not None and not 0 < algorithm.round_seconds < timeout:
+        raise wrong(
+            f"algorithm.round_time: should be above 0 and below quorum.round_timeout, {timeout:g} s"
+        )
+    if config.loss.balance and config.task != "classification" and ":" not in config.task:
+        raise wrong("loss.balance: belongs to task: classification")
+    if config.repeat is not None and config.repeat.when is not None and not config.data.is_own:
+        raise wrong("repeat.when: belongs to data.partition: {kind: own}")
+    if config.personal and config.evaluate.at == "cloud":
+        raise wrong("evaluate.at: should be devices: the cloud has no personal parameters")
+
+
+def _check_named_nodes(config: Config) -> None:
+    """The nodes that other sections name exist, and each pattern matches one."""
+    tree, homes = config.tree, config.data.homes or {}
+    nodes, devices = [*tree.roles], tree.devices
+    below = [name for name in nodes if name != CLOUD]
+    for placed in (
+        _placed("faults", config.faults),
+        _placed("hosts", config.hosts.items()),
+        _placed("data.homes", homes.items()),
+    ):
+        refuse_unknown("device", placed, devices)
+        refuse_duplicates("device", placed)
+    if config.data.homes is not None and (missing := {*devices}.difference(*homes.values())):
+        raise wrong(f"data.homes: {min(missing)} is missing")
+    for section, keys, what, known in (
+        ("device", config.device if isinstance(config.device, dict) else (), "node", nodes),
+        ("machines", config.machines, "device, edge or host", [*below, *config.hosts]),
+        ("reach", config.reach, "device", devices),
+        ("links.nodes", config.links.nodes, "device or edge", below),
+        ("watts", _unmatched(config.watts, nodes), "node", nodes),
+        ("meter", _unmatched(config.meter, nodes), "node", nodes),
+        ("speeds", _unmatched(config.speeds, devices), "device", devices),
+    ):
+        refuse_unknown(what, [(f"{section}.{name}", name) for name in keys], known)
+    refuse_unknown("edge", _placed("reach", config.reach.items()), [*tree.clusters])
+    for device, reached in config.reach.items():
+        if (edge := tree.parent_of(device)) not in reached:
+            raise wrong(f"reach.{device}: should include its own edge, {edge}")
+    for device in devices if config.speeds else ():
+        try:
+            gradient_seconds(config.speeds, device)
+        except ValueError as error:
+            raise wrong(f"speeds: {error}") from None
+
+
+def _placed(section: str, lists: Iterable[tuple[str, Iterable[str]]]) -> list[tuple[str, str]]:
+    """Return the names in the lists of a section, each after the key where it is written."""
+    return [(f"{section}.{key}.{i}", name) for key, each in lists for i, name in enumerate(each)]
+
+
+def _unmatched(patterns: Iterable[str], names: list[str]) -> list[str]:
+    return [key for key in patterns if not any(fnmatchcase(name, key) for name in names)]
