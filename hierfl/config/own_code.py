@@ -230,17 +230,24 @@ def own_code(config: Config) -> OwnCode:
     if config.app is not None:
         app = config.app.path.expanduser().resolve()
         return OwnCode(app.parent, (Path(app.name),), _requirements(app))
-    named = dict(references(config))
-    roots = {module: _root(module, key) for module, key in named.items()}
-    own = {root for root in roots.values() if root is not None}
+    own: dict[Path, list[str]] = {}
+    for module, key in references(config):
+        try:
+            if (root := root_of(module)) is not None:
+                own.setdefault(root, []).append(module)
+        except ModuleNotFoundError:
+            raise ConfigError(
+                key,
+                f"there is no module named {module!r} in {' or '.join(map(str, folders()))}",
+                "Put it into the folder of the topology.",
+            ) from None
     if len(own) > 1:
-        folders = " and ".join(map(str, sorted(own)))
-        raise ConfigError("", f"the modules that it names are in several folders: {folders}")
+        several = " and ".join(map(str, sorted(own)))
+        raise ConfigError("", f"the modules that it names are in several folders: {several}")
     if not own:
         return OwnCode(Path.cwd())
-    (root,) = own
-    sources = _with_imports(root, [module for module, of in roots.items() if of is not None])
-    return OwnCode(root, tuple(sorted(sources)), _requirements(root))
+    root, modules = own.popitem()
+    return OwnCode(root, tuple(sorted(_with_imports(root, modules))), _requirements(root))
 
 
 def named_files(config: Config) -> set[Path]:
@@ -256,40 +263,22 @@ def named_files(config: Config) -> set[Path]:
     return {file for source in sources for file in _files(source) if file.suffix == ".py"}
 
 
-def _root(module: str, key: str) -> Path | None:
-    """Return the folder from which a module is imported; None: it is installed."""
-    try:
-        return root_of(module)
-    except ModuleNotFoundError:
-        raise ConfigError(
-            key,
-            f"there is no module named {module!r} in {' or '.join(map(str, folders()))}",
-            "Put it into the folder of the topology.",
-        ) from None
-
-
-def _with_imports(root: Path, modules: list[str]) -> set[Path]:
+def _with_imports(root: Path, waiting: list[str]) -> set[Path]:
     """Return the sources of modules, and of all modules that they import from the same folder."""
     sources: set[Path] = set()
-    todo, seen = [*modules], set(modules)
-    while todo:
-        source = source_of(root, todo.pop())
+    while waiting:
+        source = source_of(root, waiting.pop())
         if source is None or source in sources:
             continue
         sources.add(source)
         for file in _files(root / source):
-            if file.suffix == ".py":
-                found = {*_imports(file, file.relative_to(root).parts[:-1])} - seen
-                seen |= found
-                todo += found
+            try:
+                if file.suffix == ".py":
+                    waiting += imports(_read(file), file.relative_to(root).parts[:-1])
+            except SyntaxError as error:
+                where = f"{file}:{error.lineno}"
+                raise ConfigError(where, f"has a syntax error: {error.msg}") from None
     return sources
-
-
-def _imports(file: Path, package: tuple[str, ...]) -> list[str]:
-    try:
-        return [*imports(_read(file), package)]
-    except SyntaxError as error:
-        raise ConfigError(f"{file}:{error.lineno}", f"has a syntax error: {error.msg}") from None
 
 
 def _files(source: Path) -> list[Path]:
