@@ -42,7 +42,7 @@ from hierfl.protocol.progress import to_json
 from hierfl.protocol.remarks import mark
 from hierfl.protocol.summaries import enrol
 from hierfl.rounds.missed_model import NOT_REPLACED, catch_up, get_model
-from hierfl.runs.new_rows import remember
+from hierfl.runs.repeated import remember
 from hierfl.tls.identity import Identity
 from hierfl.tls.policy import identity, warn_of_expiry
 

@@ -11,7 +11,7 @@ from hierfl.link.parent_options import child_options
 from hierfl.link.pause import wait_for_run
 from hierfl.process.periodic import run_parallel
 from hierfl.rounds.missed_model import get_model
-from hierfl.runs.new_rows import NewRows, remembered
+from hierfl.runs.repeated import NewRows, remembered
 from hierfl.tls.policy import identity, wait_until_valid
 
 

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any
 
 from hierfl.errors import ConfigError, escaped
-from hierfl.runs.strict_json import strict
+from hierfl.runs.lines import strict
 from hierfl.units import metric_text
 
 ByLink = Mapping[str, int]

@@ -1,22 +1,27 @@
-"""Tells the state of a run what the cloud's link reports of its children and the nodes below."""
+"""Tells the state of a run what the cloud's link reports of its children and the nodes below.
+
+Between two runs, it says which nodes wait for the next one, and begins it.
+"""
 
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from hierfl.cloud.notify import notifying
-from hierfl.cloud.status import EventLog, StatusKeeper
+from hierfl.cloud.status import EVERY_S, EventLog, StatusKeeper, notifying
 from hierfl.cloud.views.background import Background
 from hierfl.cloud.views.base import EdgePresence, EdgeProgress, Waiting
 from hierfl.cloud.views.state import RunState
-from hierfl.config import CLOUD
+from hierfl.config import CLOUD, Config
 from hierfl.errors import PayloadError
 from hierfl.link.enrolment import Enrolment
 from hierfl.link.link_grid import LinkGrid
 from hierfl.process.periodic import Periodic
+from hierfl.protocol import farewell
+from hierfl.protocol.attendance import Coming
 from hierfl.protocol.costs import CostReporter
 from hierfl.protocol.presence import REPORT_S, PresenceReporter, enrolment_report
 from hierfl.protocol.progress import (
@@ -27,6 +32,7 @@ from hierfl.protocol.progress import (
     NodeProgress,
     received,
 )
+from hierfl.runs.repeated import POLL_S, NextRun, last_model
 from hierfl.runs.results import EVENTS
 
 log = logging.getLogger(__name__)
@@ -120,3 +126,56 @@ class Observers:
         state.add(Background(EventLog(state, folder), EVENTS))
         with notifying(state.config.notify) as tell, StatusKeeper(state, folder, tell):
             yield
+
+
+# -- between two runs ------------------------------------------------------------------------------
+
+
+def wait(following: NextRun) -> Coming:
+    """Wait until a run is due, and nodes wait for it; return those that do.
+
+    Raises:
+        HierflError: if the cloud's address cannot be bound.
+    """
+    config, last = following.config, following.last
+    if last is None:
+        return None
+    state = RunState(config)
+    state.pause(following.text)
+    with (
+        notifying(config.notify) as tell,
+        farewell.pausing(config, model=last_model(last.parent)) as waiting,
+        StatusKeeper(state, last, tell),
+        Periodic(lambda: _note(waiting, state), EVERY_S, "presence"),
+    ):
+        began = time.monotonic()
+        following.wait(waiting.rows)
+        return _assembled(config, waiting, began)
+
+
+def _note(waiting: farewell.Waiting, state: RunState) -> None:
+    """Tell the state which nodes wait."""
+    there, silent = waiting.nodes(), waiting.silent()
+    for parent, children in state.config.tree.children.items():
+        if parent not in silent:
+            missing = tuple(child for child in children if child not in there)
+            report = DevicesAttached(len(children) - len(missing), len(children), missing)
+            state.update(EdgeProgress(parent, report))
+
+
+def _assembled(config: Config, waiting: farewell.Waiting, began: float) -> frozenset[str]:
+    """Return the nodes that wait, once each edge has a device; it waits for the others itself.
+
+    The first edge has `round_timeout` seconds for that, and the others `step_timeout` more. If one
+    has a device already, these count from the time `began`, at which the pause did.
+    """
+    clusters, quorum = config.tree.clusters.values(), config.quorum
+    deadline, since = time.monotonic() + quorum.round_timeout, began
+    while True:
+        there = waiting.nodes()
+        ready = [not there.isdisjoint(devices) for devices in clusters]
+        if any(ready):
+            deadline = min(deadline, since + quorum.step_timeout)
+        if all(ready) or (since := time.monotonic()) >= deadline:
+            return there
+        time.sleep(POLL_S)

@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
+import subprocess
+import threading
 import time
+import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from queue import Full, Queue
 from typing import Any
+from urllib.parse import quote
 
 from hierfl.cloud.metrics import figures_text
 from hierfl.cloud.views.background import is_step
 from hierfl.cloud.views.base import Awaited, Event, TrainingStarted, View, Waiting
 from hierfl.cloud.views.state import Node, RunState
 from hierfl.config import CLOUD
+from hierfl.errors import escaped
 from hierfl.link.roster import still_waiting
 from hierfl.process.log_throttle import NewLines
 from hierfl.process.periodic import Periodic
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.presence import ChildState
+from hierfl.runs.lines import dumps
 from hierfl.runs.repeated import worse_text
 from hierfl.runs.results import EVENTS
 from hierfl.runs.status import FILE, GONE, PAUSE, PAUSE_FRESH_S
-from hierfl.runs.strict_json import dumps
 from hierfl.units import join_names, moment, plural
+
+log = logging.getLogger(__name__)
 
 EVERY_S = 1.0
 FRESH_S = 5.0
@@ -266,3 +275,74 @@ class EventLog(View):
         line = {"wall_s": round(wall_s, 3), "node": node, "what": what, "bad": bad}
         with self._file.open("a", encoding="utf-8") as file:
             file.write(f"{json.dumps(line)}\n")
+
+
+# -- notifications, through a command or a webhook -------------------------------------------------
+
+
+LONGEST_S = 30.0
+"""The time limit of a command or a webhook, s."""
+
+MOST_WAITING = 100
+
+_OF_ADDRESSES = "%:/?#[]@!$&'()*+,;="
+"""Signs that mean something in an address; others, such as spaces, are encoded."""
+
+
+@contextmanager
+def notifying(target: str | None) -> Iterator[Callable[[str], None]]:
+    """Yield a function that queues a message; a thread sends them one after the other.
+
+    Args:
+        target: a shell command, which receives the message as standard input, or an http(s)
+            address, which receives a POST request with {"text": MESSAGE}; None: nobody is told.
+    """
+    if not target:
+        yield lambda message: None
+        return
+    send = _post if target.startswith(("http://", "https://")) else _pipe
+    waiting: Queue[str | None] = Queue(MOST_WAITING)
+
+    def tell(message: str) -> None:
+        try:
+            waiting.put_nowait(message)
+        except Full:
+            log.warning("notify: the queue is full, a message is dropped")
+
+    def send_all() -> None:
+        while (message := waiting.get()) is not None:
+            try:
+                send(target, message)
+            except Exception as error:  # the next message may get through
+                log.warning("notify failed: %s", escaped(str(error) or type(error).__name__))
+
+    thread = threading.Thread(target=send_all, name="notify", daemon=True)
+    thread.start()
+    try:
+        yield tell
+    finally:
+        with suppress(Full):  # nobody listens: what waits is lost
+            waiting.put_nowait(None)
+            thread.join(LONGEST_S)
+
+
+def _pipe(command: str, message: str) -> None:
+    subprocess.run(
+        command,
+        shell=True,
+        input=f"{message}\n".encode(errors="backslashreplace"),
+        timeout=LONGEST_S,
+        check=True,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
+
+
+def _post(address: str, message: str) -> None:
+    request = urllib.request.Request(
+        quote(address, safe=_OF_ADDRESSES),
+        json.dumps({"text": message}).encode(),
+        {"Content-Type": "application/json"},
+    )
+    with urllib.request.urlopen(request, timeout=LONGEST_S):
+        pass

@@ -1,11 +1,18 @@
-"""Runs a view in a thread of its own, so that it does not delay the run."""
+"""Views that do not delay the run: in a thread, or in the process that has started the cloud."""
 
 from __future__ import annotations
 
+import os
 import queue
+import sys
+import tempfile
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from multiprocessing.connection import Client, Listener
+from pathlib import Path
+from uuid import uuid4
 
 from hierfl.cloud.views.base import EdgeProgress, Event, Harmless, View
 from hierfl.protocol.progress import Costs, StepDone
@@ -60,3 +67,76 @@ class Background(View):
 def is_step(event: Event) -> bool:
     """Whether an event may be dropped, because similar ones follow soon."""
     return isinstance(event, EdgeProgress) and isinstance(event.progress, StepDone | Costs)
+
+
+# -- in another process ----------------------------------------------------------------------------
+
+
+LONGEST_FOLDER = 80
+"""The longest folder for the socket, in bytes: its own path must have less than 104 on macOS."""
+
+
+class _Pipe(View):
+    """Sends events to a `receiver`, synchronously."""
+
+    def __init__(self, address: str) -> None:
+        self._connection = Client(address)
+
+    def handle(self, event: Event) -> None:
+        self._connection.send(event)
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+def sender(address: str) -> View:
+    """Return a view that sends events to a `receiver`, in a thread of its own.
+
+    Raises:
+        OSError: if no process listens there.
+    """
+    return Background(_Pipe(address), "events")
+
+
+@contextmanager
+def receiver(view: View) -> Iterator[str]:
+    """Forward the events of a `sender` to a view; after a restart of the cloud, of the next one.
+
+    Yields:
+        The address; see `_own_address`.
+    """
+    over = threading.Event()
+    with _own_address() as address, Listener(address, backlog=16) as listener:
+        receive = partial(_receive, listener, view, over)
+        thread = threading.Thread(target=receive, name="events", daemon=True)
+        thread.start()
+        try:
+            yield address
+        finally:
+            over.set()
+            with suppress(OSError):
+                Client(address).close()  # wakes `accept`
+            thread.join(FLUSH_S)
+
+
+@contextmanager
+def _own_address() -> Iterator[str]:
+    """Yield an address to which only this user can send. This is necessary: events are pickled."""
+    if sys.platform == "win32":  # other users may only read from a named pipe
+        yield rf"\\.\pipe\hierfl-{uuid4().hex}"
+        return
+    is_long = len(os.fsencode(tempfile.gettempdir())) > LONGEST_FOLDER
+    with tempfile.TemporaryDirectory(prefix="hierfl-", dir="/tmp" if is_long else None) as folder:
+        yield str(Path(folder) / "events")
+
+
+def _receive(listener: Listener, view: View, over: threading.Event) -> None:
+    """Forward the events of each cloud until it exits; end at the connection that has none."""
+    any_events = True
+    with suppress(OSError):  # the listener is closed
+        while any_events or not over.is_set():
+            any_events = False
+            with listener.accept() as connection, suppress(EOFError, OSError):
+                while True:
+                    view.handle(connection.recv())
+                    any_events = True

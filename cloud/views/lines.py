@@ -1,11 +1,12 @@
-"""The view without a terminal: one line per round, and the summary."""
+"""A run as text: its title, its summary, and the view without a terminal, a line per round."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from hierfl.cloud.metrics import RoundMetrics, figures_text, worst_text
+from hierfl.cloud.metrics import Figures, RoundMetrics, Summary, Worst, figures_text, worst_text
 from hierfl.cloud.views.base import (
     Event,
     Listening,
@@ -17,9 +18,10 @@ from hierfl.cloud.views.base import (
     Waiting,
 )
 from hierfl.cloud.views.state import RunState
-from hierfl.cloud.views.summary import closing_lines, title
-from hierfl.config import CLOUD
-from hierfl.units import duration
+from hierfl.config import CLOUD, Config
+from hierfl.errors import escaped
+from hierfl.planning.forecast import Forecast, times
+from hierfl.units import duration, join_names, plural, size
 
 
 class Plain(View):
@@ -66,3 +68,53 @@ class Plain(View):
 
     def _write(self, line: str) -> None:
         print(line, file=self._file, flush=True)
+
+
+def title(config: Config, forecast: Forecast | None) -> str:
+    """Return a line with the federation's name, algorithm, model and size."""
+    model = config.model_name + (f" (d = {forecast.d:,})" if forecast else "")
+    nodes = " and ".join(config.tree.shape)
+    return f"{config.name}: {config.algorithm.name} with {model}, {nodes}"
+
+
+def in_words(figures: Figures, worst: Worst | None = None) -> str:
+    """Return metrics and that of the worst device, with commas; "" if there are none."""
+    return ", ".join(filter(None, [*figures_text(figures).split("  "), worst_text(worst)]))
+
+
+def closing_lines(summary: Summary, folder: Path) -> Iterator[str]:
+    """Yield the lines of a run's summary."""
+    if summary.stopped:
+        yield f"stopped early: {summary.stopped}"
+    figures = in_words(summary.figures, summary.worst)
+    yield (
+        f"{figures and f'{figures} after '}{plural(summary.rounds, 'round')}, "
+        f"{plural(summary.steps, 'step')}, {duration(summary.wall_s)}"
+        f"{' simulated' if summary.simulated else ''} ({summary.steps_per_s:.1f} steps/s)"
+    )
+    yield from byte_lines(summary)
+    if summary.wire is not None:  # on a testbed
+        yield f"{'':<12}{'payload':>9}{'messages':>11}{'wire':>11}"
+        for link, wire in summary.wire.items():
+            payload, messages = size(summary.bytes[link]), size(summary.messages[link])
+            yield f"{link.replace('_', ' '):<12}{payload:>9}{messages:>11}{size(wire):>11}"
+    if faults := [f"{count} {kind}" for kind, count in summary.faults.items() if count]:
+        yield f"faults: {', '.join(faults)}"
+    if summary.unchanged:
+        names = join_names([escaped(name) for name in summary.unchanged])
+        yield f"warning: these parameters have not changed, as if they had no gradient: {names}"
+    yield f"model {summary.model_sha256}"
+    yield f"results: {folder}"
+
+
+def byte_lines(summary: Summary) -> list[str]:
+    """Return a line per link: payload, the payload with float32, and their ratio."""
+    sent, full = summary.bytes, summary.float32
+    rows = [(link.replace("_", " "), sent[link], full[link]) for link in sent if sent[link]]
+    if rows:
+        rows.append(("total", sum(sent.values()), sum(full.values())))
+    return [
+        f"{name:<12}{size(here):>9}"
+        + (f"  (float32: {size(there)}, {times(there, here)})" if there else "")  # 0: not numbers
+        for name, here, there in rows
+    ]

@@ -1,11 +1,13 @@
-"""The view on a terminal: the tree, the round and the speed of each edge."""
+"""The views that are drawn again and again: on a terminal, and in a notebook."""
 
 from __future__ import annotations
 
 import logging
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from html import escape
 from pathlib import Path
 
 import rich.live
@@ -14,19 +16,45 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from hierfl.cloud.views.base import Event, Problem, RunFinished, View, Waiting
+from hierfl.cloud.views.base import Event, Problem, RoundEvaluated, RunFinished, View, Waiting
+from hierfl.cloud.views.lines import Plain, closing_lines, in_words, title
 from hierfl.cloud.views.state import Node, RunState
-from hierfl.cloud.views.summary import closing_lines, in_words, title
 from hierfl.units import duration, size
 
 log = logging.getLogger(__name__)
 
+
 REFRESHES = 5
-"""Updates per second."""
+"""Updates of a terminal per second."""
+
+REFRESH_S = 0.25
+"""Seconds between two updates of a notebook."""
+
+
+def open_progress(state: RunState, folder: Path) -> View:
+    """Return the view for `hierfl.run`: in a notebook a progress bar, else that of `open_view`."""
+    if "ipykernel" in sys.modules:
+        return Notebook(state)
+    return open_view(state, folder)
+
+
+def open_view(state: RunState, folder: Path, console: Console | None = None) -> View:
+    """Return a view that shows a run: live on a terminal, plain lines anywhere else.
+
+    Args:
+        state: the state of the run.
+        folder: the run folder.
+        console: the console; None: standard output.
+    """
+    # With FORCE_COLOR, rich would treat a log file as a terminal.
+    console = console or Console(force_terminal=None if sys.stdout.isatty() else False)
+    if console.is_terminal and console.is_interactive:
+        return Live(state, folder, console)
+    return Plain(state, folder, console.file)
 
 
 class Live(View):
-    """Updates a terminal in a thread of its own.
+    """Shows the tree, the round and the speed of each edge on a terminal, from a thread of its own.
 
     Args:
         state: the state of the run.
@@ -61,8 +89,6 @@ class Live(View):
     def close(self) -> None:
         """Update the display for the last time, and restore the cursor."""
         self._display.stop()
-
-    # -- drawing ---------------------------------------------------------------------------------
 
     def _draw(self) -> RenderableType:
         state = self._state
@@ -176,3 +202,45 @@ def _table(first: str, *columns: str) -> Table:
     for column in columns:
         table.add_column(column, justify="right", no_wrap=True)
     return table
+
+
+# -- in a notebook ---------------------------------------------------------------------------------
+
+
+class Notebook(View):
+    """Shows a line with a progress bar in the output of the notebook's cell."""
+
+    def __init__(self, state: RunState) -> None:
+        from IPython.display import HTML, display
+
+        self._html = HTML
+        self._state = state
+        self._shown = time.monotonic()
+        self._line = ""
+        self._handle = display(HTML(self._text()), display_id=True)
+
+    def handle(self, event: Event) -> None:
+        """Update the output a few times per second."""
+        match event:
+            case Waiting(line) | Problem(line):
+                self._line = line
+            case RoundEvaluated():
+                last = self._state.last_evaluated
+                self._line = in_words(last.figures) if last else ""
+        if time.monotonic() - self._shown > REFRESH_S:
+            self._shown = time.monotonic()
+            self._handle.update(self._html(self._text()))
+
+    def close(self) -> None:
+        """Show the final state."""
+        self._handle.update(self._html(self._text()))
+
+    def _text(self) -> str:
+        now, left = self._state, self._state.left
+        rounds = f"round {now.round} of {now.config.algorithm.rounds}"
+        rounds += "" if left is None else f", {duration(left)} left"
+        words = rounds if now.forecast else "starting"
+        return (
+            f'<progress value="{now.share:.4f}" max="1" style="width:20em"></progress> '
+            f"{escape(words)} &nbsp; {escape(self._line)}"
+        )

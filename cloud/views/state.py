@@ -29,12 +29,12 @@ from hierfl.cloud.views.base import (
     View,
     Waiting,
 )
-from hierfl.cloud.views.costs import RunCosts
 from hierfl.config import CLOUD, Config
 from hierfl.config.tree import numbered
 from hierfl.numerics.client_sampling import sample_size
 from hierfl.protocol.presence import STATES, ChildState
 from hierfl.protocol.progress import Costs, DevicesAttached, DeviceStates, StepDone
+from hierfl.runs.costs import RunCosts
 
 if TYPE_CHECKING:
     from hierfl.planning.forecast import Forecast

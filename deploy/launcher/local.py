@@ -10,8 +10,8 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
+from hierfl.cloud.views.background import receiver
 from hierfl.cloud.views.base import View
-from hierfl.cloud.views.relay import receiver
 from hierfl.config import Config
 from hierfl.config.hosts import processes_of
 from hierfl.deploy.launcher.job import note_job, spread

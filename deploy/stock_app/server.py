@@ -16,6 +16,7 @@ import flwr
 from flwr.app import Context, RecordDict
 from flwr.serverapp import ServerApp
 
+from hierfl.cloud.files import write_summary
 from hierfl.cloud.metrics import Summary
 from hierfl.cloud.observers import Observers
 from hierfl.cloud.views.base import (
@@ -27,9 +28,8 @@ from hierfl.cloud.views.base import (
     View,
     Waiting,
 )
+from hierfl.cloud.views.lines import byte_lines
 from hierfl.cloud.views.state import RunState
-from hierfl.cloud.views.summary import byte_lines
-from hierfl.cloud.write_file import write_summary
 from hierfl.config import CLOUD, Config
 from hierfl.deploy.stock_app.app import (
     Value,

@@ -140,7 +140,7 @@ def run(
         HierflError: if the run fails.
     """
     from hierfl.cloud.exporters.factory import export
-    from hierfl.cloud.views.factory import open_progress
+    from hierfl.cloud.views.live import open_progress
     from hierfl.cloud.views.state import RunState
     from hierfl.deploy.launcher.job import begun
     from hierfl.planning.plan import resolve

@@ -144,8 +144,7 @@ def _launch(
 
 def _next_run(config: Config, out: Path | None, endpoint: Endpoint | None) -> tuple[Config, Path]:
     """Wait for the next run with `repeat`; all devices and their data are on this machine."""
-    from hierfl.runs.new_rows import NewRows
-    from hierfl.runs.repeated import NextRun, facts_of
+    from hierfl.runs.repeated import NewRows, NextRun, facts_of
 
     following = NextRun.of(config, out)
     if following.last is not None:

@@ -99,14 +99,15 @@ def watched(
         events: the address at which `hierfl run` takes events; "": there is none.
     """
     from hierfl.cloud.exporters.factory import export
-    from hierfl.cloud.views.factory import open_view
-    from hierfl.cloud.views.relay import sender
+    from hierfl.cloud.views.background import sender
 
     with shown(config, folder, endpoint) as state:
         if events:
             state.add(sender(events))
         export(state, folder)
         if config.app is None:  # Flower apps have their own output and threads
+            from hierfl.cloud.views.live import open_view
+
             state.add(open_view(state, folder))
             configure_torch()
         yield state

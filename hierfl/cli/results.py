@@ -52,9 +52,9 @@ def status(
 
     Example: hierfl status runs/first
     """
+    from hierfl.runs.lines import dumps
     from hierfl.runs.repeated import history, runs_in
     from hierfl.runs.status import lines, read
-    from hierfl.runs.strict_json import dumps
 
     if runs := runs_in(run):  # of a federation with `repeat`
         if not as_json:

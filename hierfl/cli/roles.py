@@ -75,7 +75,7 @@ def cloud(
     if (config.repeat is not None or stay) and not launched:
         one_process_per_run(listening(page))
     if config.repeat is not None and not launched:
-        from hierfl.cloud.pause import wait
+        from hierfl.cloud.observers import wait
 
         wait_until_valid(config, "cloud")
         endpoint, following = listening(page), NextRun.of(config, out)

@@ -14,7 +14,6 @@ from hierfl.api.run import Run, curve, load_run, table
 from hierfl.api.topology import Topology, as_topology, reference
 from hierfl.config import Config, load_config
 from hierfl.errors import ConfigError, DataError
-from hierfl.experiments.register import Register
 from hierfl.experiments.settings import split_list, variant
 from hierfl.experiments.table import (
     bytes_of_a_device,
@@ -28,7 +27,15 @@ from hierfl.experiments.table import (
     partition_text,
     spread_of,
 )
-from hierfl.experiments.trials import Trial, folder_name, having, make_trial, perform, values_of
+from hierfl.experiments.trials import (
+    Register,
+    Trial,
+    folder_name,
+    having,
+    make_trial,
+    perform,
+    values_of,
+)
 from hierfl.learning.loaded import known as known_facts
 from hierfl.learning.loaded import load_data
 from hierfl.learning.survey import labels_of

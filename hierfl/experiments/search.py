@@ -15,14 +15,21 @@ from typing import Any
 from hierfl.config import load_config
 from hierfl.encoding import shell
 from hierfl.errors import ConfigError
-from hierfl.experiments.register import Register
 from hierfl.experiments.settings import grid
 from hierfl.experiments.table import ACCURACY, LOSS, metric_of, outcome, sweep_table
-from hierfl.experiments.trials import Trial, configured, folder_name, make_trial, perform, trial_in
+from hierfl.experiments.trials import (
+    Register,
+    Trial,
+    configured,
+    folder_name,
+    make_trial,
+    perform,
+    trial_in,
+)
 from hierfl.former_names import warn
 from hierfl.process.processes import Processes
 from hierfl.runs.folder import writing
-from hierfl.runs.strict_json import dumps
+from hierfl.runs.lines import dumps
 from hierfl.units import plural
 
 VALIDATION = 0.1

@@ -18,10 +18,10 @@ from typing import Any
 from hierfl.config import Config
 from hierfl.errors import escaped
 from hierfl.experiments.trials import Trial, having, values_of
-from hierfl.report.run_tables import metric_names
+from hierfl.report.sections import metric_names
 from hierfl.runs.folder import writing
+from hierfl.runs.lines import dumps
 from hierfl.runs.results import Metrics, load_run, read_metrics
-from hierfl.runs.strict_json import dumps
 from hierfl.units import plural
 
 ACCURACY, LOSS, SEED = "accuracy", "loss", "seed"

@@ -1,7 +1,4 @@
-"""The chart of reports and of the live page: SVG text, without libraries or scripts.
-
-`hierfl.report.style` sets its colours.
-"""
+"""The chart of reports and of the live page: SVG text, without libraries or scripts."""
 
 from __future__ import annotations
 
@@ -34,6 +31,27 @@ AXES: dict[str, tuple[str, Callable[[float], str]]] = {
 
 LOG_RATIO = 5.0
 """Runs whose traffic differs by more than this factor are drawn on a logarithmic axis."""
+
+CHARTS = """\
+svg { width: 100%; height: auto; display: block; }
+svg text { fill: var(--fg); font-size: 13px; }
+svg .end { text-anchor: end; } svg .mid { text-anchor: middle; } svg .label { font-size: 14px; }
+svg .grid { stroke: var(--line); stroke-width: 1; }
+svg .fault { stroke: #c23030; stroke-width: 1.5; } svg .back { stroke: #27966b; stroke-width:
+  1.5; stroke-dasharray: 3 3; }
+svg polyline { fill: none; stroke: var(--c); stroke-width: 2; stroke-linejoin: round; }
+svg .d1 polyline { stroke-dasharray: 8 3; } svg .d2 polyline { stroke-dasharray: 2 3; }
+svg circle { fill: var(--c); } svg .tip { opacity: 0; } svg .tip:hover { opacity: 1; }
+.c0 { --c: #2f6fde; } .c1 { --c: #d9822b; } .c2 { --c: #27966b; } .c3 { --c: #c23030; }
+.c4 { --c: #8f5bd6; } .c5 { --c: #00998c; } .c6 { --c: #b04a8a; } .c7 { --c: #7a7f87; }
+.legend { list-style: none; padding: 0; display: flex; flex-wrap: wrap; gap: .25rem 1rem;
+  margin: .5rem 0; }
+.legend li::before { content: ""; display: inline-block; width: .8rem; height: .8rem;
+  margin-right: .4rem; border-radius: 2px; background: var(--c); print-color-adjust: exact; }
+.legend .d1::before { background: repeating-linear-gradient(90deg, var(--c) 0 5px, #0000 0 7px); }
+.legend .d2::before { background: repeating-linear-gradient(90deg, var(--c) 0 2px, #0000 0 4px); }
+"""
+"""The style sheet of charts, also on the live page; it needs `--fg` and `--line`."""
 
 Points = Sequence[tuple[float, float]]
 

@@ -9,8 +9,7 @@ from statistics import fmean, median
 from typing import Any
 
 from hierfl.protocol.progress import Cost, valid_cost
-from hierfl.report.run_charts import chart, side_by_side
-from hierfl.report.run_tables import table, words
+from hierfl.report.sections import chart, side_by_side, table, words
 from hierfl.runs.costs import energy_text
 from hierfl.runs.results import RunResult
 from hierfl.units import size, timing

@@ -5,13 +5,52 @@ from __future__ import annotations
 from collections.abc import Sequence
 from html import escape
 
-from hierfl.report.chart import legend
+from hierfl.report.chart import CHARTS, legend
 from hierfl.report.costs import costs
-from hierfl.report.run_charts import metric_charts, pace_charts
-from hierfl.report.run_tables import configurations, differences, events, faults, results, traffic
-from hierfl.report.style import CHARTS, STYLE
+from hierfl.report.sections import (
+    configurations,
+    differences,
+    events,
+    faults,
+    metric_charts,
+    pace_charts,
+    results,
+    traffic,
+)
 from hierfl.runs.results import RunResult
 from hierfl.units import plural
+
+STYLE = """\
+:root { color-scheme: light dark; --fg: #1c2330; --bg: #fff; --dim: #667085; --line: #e4e7ec;
+  --card: #f9fafb; }
+@media (prefers-color-scheme: dark) {
+  :root { --fg: #e6e9ef; --bg: #14181f; --dim: #98a2b3; --line: #2b3340; --card: #1b212b; }
+}
+@media print {
+  :root { --fg: #000; --bg: #fff; --dim: #555; --line: #ccc; --card: #fff; }
+  td { overflow-wrap: anywhere; } td:first-child { white-space: nowrap; }
+  details, h2:has(+ details) { display: none; }   /* closed ones would print only their names */
+}
+* { box-sizing: border-box; }
+body { font: 15px/1.5 system-ui, sans-serif; color: var(--fg); background: var(--bg); margin: 0
+  auto; max-width: 72rem; padding: 1.5rem; }
+h1 { font-size: 1.4rem; margin: 0 0 .25rem; }
+h2 { font-size: 1.05rem; margin: 2rem 0 .5rem; break-after: avoid; }
+p.sub, .empty { color: var(--dim); margin: 0 0 1rem; }
+.charts { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 26rem), 1fr));
+  gap: 1rem; }
+figure { margin: 0; padding: .75rem; background: var(--card); border: 1px solid var(--line);
+  border-radius: .5rem; break-inside: avoid; }
+figcaption { font-weight: 600; margin-bottom: .25rem; }
+.scroll { overflow-x: auto; }
+table { border-collapse: collapse; font-variant-numeric: tabular-nums; width: 100%; }
+th, td { text-align: left; padding: .3rem .75rem .3rem 0; border-bottom: 1px solid var(--line);
+  vertical-align: top; }
+tr { break-inside: avoid; }
+code { font-family: ui-monospace, monospace; font-size: .9em; overflow-wrap: anywhere; }
+.warn { border-left: 4px solid #d9822b; padding: .25rem .75rem; background: var(--card); }
+"""
+"""The style sheet of reports. It is Python code: Flower's app bundles omit .css files."""
 
 
 def report(runs: Sequence[RunResult]) -> str:

@@ -1,9 +1,13 @@
-"""Parses and validates the lines of a run folder's files."""
+"""The JSON of a run folder's files, which is checked when it is read.
+
+It is strict: without NaN and Infinity, which other programs cannot read.
+"""
 
 from __future__ import annotations
 
 import json
 import math
+from collections.abc import Mapping
 from typing import Annotated, Any, NoReturn
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -92,3 +96,23 @@ def _with_all_links(data: dict[str, Any] | None) -> dict[str, Any] | None:
 def _refuse(word: str) -> NoReturn:
     """Refuse NaN and Infinity, which are not valid JSON."""
     raise ValueError(word)
+
+
+def strict(value: Any) -> Any:
+    """Replace numbers that are not finite by None.
+
+    >>> strict({"loss": float("nan"), "rounds": [1, float("inf")]})
+    {'loss': None, 'rounds': [1, None]}
+    """
+    if isinstance(value, float):
+        return float(value) if math.isfinite(value) else None
+    if isinstance(value, Mapping):
+        return {key: strict(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [strict(inner) for inner in value]
+    return value
+
+
+def dumps(value: Any, indent: int | None = None) -> str:
+    """Serialize a value as strict JSON."""
+    return json.dumps(strict(value), indent=indent, allow_nan=False)

@@ -123,7 +123,7 @@ def sabotaged(point: tuple[str, ...], out: Path) -> None:
 @pytest.mark.parametrize(
     "moment",
     [
-        "hierfl.cloud.record:write_summary@1:before",
+        "hierfl.cloud.training:write_summary@1:before",
         "hierfl.link.link_grid:LinkGrid._close@1:before",
     ],
 )

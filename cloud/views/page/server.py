@@ -33,7 +33,7 @@ from hierfl.cloud.views.page.endpoint import Endpoint, token_for
 from hierfl.cloud.views.state import Change, RunState
 from hierfl.config import CLOUD, Config
 from hierfl.errors import HierflError
-from hierfl.report.style import CHARTS
+from hierfl.report.chart import CHARTS
 from hierfl.runs.repeated import history
 from hierfl.runs.results import read_metrics
 

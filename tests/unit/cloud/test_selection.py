@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from hierfl.cloud.selection import Selection
+from hierfl.cloud.evaluation import Selection
 from hierfl.config.sections import Evaluate
 from hierfl.errors import ConfigError
 

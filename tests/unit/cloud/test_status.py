@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from hierfl.cloud.notify import notifying
-from hierfl.cloud.status import SETTLED_S, StatusKeeper, awaited_lines
+from hierfl.cloud.status import SETTLED_S, StatusKeeper, awaited_lines, notifying
 from hierfl.cloud.views.base import EdgePresence, EdgeProgress, Listening
 from hierfl.cloud.views.state import Phase, RunState
 from hierfl.config import load_config

@@ -13,9 +13,8 @@ import pytest
 from markdown_it import MarkdownIt
 
 from hierfl.config import load_config
-from hierfl.experiments.register import Register
 from hierfl.experiments.table import Table, sweep_table
-from hierfl.experiments.trials import Trial, make_trial
+from hierfl.experiments.trials import Register, Trial, make_trial
 from hierfl.runs.folder import claimed
 from tests.system.harness import started
 from tests.unit.conftest import Run

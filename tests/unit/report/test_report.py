@@ -19,7 +19,7 @@ from hierfl.config.sections import Evaluate
 from hierfl.report.chart import Series, legend, line_chart, nice_ticks
 from hierfl.report.page import report
 from hierfl.report.plot import figure
-from hierfl.report.run_tables import metric_names
+from hierfl.report.sections import metric_names
 from hierfl.runs.results import Metrics, load_run, load_runs
 from tests.unit.conftest import Run
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from hierfl.cloud.metrics import RoundMetrics, Summary, Worst
 from hierfl.errors import ConfigError
-from hierfl.runs.strict_json import dumps
+from hierfl.runs.lines import dumps
 
 floats = st.floats(allow_nan=True, allow_infinity=True)
 names = st.text("abcdefg", min_size=1, max_size=8)

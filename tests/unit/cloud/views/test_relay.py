@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from hierfl.cloud.views.background import ROOM, Background
+from hierfl.cloud.views.background import ROOM, Background, receiver, sender
 from hierfl.cloud.views.base import Event, Listening, TrainingStarted, View
-from hierfl.cloud.views.relay import receiver, sender
 from tests.unit.cloud.views.events import FORECAST, evaluated, finished, here, step
 
 EVENTS: list[Event] = [

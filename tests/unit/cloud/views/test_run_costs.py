@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from hierfl.cloud.exporters.figures import figures
 from hierfl.cloud.views.base import TrainingStarted
-from hierfl.cloud.views.costs import MOST_IN_LINE, RunCosts
 from hierfl.cloud.views.page import content
 from hierfl.cloud.views.state import RunState
 from hierfl.protocol.progress import STALE_S
+from hierfl.runs.costs import MOST_IN_LINE, RunCosts
 from tests.unit.cloud.views.events import CONFIG, FORECAST, costing
 
 

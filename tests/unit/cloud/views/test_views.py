@@ -30,11 +30,9 @@ from hierfl.cloud.views.base import (
     TrainingStarted,
     View,
 )
-from hierfl.cloud.views.factory import open_view
-from hierfl.cloud.views.lines import Plain
-from hierfl.cloud.views.live import Live
+from hierfl.cloud.views.lines import Plain, byte_lines
+from hierfl.cloud.views.live import Live, open_view
 from hierfl.cloud.views.state import RunState
-from hierfl.cloud.views.summary import byte_lines
 from hierfl.config import Config, load_config
 from hierfl.deploy.launcher.in_process import run_memory
 from hierfl.numerics.layout import Layout

@@ -1,4 +1,7 @@
-"""metrics.jsonl, with a line for each round: it stays valid through crashes and full disks."""
+"""Writes files of the run folder, which stay valid through crashes and full disks.
+
+An error says how to resume the run.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +9,60 @@ import errno
 import json
 import logging
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from hierfl.cloud.write_file import write_file, writing
-from hierfl.process.replace_file import move, retry
+from hierfl.errors import HierflError
+from hierfl.process.replace_file import move, replace_file, retry
+from hierfl.report import page
 from hierfl.runs.lines import line as parse_line
+from hierfl.runs.results import load_run
 
 log = logging.getLogger(__name__)
 
 
+@contextmanager
+def writing(path: Path) -> Iterator[None]:
+    """Convert an OSError into a HierflError."""
+    try:
+        yield
+    except OSError as error:
+        raise HierflError(
+            f"cannot write {path}: {error.strerror}",
+            "Free some space or check the folder. Then start the cloud again or, if `hierfl run` "
+            "started it,\nresume the run with `hierfl run --resume --out DIR`.",
+        ) from error
+
+
+def write_file(path: Path, *data: bytes | memoryview) -> None:
+    """Write a file atomically.
+
+    Raises:
+        HierflError: if that fails.
+    """
+    with writing(path):
+        retry(lambda: replace_file(path, *data), f"write {path}")
+
+
+def write_summary(out: Path, summary: dict[str, Any]) -> None:
+    """Write report.html, and summary.json last, because a run with a summary is not resumed.
+
+    A failure of the report is only logged, because the report can be written later.
+    """
+    try:
+        run = replace(load_run(out), summary=summary)
+        write_file(out / "report.html", page.report([run]).encode())
+    except Exception as error:
+        log.warning("no report.html was written: %s: %s", type(error).__name__, error)
+    text = json.dumps(summary, indent=2, allow_nan=False)
+    write_file(out / "summary.json", text.encode() + b"\n")
+
+
 class MetricsFile:
-    """Appends lines to metrics.jsonl.
+    """Appends a line for each round to metrics.jsonl.
 
     Args:
         path: the file; it is created.
