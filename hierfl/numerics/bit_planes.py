@@ -61,9 +61,9 @@ def above(planes: Sequence[Bits] | Bits, threshold: int) -> Bits:
         planes: the integers, count x uint8[n].
         threshold: the value to compare with.
     """
-    first = (~threshold & (threshold + 1)).bit_length() - 1
-    if first >= len(planes):
+    if threshold >= (1 << len(planes)) - 1:  # the largest integer that the planes can hold
         return np.zeros(len(planes[0]), np.uint8)
+    first = (~threshold & (threshold + 1)).bit_length() - 1
     result = planes[first].copy()
     for block in blocks(result.size, BLOCK):
         part = result[block]

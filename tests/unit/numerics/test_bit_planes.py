@@ -38,6 +38,11 @@ def test_above_compares(values: np.ndarray, threshold: int) -> None:
     assert np.array_equal(unpacked(above(planes, threshold), d), values > threshold)
 
 
+@pytest.mark.parametrize("threshold", [3, 4, 5, 6, 100])
+def test_nothing_is_above_what_the_planes_can_hold(threshold: int) -> None:
+    assert not above(to_planes(np.arange(4, dtype=np.uint8), 2), threshold).any()
+
+
 @pytest.mark.parametrize("payload", [bytes(3), bytes(5), b"\0\x02\0\0", b"\0\0\0\x80"])
 def test_check_planes_refuses(payload: bytes) -> None:
     with pytest.raises(PayloadError):
