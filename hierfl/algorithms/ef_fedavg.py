@@ -36,10 +36,10 @@ from typing import Any, ClassVar
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import Change, EdgeRound, Settings, State, Step, WeightedReport
+from hierfl.algorithms.base import EdgeRound, Settings, State, Step
 from hierfl.algorithms.ef_signsgd import EFSignRound, EFSignSGD
 from hierfl.algorithms.local_steps import LocalSteps
-from hierfl.algorithms.mean import mean_change, update_momentum
+from hierfl.algorithms.mean import update_momentum
 from hierfl.codecs import FactoredSign, error_feedback
 from hierfl.numerics.layout import Layout
 
@@ -111,9 +111,9 @@ class EFFedAvg(EFSignSGD, LocalSteps):
 
     # -- cloud -----------------------------------------------------------------------------------
 
-    def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
-        """Average the reports."""
-        return mean_change(reports, self.reports.decode, self.layout.d, -1.0)
+    def report_factor(self, at: Step) -> float:
+        """Return 1: reports are changes of the edges' models."""
+        return 1.0
 
 
 class EFFedAvgRound(EFSignRound):

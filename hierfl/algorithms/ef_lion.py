@@ -22,7 +22,6 @@ correction is that of SCAFFOLD (arXiv 1910.06378) between edges, with quantized 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import ClassVar
 
 import numpy as np
@@ -39,6 +38,7 @@ from hierfl.algorithms.base import (
     Step,
     WeightedReport,
 )
+from hierfl.algorithms.hier_signsgd import TallyRound
 from hierfl.algorithms.mean import weighted_sum
 from hierfl.codecs import Codec, Float32, Rounding, Sign
 from hierfl.codecs.scales import Scales
@@ -135,14 +135,13 @@ class EFLion(Algorithm):
     def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
         """Average the tallies; the payload for the edges moves C to the mean of the C_q."""
         d, steps = self.layout.d, [report.steps or self.settings.steps for report in reports]
-        cut = [
-            (one, tally.tally_size(d, own, held=False))
-            for one, own in zip(reports, steps, strict=True)
-        ]
-        tallies = [(report.share, report.payload[:size]) for report, size in cut]
+        tallies, deltas = [], []
+        for report, own in zip(reports, steps, strict=True):
+            size = tally.tally_size(d, own, held=False)
+            tallies.append((report.share, report.payload[:size]))
+            deltas.append(WeightedReport(report.weight, report.payload[size:]))
         model = tally.weighted_sum(tallies, -float(at.lr), d, steps)
-        whole = [replace(one, share=one.weight, payload=one.payload[size:]) for one, size in cut]
-        state["mean"] += weighted_sum(whole, self.control.decode, d)
+        state["mean"] += weighted_sum(deltas, self.control.decode, d)
         difference = (state["mean"] - state["common"]).astype(np.float32)
         payload = self.control.encode(difference)
         state["common"] += self.control.decode(payload)
@@ -156,24 +155,23 @@ class EFLion(Algorithm):
     def sizes(self) -> PayloadLengths:
         """Return the usual length of a ballot, a decision and a report, in bytes."""
         d, size = self.layout.d, signs.packed_size(self.layout.d)
-        report = tally.tally_size(d, self.settings.steps, held=False) + self.control.sizes().most
         control = self.control.sizes().most
+        report = tally.tally_size(d, self.settings.steps, held=False) + control
         return PayloadLengths(size, size, report, scales=self.scales.size, edges=control)
 
 
-class EFLionRound(EdgeRound):
+class EFLionRound(TallyRound):
     """One round at one edge; scaled signs are summed in the devices' order."""
 
     def __init__(self, algorithm: EFLion, state: State, examples: Sequence[int]) -> None:
+        super().__init__(algorithm.layout.d, state)
         self._algorithm = algorithm
-        self._state = state
         self._cluster = len(examples)
         self._scales: dict[int, np.ndarray] = {}
         self._clipped: dict[int, np.ndarray] = {}
         self._median_scales = np.zeros(0, np.float32)
         self._ballots: dict[int, np.ndarray] = {}
-        self._sum = np.zeros(algorithm.layout.d, np.float32)
-        self._tally = tally.Tally(algorithm.layout.d)
+        self._sum = np.zeros(self._d, np.float32)
 
     def add(self, device: int, ballot: bytes) -> None:
         """Store a ballot, and the scales in a device's first ballot of the round."""
@@ -240,4 +238,4 @@ class EFLionRound(EdgeRound):
         missing *= np.float32(algorithm.settings.participation)
         delta = algorithm.control.encode(missing)
         state["own"] += algorithm.control.decode(delta)
-        return self._tally.encode() + delta
+        return super().report(at) + delta

@@ -33,24 +33,14 @@ import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.aggregation import METHODS, ROBUST, Aggregation, check_scales
-from hierfl.algorithms.base import (
-    Algorithm,
-    Change,
-    EdgeRound,
-    PayloadLengths,
-    Scalar,
-    Settings,
-    State,
-    Step,
-    WeightedReport,
-)
-from hierfl.algorithms.mean import mean_change
+from hierfl.algorithms.base import EdgeRound, PayloadLengths, Scalar, Settings, State, Step
+from hierfl.algorithms.mean import Averaging, AveragingRound
 from hierfl.codecs import FactoredSign, Qsgd, Sign, TopKSign, error_feedback
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
 
 
-class EFSignSGD(Algorithm):
+class EFSignSGD(Averaging):
     """Signs with a scale per tensor, and error feedback at devices and edges.
 
     A ballot and a decision have ceil(d/8) bytes plus 4 bytes per tensor.
@@ -65,7 +55,6 @@ class EFSignSGD(Algorithm):
 
     lr: ClassVar[Mapping[str, float]] = {"default": 0.5}
     uplink = "qsgd"
-    uplink_kind = "contraction"
     defaults: ClassVar[Mapping[str, Scalar]] = {"aggregation": METHODS[0], "fraction": 1.0}
     """The options with their defaults."""
 
@@ -121,12 +110,6 @@ class EFSignSGD(Algorithm):
     def observe(self, state: State, change: np.ndarray) -> None:
         self.aggregation.observe(state, change)
 
-    # -- cloud -----------------------------------------------------------------------------------
-
-    def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
-        """Average the reports."""
-        return mean_change(reports, self.reports.decode, self.layout.d, -float(at.lr))
-
     def sizes(self) -> PayloadLengths:
         """Return the length of a ballot, a decision and a report, in bytes."""
         return PayloadLengths(
@@ -136,12 +119,12 @@ class EFSignSGD(Algorithm):
         )
 
 
-class EFSignRound(EdgeRound):
+class EFSignRound(AveragingRound):
     """One round at one edge; see `Algorithm.edge_round` for the arguments."""
 
     def __init__(self, algorithm: EFSignSGD, state: State, examples: Sequence[int]) -> None:
+        super().__init__(algorithm, state)
         self._algorithm = algorithm
-        self._state = state
         self._examples = examples
         self._ballots: dict[int, tuple[np.ndarray, Any]] = {}
 
@@ -176,8 +159,3 @@ class EFSignRound(EdgeRound):
         payload, sent = error_feedback.send(self._algorithm.codec, self._state["residual"])
         self._state["unreported"] += sent
         return payload
-
-    def report(self, at: Step) -> bytes:
-        """Return Q(r_q)."""
-        codec, residual = self._algorithm.reports, self._state["unreported"]
-        return error_feedback.send_with(codec, residual, at.draw("report"))[0]

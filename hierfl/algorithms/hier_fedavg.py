@@ -16,18 +16,19 @@ edges' models if reports are float32. In another codec, reports are those of `hi
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import ClassVar
 
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import Change, Settings, State, Step, WeightedReport
+from hierfl.algorithms.base import Settings, State, Step
 from hierfl.algorithms.hier_sgd import HierSGD, decode_float32
 from hierfl.algorithms.local_steps import LocalSteps
-from hierfl.algorithms.mean import mean_change, update_momentum
+from hierfl.algorithms.mean import update_momentum
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.layout import Layout
+from hierfl.protocol.vectors import to_bytes
 
 
 class HierFedAvg(HierSGD, LocalSteps):
@@ -61,7 +62,7 @@ class HierFedAvg(HierSGD, LocalSteps):
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Take the last local step, and return the sum of all local steps."""
         self._move(state, gradient, at)
-        moved = to_host(state["moved"]).astype("<f4", copy=False).tobytes()
+        moved = to_bytes(to_host(state["moved"]))
         state["moved"][:] = 0
         return moved
 
@@ -76,6 +77,6 @@ class HierFedAvg(HierSGD, LocalSteps):
         """Move to the average of the cluster's models."""
         weights -= decode_float32(decision, self.layout)
 
-    def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
-        """Average the edges' models."""
-        return mean_change(reports, self.reports.decode, self.layout.d, -1.0)
+    def report_factor(self, at: Step) -> float:
+        """Return 1: reports are changes of the edges' models."""
+        return 1.0

@@ -24,26 +24,15 @@ from typing import ClassVar
 import numpy as np
 
 from hierfl.algorithms.air_mean import AirMean
-from hierfl.algorithms.base import (
-    Algorithm,
-    Change,
-    EdgeRound,
-    PayloadLengths,
-    Settings,
-    State,
-    Step,
-    WeightedReport,
-)
-from hierfl.algorithms.mean import WeightedMean, mean_change, update_momentum
-from hierfl.codecs import Float32, error_feedback
-from hierfl.errors import PayloadError
+from hierfl.algorithms.base import EdgeRound, PayloadLengths, Settings, State, Step
+from hierfl.algorithms.mean import Averaging, AveragingRound, WeightedMean, update_momentum
+from hierfl.codecs import Float32
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.layout import Layout
+from hierfl.protocol.vectors import to_bytes, whole_from_bytes
 
-_F32 = np.dtype("<f4")
 
-
-class HierSGD(Algorithm):
+class HierSGD(Averaging):
     """SGD in full precision, averaged at the edge in each step.
 
     Ballots and decisions have 4 d bytes; reports can have any codec.
@@ -54,7 +43,6 @@ class HierSGD(Algorithm):
     lr: ClassVar[Mapping[str, float]] = {"default": 0.5}
     downlink = "float32"
     uplink = "float32"
-    uplink_kind = "contraction"
     over_the_air = True
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
@@ -69,23 +57,15 @@ class HierSGD(Algorithm):
         """Return the momentum."""
         momentum = state["momentum"]
         update_momentum(momentum, gradient, self.settings.momentum)
-        return to_host(momentum).astype(_F32, copy=False).tobytes()
+        return to_bytes(to_host(momentum))
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
         """Take one step along the cluster's average."""
         weights -= at.lr * decode_float32(decision, self.layout)
 
-    def edge_state(self) -> State:
-        """Return the unreported part r_q, float32[d]."""
-        return {"unreported": np.zeros(self.layout.d, np.float32)}
-
     def edge_round(self, state: State, examples: Sequence[int]) -> EdgeRound:
         """Start a round; a device's weight is its number of samples."""
-        return _Round(self, state["unreported"], examples)
-
-    def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
-        """Average the reports."""
-        return mean_change(reports, self.reports.decode, self.layout.d, -float(at.lr))
+        return _Round(self, state, examples)
 
     def sizes(self) -> PayloadLengths:
         """Return the length of a ballot, a decision and a report, in bytes."""
@@ -99,26 +79,17 @@ def decode_float32(payload: bytes, layout: Layout) -> np.ndarray:
     Raises:
         PayloadError: if it has another length or a value that is not finite.
     """
-    if len(payload) != 4 * layout.d:
-        raise PayloadError(f"{len(payload)} bytes, not {4 * layout.d}")
-    values = np.frombuffer(payload, _F32)
-    if not np.isfinite(values).all():
-        raise PayloadError("values that are not finite")
-    return values
+    return whole_from_bytes(payload, layout.d)
 
 
-class _Round(EdgeRound):
+class _Round(AveragingRound):
     """Averages float32 ballots and sums the averages of a round."""
 
-    def __init__(self, algorithm: HierSGD, unreported: np.ndarray, examples: Sequence[int]) -> None:
-        self._layout, self._reports = algorithm.layout, algorithm.reports
-        channel = algorithm.settings.air
-        self._mean = (
-            AirMean(channel, self._layout, examples)
-            if channel
-            else WeightedMean(self._layout.d, examples)
-        )
-        self._unreported = unreported
+    def __init__(self, algorithm: HierSGD, state: State, examples: Sequence[int]) -> None:
+        super().__init__(algorithm, state)
+        layout, air = algorithm.layout, algorithm.settings.air
+        self._layout = layout
+        self._mean = AirMean(air, layout, examples) if air else WeightedMean(layout.d, examples)
 
     def add(self, device: int, ballot: bytes) -> None:
         """Store a ballot until the step is closed."""
@@ -127,9 +98,5 @@ class _Round(EdgeRound):
     def decide(self, at: Step) -> bytes:
         """Return the average, weighted by samples."""
         mean = self._mean.combine(at)
-        self._unreported += mean
-        return mean.astype(_F32, copy=False).tobytes()
-
-    def report(self, at: Step) -> bytes:
-        """Return the sum of the round's averages and the residual, encoded."""
-        return error_feedback.send_with(self._reports, self._unreported, at.draw("report"))[0]
+        self._state["unreported"] += mean
+        return to_bytes(mean)

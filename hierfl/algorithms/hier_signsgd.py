@@ -111,15 +111,24 @@ def split_decision(decision: bytes, d: int) -> tuple[np.ndarray, np.ndarray | No
     return signs.check(decision[:size], d), signs.check(decision[size:], d)
 
 
-class MajorityVote(EdgeRound):
+class TallyRound(EdgeRound):
+    """One round at one edge, whose `decide` adds packed signs to a tally."""
+
+    def __init__(self, d: int, state: State) -> None:
+        self._d, self._state, self._tally = d, state, tally.Tally(d)
+
+    def report(self, at: Step) -> bytes:
+        """Return the exact tally."""
+        return self._tally.encode()
+
+
+class MajorityVote(TallyRound):
     """Counts packed signs in bit-sliced counters and adds the majorities to a tally."""
 
     def __init__(self, d: int, tie: str, state: State) -> None:
-        self._d = d
+        super().__init__(d, state)
         self._tie = tie
-        self._state = state
         self._votes = vote.VoteCounter(d)
-        self._tally = tally.Tally(d)
         self._drawn: tuple[int, Bits] | None = None  # a step, and its random signs
 
     def add(self, device: int, ballot: bytes) -> None:
@@ -156,7 +165,3 @@ class MajorityVote(EdgeRound):
         if self._drawn is None or self._drawn[0] != at.step:
             self._drawn = at.step, frozen(random_bits(at.draw("tie"), signs.packed_size(self._d)))
         return self._drawn[1]
-
-    def report(self, at: Step) -> bytes:
-        """Return the exact tally."""
-        return self._tally.encode()

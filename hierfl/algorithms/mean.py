@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from hierfl.algorithms.base import Change, Step, WeightedReport
+from hierfl.algorithms.base import Algorithm, Change, EdgeRound, State, Step, WeightedReport
+from hierfl.codecs import AnyCodec, error_feedback
 from hierfl.errors import PayloadError
 from hierfl.numerics.buffers import blocks
 
@@ -86,8 +87,7 @@ def weighted_sum(
     total = np.zeros(d)
     for report in reports:
         values = decode(report.payload)
-        for start in range(0, d, _BLOCK):  # without a second vector of float64
-            block = slice(start, start + _BLOCK)
+        for block in blocks(d, _BLOCK):  # without a second vector of float64
             total[block] += report.share * values[block]
     return total
 
@@ -98,7 +98,46 @@ def mean_change(
     """Return factor * sum_q p_q report_q as the change of the model; see `weighted_sum`."""
     total = weighted_sum(reports, decode, d)
     change = total.view(np.float32)[:d]
-    for start in range(0, d, _BLOCK):  # no value is overwritten before it is read
-        block = slice(start, start + _BLOCK)
+    for block in blocks(d, _BLOCK):  # no value is overwritten before it is read
         change[block] = factor * total[block]
     return Change(change)
+
+
+class Averaging(Algorithm):
+    """The base class of algorithms whose edges report a sum of vectors, with error feedback.
+
+    An `AveragingRound` adds a vector to r_q in each step. At the round's end:
+
+        edge q:     report Q(r_q);   r_q <- r_q - Q(r_q)
+        cloud:      change = -c sum_q p_q Q(r_q)
+
+    Attributes:
+        reports: the codec Q.
+    """
+
+    uplink_kind = "contraction"
+    reports: AnyCodec
+
+    def report_factor(self, at: Step) -> float:
+        """Return c, by default the learning rate."""
+        return float(at.lr)
+
+    def edge_state(self) -> State:
+        """Return the unreported part r_q, float32[d]."""
+        return {"unreported": np.zeros(self.layout.d, np.float32)}
+
+    def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
+        """Average the reports."""
+        return mean_change(reports, self.reports.decode, self.layout.d, -self.report_factor(at))
+
+
+class AveragingRound(EdgeRound):
+    """One round of an `Averaging` algorithm at one edge; its `decide` adds to r_q."""
+
+    def __init__(self, algorithm: Averaging, state: State) -> None:
+        self._reports, self._state = algorithm.reports, state
+
+    def report(self, at: Step) -> bytes:
+        """Return Q(r_q)."""
+        unreported = self._state["unreported"]
+        return error_feedback.send_with(self._reports, unreported, at.draw("report"))[0]

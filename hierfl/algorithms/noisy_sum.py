@@ -25,10 +25,9 @@ from collections.abc import Sequence
 import numpy as np
 
 from hierfl.algorithms.base import EdgeRound, Settings, State, Step
-from hierfl.algorithms.hier_signsgd import HierSignSGD
+from hierfl.algorithms.hier_signsgd import HierSignSGD, TallyRound
 from hierfl.algorithms.mean import update_momentum
 from hierfl.errors import PayloadError
-from hierfl.numerics import tally
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.bit_planes import from_planes, to_planes
 from hierfl.numerics.buffers import Bits
@@ -83,13 +82,12 @@ class NoisySum(HierSignSGD):
         return False
 
 
-class _Round(EdgeRound):
+class _Round(TallyRound):
     """One round at one edge."""
 
     def __init__(self, algorithm: NoisySum, state: State) -> None:
+        super().__init__(algorithm.layout.d, state)
         self._algorithm = algorithm
-        self._momentum = state["momentum"]
-        self._tally = tally.Tally(algorithm.layout.d)
 
     def add(self, device: int, ballot: bytes) -> None:
         """Refuse a ballot that is not masked."""
@@ -97,17 +95,13 @@ class _Round(EdgeRound):
 
     def add_sum(self, planes: Sequence[Bits], ballots: int, figures: np.ndarray) -> None:
         """Add the sum to the momentum."""
-        algorithm = self._algorithm
-        total = from_planes(np.stack(planes), algorithm.layout.d, np.int32)
-        total[total >> algorithm.sum_bits(ballots) - 1 > 0] -= 1 << algorithm.sum_bits(ballots)
-        update_momentum(self._momentum, total.astype(np.float32), algorithm.settings.momentum)
+        bits, beta = self._algorithm.sum_bits(ballots), self._algorithm.settings.momentum
+        total = from_planes(np.stack(planes), self._d, np.int32)
+        total[total >> bits - 1 > 0] -= 1 << bits
+        update_momentum(self._state["momentum"], total.astype(np.float32), beta)
 
     def decide(self, at: Step) -> bytes:
         """Return the signs of the momentum."""
-        bits = at.signs(self._momentum)
+        bits = at.signs(self._state["momentum"])
         self._tally.add(bits)
         return bits.tobytes()
-
-    def report(self, at: Step) -> bytes:
-        """Return the exact tally."""
-        return self._tally.encode()

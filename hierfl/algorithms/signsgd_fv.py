@@ -27,8 +27,8 @@ from dataclasses import replace
 import numpy as np
 
 from hierfl.algorithms.base import EdgeRound, State, Step
-from hierfl.algorithms.hier_signsgd import HierSignSGD
-from hierfl.numerics import signs, tally
+from hierfl.algorithms.hier_signsgd import HierSignSGD, TallyRound
+from hierfl.numerics import signs
 
 log = logging.getLogger(__name__)
 
@@ -89,14 +89,12 @@ def suspects(state: State) -> list[int]:
     return [int(k) for k in np.flatnonzero(known & (error_rates(state) > SUSPECT_ERROR_RATE))]
 
 
-class _Round(EdgeRound):
+class _Round(TallyRound):
     """One round at one edge."""
 
     def __init__(self, d: int, state: State) -> None:
-        self._d = d
-        self._state = state
+        super().__init__(d, state)
         self._ballots: dict[int, np.ndarray] = {}
-        self._tally = tally.Tally(d)
 
     def add(self, device: int, ballot: bytes) -> None:
         """Store a ballot until the step is closed."""
@@ -137,7 +135,7 @@ class _Round(EdgeRound):
                 "coordinates: its votes are inverted",
                 at.node, at.round, device + 1, rates.size, 100 * rates[device],
             )  # fmt: skip
-        return self._tally.encode()
+        return super().report(at)
 
 
 def _count(bits: np.ndarray) -> int:

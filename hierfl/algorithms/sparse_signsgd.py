@@ -24,7 +24,7 @@ import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.base import EdgeRound, PayloadLengths, Settings, State, Step
-from hierfl.algorithms.hier_signsgd import HierSignSGD
+from hierfl.algorithms.hier_signsgd import HierSignSGD, TallyRound
 from hierfl.algorithms.mean import update_momentum
 from hierfl.codecs.topk import kept_count, shared_out
 from hierfl.errors import PayloadError
@@ -115,7 +115,7 @@ class SparseSignSGD(HierSignSGD):
 
     def edge_round(self, state: State, examples: Sequence[int]) -> EdgeRound:
         """Start a round; every device has one vote, whatever its number of samples."""
-        return _Round(self)
+        return _Round(self, state)
 
     def sizes(self) -> PayloadLengths:
         """Return the length of a ballot and a report, and an estimate for a decision, in bytes.
@@ -132,14 +132,13 @@ class SparseSignSGD(HierSignSGD):
         return False
 
 
-class _Round(EdgeRound):
+class _Round(TallyRound):
     """One round at one edge; it counts the votes on each coordinate."""
 
-    def __init__(self, algorithm: SparseSignSGD) -> None:
-        self._d = algorithm.layout.d
+    def __init__(self, algorithm: SparseSignSGD, state: State) -> None:
+        super().__init__(algorithm.layout.d, state)
         self._k = algorithm.k
         self._votes = np.zeros(self._d, np.int32)
-        self._tally = tally.Tally(self._d)
 
     def add(self, device: int, ballot: bytes) -> None:
         """Count a ballot."""
@@ -157,10 +156,6 @@ class _Round(EdgeRound):
         self._tally.add(_packed(negative), _packed(~moves))
         payload = sparse.encode(moves, negative[moves])
         return _COUNT.pack(np.count_nonzero(moves)) + payload
-
-    def report(self, at: Step) -> bytes:
-        """Return the exact tally."""
-        return self._tally.encode()
 
 
 def _packed(mask: np.ndarray) -> np.ndarray:

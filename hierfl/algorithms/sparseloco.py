@@ -25,18 +25,9 @@ from typing import ClassVar
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import (
-    Algorithm,
-    Change,
-    EdgeRound,
-    PayloadLengths,
-    Settings,
-    State,
-    Step,
-    WeightedReport,
-)
+from hierfl.algorithms.base import EdgeRound, PayloadLengths, Settings, State, Step
 from hierfl.algorithms.local_steps import LocalSteps
-from hierfl.algorithms.mean import MAX_VALUE, mean_change, update_momentum
+from hierfl.algorithms.mean import MAX_VALUE, Averaging, AveragingRound, update_momentum
 from hierfl.algorithms.mean_vote import TYPICAL_DEVICES
 from hierfl.codecs import TopKTwoBit, error_feedback
 from hierfl.errors import PayloadError
@@ -48,7 +39,7 @@ EPSILON = np.float32(1e-8)
 _DEVICES = struct.Struct("<H")
 
 
-class SparseLoCo(Algorithm, LocalSteps):
+class SparseLoCo(Averaging, LocalSteps):
     """Local Adam steps, then the largest coordinates of the model's change, in 2 bits each.
 
     A ballot is a payload of `topk-2bit`; a decision has the step's ballots and their weights.
@@ -66,7 +57,6 @@ class SparseLoCo(Algorithm, LocalSteps):
     even_steps = True
     downlink = "topk-2bit"
     uplink = "topk-2bit"
-    uplink_kind = "contraction"
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)
@@ -140,19 +130,15 @@ class SparseLoCo(Algorithm, LocalSteps):
 
     # -- edge ------------------------------------------------------------------------------------
 
-    def edge_state(self) -> State:
-        """Return the unreported part, float32[d]."""
-        return {"unreported": np.zeros(self.layout.d, np.float32)}
-
     def edge_round(self, state: State, examples: Sequence[int]) -> EdgeRound:
         """Start a round; a device's weight is its number of samples."""
-        return _Round(self, state["unreported"], examples)
+        return _Round(self, state, examples)
 
     # -- cloud -----------------------------------------------------------------------------------
 
-    def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
-        """Average the reports."""
-        return mean_change(reports, self.reports.decode, self.layout.d, -float(self.outer_lr))
+    def report_factor(self, at: Step) -> float:
+        """Return `outer_lr`."""
+        return float(self.outer_lr)
 
     def sizes(self) -> PayloadLengths:
         """Return the length of a ballot, of a decision on 5 ballots, and of a report, in bytes."""
@@ -165,14 +151,12 @@ class SparseLoCo(Algorithm, LocalSteps):
         return _DEVICES.size + ballots * (4 + self.codec.sizes().most)
 
 
-class _Round(EdgeRound):
+class _Round(AveragingRound):
     """One round at one edge."""
 
-    def __init__(
-        self, algorithm: SparseLoCo, unreported: np.ndarray, examples: Sequence[int]
-    ) -> None:
+    def __init__(self, algorithm: SparseLoCo, state: State, examples: Sequence[int]) -> None:
+        super().__init__(algorithm, state)
         self._algorithm = algorithm
-        self._unreported = unreported
         self._examples = examples
         self._ballots: dict[int, bytes] = {}
 
@@ -190,10 +174,5 @@ class _Round(EdgeRound):
         ballots = b"".join(self._ballots[device] for device in devices)
         self._ballots.clear()
         decision = _DEVICES.pack(len(devices)) + shares + ballots
-        self._unreported += self._algorithm.mean(decision)
+        self._state["unreported"] += self._algorithm.mean(decision)
         return decision
-
-    def report(self, at: Step) -> bytes:
-        """Return the sum of the round's means and the residual, encoded."""
-        codec = self._algorithm.reports
-        return error_feedback.send_with(codec, self._unreported, at.draw("report"))[0]

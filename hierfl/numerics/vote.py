@@ -13,7 +13,28 @@ from hierfl.numerics.buffers import Bits, BytesLike, as_bytes, frozen
 from hierfl.numerics.signs import check, packed_size
 
 
-class VoteCounter:
+class SignSum:
+    """Adds up sign vectors of `d` coordinates, for a `VoteCounter` of another node."""
+
+    def __init__(self, d: int) -> None:
+        self.d = d
+        self.voters = 0
+        self._negatives = BitCounter(packed_size(d))
+
+    def add(self, packed: bytes) -> None:
+        """Add a sign vector."""
+        self._negatives.add(as_bytes(packed))
+        self.voters += 1
+
+    def result(self) -> bytes:
+        """Return how many are negative, per coordinate, as bit planes.
+
+        The number of planes depends only on that of the vectors.
+        """
+        return b"".join(plane.tobytes() for plane in self._negatives.planes())
+
+
+class VoteCounter(SignSum):
     r"""Counts the negative signs of `d` coordinates over any number of voters.
 
     The order of the votes does not matter. It uses O(log voters) bits of memory per coordinate.
@@ -30,11 +51,6 @@ class VoteCounter:
     >>> votes.majority()
     (array([3], dtype=uint8), None)
     """
-
-    def __init__(self, d: int) -> None:
-        self.d = d
-        self.voters = 0
-        self._negatives = BitCounter(packed_size(d))
 
     def add(self, packed: BytesLike) -> None:
         """Count one sign vector.
@@ -84,24 +100,6 @@ class VoteCounter:
         """Start a new vote and keep the memory."""
         self._negatives.clear()
         self.voters = 0
-
-
-class SignSum:
-    """Adds up sign vectors of `d` coordinates, for a `VoteCounter` of another node."""
-
-    def __init__(self, d: int) -> None:
-        self._negatives = BitCounter(packed_size(d))
-
-    def add(self, packed: bytes) -> None:
-        """Add a sign vector."""
-        self._negatives.add(as_bytes(packed))
-
-    def result(self) -> bytes:
-        """Return how many are negative, per coordinate, as bit planes.
-
-        The number of planes depends only on that of the vectors.
-        """
-        return b"".join(plane.tobytes() for plane in self._negatives.planes())
 
 
 def check_sum(planes: bytes, d: int, voters: int) -> Bits:
