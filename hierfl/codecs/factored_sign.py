@@ -54,20 +54,17 @@ class FactoredSign(Codec):
         self.thresholds = PLUS
         self._d = layout.d
         self._tensors = layout.slices
-        self._shapes = matrices(layout)
-        self._codes = sum(sum(shape) for shape in self._shapes if shape)
+        shapes = zip(layout.slices, matrices(layout), strict=True)
+        self._matrices = [(tensor, shape) for tensor, shape in shapes if shape]
+        self._codes = sum(sum(shape) for _, shape in self._matrices)
 
     def encode(self, x: Vector) -> bytes:
         magnitude = abs(check_finite(x, self._d))
-        codes = np.empty(self._codes, np.uint8)
-        start = 0
-        for tensor, shape in zip(self._tensors, self._shapes, strict=True):
-            if shape:
-                matrix = magnitude[tensor].reshape(shape)
-                for axis in (1, 0):
-                    part = _exponents(sum_float64(matrix, axis) / shape[axis])
-                    codes[start : start + part.size] = part
-                    start += part.size
+        parts = [np.zeros(0, np.uint8)]
+        for tensor, shape in self._matrices:
+            matrix = magnitude[tensor].reshape(shape)
+            parts += [_exponents(sum_float64(matrix, axis) / shape[axis]) for axis in (1, 0)]
+        codes = np.concatenate(parts)
         powers = move_beside(magnitude, self._powers(codes))
         scales = [_best_scale(magnitude[tensor], powers[tensor]) for tensor in self._tensors]
         head = np.array(scales, FLOAT).tobytes() + to_planes(codes, BITS).tobytes()
@@ -104,14 +101,9 @@ class FactoredSign(Codec):
         """Return P, float32[d]; it is 1 for tensors that are not matrices."""
         halves = np.ldexp(np.float32(1), -np.arange(1 << BITS))[codes]
         powers = np.ones(self._d, np.float32)
-        start = 0
-        for tensor, shape in zip(self._tensors, self._shapes, strict=True):
-            if shape:
-                rows, columns = shape
-                middle, end = start + rows, start + rows + columns
-                matrix = powers[tensor].reshape(shape)
-                np.outer(halves[start:middle], halves[middle:end], out=matrix)
-                start = end
+        for tensor, shape in self._matrices:
+            rows, columns, halves = np.split(halves, [shape[0], sum(shape)])
+            np.outer(rows, columns, out=powers[tensor].reshape(shape))
         return powers
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
 
 import numpy as np
 
@@ -62,13 +61,13 @@ class UniformLevels:
         if above(planes, 2 * self._levels).any():
             raise PayloadError(f"a {self.name} payload with a level above {self._levels}")
         x = np.empty(self._d, np.float32)
-        for tile in self._tiles():
-            part = x[tile.coordinates]
-            codes = from_planes(planes[:, tile.stored], part.size)
+        for block, stored, buckets in self._tiles():
+            part = x[block]
+            codes = from_planes(planes[:, stored], part.size)
             np.subtract(codes, self._levels, out=part, dtype=np.float32)
             part /= np.float32(self._levels)  # before the scale: no overflow
-            rows = part.reshape(-1, tile.width)
-            rows *= scales[tile.buckets, None]
+            rows = part.reshape(buckets.stop - buckets.start, -1)
+            rows *= scales[buckets, None]
         return x
 
     def sizes(self) -> PayloadSizes:
@@ -85,37 +84,26 @@ class UniformLevels:
         x = check_finite(to_host(x), self._d)
         scales = np.empty(self._buckets, FLOAT)
         planes = np.empty((self._bits, packed_size(self._d)), np.uint8)
-        for tile in self._tiles():
-            rows = x[tile.coordinates].reshape(-1, tile.width)
+        for block, stored, buckets in self._tiles():
+            rows = x[block].reshape(buckets.stop - buckets.start, -1)
             scale = np.abs(rows).max(axis=1)
-            scales[tile.buckets] = scale
+            scales[buckets] = scale
             column = scale[:, None]
             exact = np.divide(rows, column, out=np.zeros_like(rows), where=column > 0)
             exact *= self._levels
             level = to_levels(exact)
             level += self._levels
             codes = level.astype(np.uint8)
-            planes[:, tile.stored] = to_planes(codes.reshape(-1), self._bits)
+            planes[:, stored] = to_planes(codes.reshape(-1), self._bits)
         return scales.tobytes() + planes.tobytes()
 
-    def _tiles(self) -> Iterator[_Tile]:
-        full = self._d - self._d % self._bucket
-        for block in blocks(full, self._bucket * max(1, BLOCK // self._bucket)):
-            yield self._tile(block, self._bucket)
-        if full < self._d:
-            yield self._tile(slice(full, self._d), self._d - full)
+    def _tiles(self) -> Iterator[tuple[slice, slice, slice]]:
+        """Yield consecutive buckets of one width: their coordinates, bytes of a plane, and scales.
 
-    def _tile(self, block: slice, width: int) -> _Tile:
-        first = block.start // self._bucket
-        count = (block.stop - block.start) // width
-        stored = slice(block.start // 8, packed_size(block.stop))
-        return _Tile(block, stored, slice(first, first + count), width)
-
-
-class _Tile(NamedTuple):
-    """Consecutive buckets of one width. Only the last bucket of a vector can be narrower."""
-
-    coordinates: slice
-    stored: slice  # bytes of a plane
-    buckets: slice
-    width: int
+        Only the last bucket of a vector can be narrower.
+        """
+        size, full = self._bucket, self._d - self._d % self._bucket
+        last = [slice(full, self._d)] if full < self._d else []
+        for block in [*blocks(full, size * max(1, BLOCK // size)), *last]:
+            stored = slice(block.start // 8, packed_size(block.stop))
+            yield block, stored, slice(block.start // size, -(-block.stop // size))

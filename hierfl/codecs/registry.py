@@ -66,16 +66,18 @@ def make_codec(name: str, layout: Layout, **params: int | float) -> AnyCodec:
     >>> make_codec("qsgd", Layout(("w",), ((1000,),)), bits=4).sizes()
     PayloadSizes(least=508, most=508)
     """
-    if ":" not in name:
-        factory: Callable[..., AnyCodec] = _built_in(name)
-        _check_parameters(name, factory, params)
-        return factory(layout, **params)
-    factory = load(name, "codec")
+    if ":" not in name and name not in CODECS:
+        hint = f"{_suggest(name, list(CODECS))}; for your own, use my_package.codecs:Mine"
+        raise ConfigError("codec", f"unknown codec {name!r}", hint)
+    factory: Callable[..., AnyCodec] = CODECS.get(name) or load(name, "codec")
     if not callable(factory):
         raise ConfigError("codec", f"{name} is not a codec class", HINT)
     if isinstance(factory, type):
         _check_methods(name, factory)
-    _check_parameters(name, factory, params)
+    known = list(inspect.signature(factory).parameters)[1:]
+    for key in params:
+        if key not in known:
+            raise ConfigError(key, f"codec {name!r} has no such parameter", _suggest(key, known))
     codec = factory(layout, **params)
     _check(name, codec)
     return codec
@@ -96,23 +98,6 @@ def share_out(codec: object, layout: Layout) -> None:
         codec.share_out(layout)
 
 
-def _built_in(name: str) -> Callable[..., AnyCodec]:
-    if name not in CODECS:
-        raise ConfigError(
-            "codec",
-            f"unknown codec {name!r}",
-            f"{_suggest(name, list(CODECS))}; for your own, use my_package.codecs:Mine",
-        )
-    return CODECS[name]
-
-
-def _check_parameters(name: str, factory: Callable[..., Any], params: dict[str, Any]) -> None:
-    known = list(inspect.signature(factory).parameters)[1:]
-    for key in params:
-        if key not in known:
-            raise ConfigError(key, f"codec {name!r} has no such parameter", _suggest(key, known))
-
-
 def _check_methods(name: str, owner: object) -> None:
     abstract: frozenset[str] = getattr(owner, "__abstractmethods__", frozenset())
     missing = [
@@ -124,8 +109,8 @@ def _check_methods(name: str, owner: object) -> None:
         raise ConfigError("codec", f"{name} lacks {' and '.join(missing)}", HINT)
 
 
-def _check(name: str, codec: object) -> None:
-    """Check that an object of the user's code is a codec.
+def _check(name: str, codec: Any) -> None:
+    """Check that an object, which may be the user's, is a codec.
 
     Raises:
         ConfigError: if members are missing or have the wrong type.
@@ -138,19 +123,8 @@ def _check(name: str, codec: object) -> None:
             raise ConfigError(
                 "codec", f"{name}.{key} is {value!r}, expected a {kind.__name__}", HINT
             )
-    _check_encode(name, codec)
-    sizes = codec.sizes()  # type: ignore[attr-defined]
-    if not (isinstance(sizes, PayloadSizes) and 0 <= sizes.least <= sizes.most):
-        raise ConfigError(
-            "codec",
-            f"{name}.sizes() returned {sizes!r}",
-            "It should return a hierfl.PayloadSizes(least, most), in bytes.",
-        )
-
-
-def _check_encode(name: str, codec: object) -> None:
     randomized = isinstance(codec, RandomizedCodec)
-    signature = inspect.signature(codec.encode)  # type: ignore[attr-defined]
+    signature = inspect.signature(codec.encode)
     try:
         signature.bind(*("x", "generator")[: 1 + randomized])
     except TypeError:
@@ -160,6 +134,13 @@ def _check_encode(name: str, codec: object) -> None:
             f"{name} has encode{signature}, expected {expected}",
             "A codec must derive from hierfl.RandomizedCodec if and only if it needs a generator.",
         ) from None
+    sizes = codec.sizes()
+    if not (isinstance(sizes, PayloadSizes) and 0 <= sizes.least <= sizes.most):
+        raise ConfigError(
+            "codec",
+            f"{name}.sizes() returned {sizes!r}",
+            "It should return a hierfl.PayloadSizes(least, most), in bytes.",
+        )
 
 
 def try_codec(key: str, codec: AnyCodec, layout: Layout) -> None:
