@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import zlib
 from collections.abc import Mapping
@@ -249,6 +250,7 @@ def seek_array(file: BinaryIO, name: str) -> None:
     file.seek(len(_MAGIC) + _CHECKSUM)
     try:
         safetensors_format.read_json(file)
-        safetensors_format.seek(file, name)
+        start, _ = safetensors_format.read_json(file)[name]["data_offsets"]
+        file.seek(start, os.SEEK_CUR)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CheckpointError(f"its header is damaged: {error}") from error

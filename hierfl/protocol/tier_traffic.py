@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from hierfl.config import Tree
 from hierfl.errors import PayloadError
@@ -12,9 +12,7 @@ from hierfl.link.traffic import Ledger, Traffic
 _NUMBERS = 6
 """The length of `Traffic.to_list`, for one tier."""
 
-
-def _no_traffic() -> Traffic:
-    return Traffic.from_list([])
+_NONE = Traffic.from_list([])
 
 
 @dataclass(frozen=True)
@@ -27,9 +25,9 @@ class TierTraffic:
         regions: between regions and their parents.
     """
 
-    devices: Traffic = field(default_factory=_no_traffic)
-    edges: Traffic = field(default_factory=_no_traffic)
-    regions: Traffic = field(default_factory=_no_traffic)
+    devices: Traffic = _NONE
+    edges: Traffic = _NONE
+    regions: Traffic = _NONE
 
     @classmethod
     def of(cls, ledger: Ledger, tree: Tree) -> TierTraffic:
@@ -75,9 +73,5 @@ class TierTraffic:
         """
         if len(numbers) > 3 * _NUMBERS:
             raise PayloadError(f"traffic of {len(numbers)} numbers")
-        return cls(
-            *(
-                Traffic.from_list(numbers[start : start + _NUMBERS])
-                for start in range(0, len(numbers), _NUMBERS)
-            )
-        )
+        starts = range(0, len(numbers), _NUMBERS)
+        return cls(*(Traffic.from_list(numbers[start : start + _NUMBERS]) for start in starts))
