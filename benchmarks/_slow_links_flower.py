@@ -20,8 +20,8 @@ from pathlib import Path
 from benchmarks._slow_links_cell import Cell, Run, lines_of
 from hierfl.config import Config, load_config
 from hierfl.config.addresses import split
-from hierfl.deploy.flower.commands import SuperLink, SuperNode, script
-from hierfl.deploy.flower.home import add_connections
+from hierfl.deploy.flower.home import script
+from hierfl.deploy.flower.up import SuperLink, SuperNode, add_connections
 from hierfl.deploy.testbed.build import testbed
 from hierfl.deploy.testbed.topology import Wiring
 from hierfl.errors import RunFailed

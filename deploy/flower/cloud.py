@@ -16,8 +16,14 @@ from hierfl.cloud.views.lines import Plain
 from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD, Config
 from hierfl.deploy.flower.node_dispatcher import NodeDispatcher
-from hierfl.deploy.flower.settings import DiscoverySettings, Value, check, topology
-from hierfl.deploy.flower.subtree import edges_below, edges_of
+from hierfl.deploy.flower.settings import (
+    DiscoverySettings,
+    Value,
+    check,
+    edges_below,
+    edges_of,
+    topology,
+)
 from hierfl.errors import RunFailed
 from hierfl.learning.torch_settings import configure_torch
 from hierfl.planning.plan import resolve

@@ -9,8 +9,7 @@ from flwr.serverapp import Grid
 from hierfl.config import read_config
 from hierfl.deploy.flower.invitation import PATIENCE_S, Invitation, Node, state_folder
 from hierfl.deploy.flower.node_dispatcher import NodeDispatcher
-from hierfl.deploy.flower.settings import DiscoverySettings
-from hierfl.deploy.flower.subtree import subtree
+from hierfl.deploy.flower.settings import DiscoverySettings, subtree
 from hierfl.edge.main import run
 from hierfl.process.ports import Ports
 

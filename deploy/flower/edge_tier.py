@@ -39,9 +39,8 @@ from hierfl.deploy.flower.node_dispatcher import gather
 from hierfl.deploy.flower.polling.relay import Relay, RunMonitor, ask, is_open, place
 from hierfl.deploy.flower.submission import own_superlink, project, start_run
 from hierfl.deploy.stock_app.app import load_part, modules
-from hierfl.deploy.stock_app.cluster_strategy import cluster_strategy
 from hierfl.deploy.stock_app.edge_app import EdgeApp
-from hierfl.deploy.stock_app.privacy import refuse_named
+from hierfl.deploy.stock_app.strategies import cluster_strategy, refuse_named
 from hierfl.errors import ConfigError, HierflError, RunFailed, shortened
 from hierfl.link.base_grid import RUN_ID
 from hierfl.link.client import Responder

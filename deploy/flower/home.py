@@ -1,21 +1,15 @@
-"""The folder of a `hierfl flower up`, Flower's FLWR_HOME: lock, connections, programs and app."""
+"""The folder of a `hierfl flower up`, Flower's FLWR_HOME: lock, programs and app."""
 
 from __future__ import annotations
 
 import os
 import signal
 import sys
-import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from shlex import quote
-from typing import Any
 
-import tomli_w
-
-from hierfl.config import CLOUD
-from hierfl.deploy.flower.commands import SuperLink, SuperNode, script
 from hierfl.errors import ConfigError
 from hierfl.home import SOURCE
 from hierfl.runs.owner import holder, owner
@@ -66,24 +60,6 @@ def environment(home: Path) -> dict[str, str]:
     }
 
 
-def add_connections(home: Path, links: Sequence[SuperLink], nodes: Sequence[SuperNode]) -> None:
-    """Add connections to these SuperLinks and the cloud's to Flower's configuration.
-
-    Other connections are kept: the folder can be the user's own FLWR_HOME.
-    """
-    above = [
-        SuperLink(str(node.config.get("parent", CLOUD)), node.superlink, node.certs)
-        for node in nodes
-        if node.role == "edge"
-    ]
-    if ours := {link.name: link.connection() for link in [*above, *links]}:
-        file, config = home / "config.toml", dict[str, Any]()
-        with suppress(FileNotFoundError, ValueError):  # a damaged file is replaced
-            config = tomllib.loads(file.read_text(encoding="utf-8"))
-        config["superlink"] = {**config.get("superlink", {}), "default": links[0].name, **ours}
-        file.write_text(tomli_w.dumps(config), encoding="utf-8")
-
-
 def down(home: Path) -> None:
     """Stop the `hierfl flower up` of a folder, and all processes that it has started.
 
@@ -103,6 +79,12 @@ def down(home: Path) -> None:
 
 
 PROGRAMS = ("flower-superexec", "flwr", "flwr-clientapp", "flwr-serverapp")
+
+
+def script(name: str) -> str:
+    """Return the path of a Flower program: beside this Python if it exists there."""
+    beside = Path(sys.executable).with_name(name)
+    return str(beside) if beside.exists() else name
 
 
 def folder_of(home: Path) -> Path:

@@ -6,6 +6,7 @@ grid is used only in this thread.
 
 from __future__ import annotations
 
+import json
 import logging
 import secrets
 import threading
@@ -21,8 +22,9 @@ from flwr.serverapp import Grid
 
 from hierfl.config import CLOUD, read_config
 from hierfl.deploy.flower.invitation import Invitation
-from hierfl.deploy.flower.subtree import Subtree, reported
+from hierfl.deploy.flower.settings import Subtree
 from hierfl.errors import RunFailed, shortened
+from hierfl.link import link_pb2 as pb
 from hierfl.link.flower_compat import on_engine_exit
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.rendezvous import Rendezvous
@@ -195,6 +197,21 @@ class NodeDispatcher:
         self._failed = self._failed or reason
         if self._watched is not None:
             self._watched.abort(reason)
+
+
+def reported(entries: Sequence[pb.Entry]) -> dict[str, Subtree | None]:
+    """Return the subtrees that children have reported, by name; None for a device.
+
+    Raises:
+        RunFailed: if one is malformed.
+    """
+    found: dict[str, Subtree | None] = {}
+    for entry in entries:
+        try:
+            found[entry.name] = json.loads(entry.subtree) if entry.subtree else None
+        except ValueError:
+            raise RunFailed(f"{entry.name} has sent no valid list of its devices") from None
+    return found
 
 
 class Outstanding(Generic[T]):

@@ -15,8 +15,7 @@ from typing import Any
 
 import tomli_w
 
-from hierfl.deploy.flower.commands import script
-from hierfl.deploy.flower.home import flower_home, folder_of
+from hierfl.deploy.flower.home import flower_home, folder_of, script
 from hierfl.deploy.flower.invitation import Invitation, Node
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.link.flower_compat import run_status

@@ -1,7 +1,8 @@
-"""`hierfl flower up`: starts and supervises SuperLinks and SuperNodes."""
+"""`hierfl flower up`: the command lines of SuperLinks and SuperNodes, and their supervision."""
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import shutil
@@ -10,18 +11,23 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+import tomllib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
+
+import tomli_w
 
 from hierfl.config import CLOUD, Config, Edge
 from hierfl.config.addresses import split
-from hierfl.deploy.flower.commands import SuperLink, SuperNode
 from hierfl.deploy.flower.home import (
-    add_connections,
     environment,
     folder_of,
     owned,
+    script,
     write_app,
     write_programs,
 )
@@ -30,7 +36,7 @@ from hierfl.deploy.launcher.supervisor import Supervisor
 from hierfl.errors import LINUX, ConfigError, only_on
 from hierfl.link.bind import wait_for_address
 from hierfl.process.ports import Ports
-from hierfl.process.processes import Processes
+from hierfl.process.processes import Command, Processes
 
 IMPORTS = (
     "flwr.cli.app", "flwr.supercore.cli", "flwr.supernode.cli", "flwr.superlink.cli",
@@ -56,6 +62,127 @@ LATER = (
     "Start the others with `hierfl flower up edge`, and set `later` to their names in the run "
     "config.",
 )
+
+
+@dataclass(frozen=True)
+class SuperLink:
+    """A parent's SuperLink.
+
+    Attributes:
+        name: the parent, "cloud" or an edge; also the name of the connection to it.
+        address: its listening address.
+        certs: the folder of the parent's certificates; None: plain text, and every SuperNode is
+            admitted.
+        children: the nodes that are admitted; None: the others of which `certs` has a NAME.pub.
+    """
+
+    name: str
+    address: str
+    certs: Path | None
+    children: Sequence[str] | None = None
+
+    def command(self, logs: Path, state: Path) -> Command:
+        """Return the command that starts it.
+
+        Args:
+            logs: the folder of its log.
+            state: the folder of its database, so that nodes are still known after a restart.
+        """
+        arguments = ["--disable-runtime-dependency-installation"]
+        if self.certs is None:
+            arguments.append("--insecure")
+        else:
+            certs = self.certs.absolute()
+            arguments += ["--ssl-ca-certfile", str(certs / "ca.crt")]
+            arguments += ["--ssl-certfile", str(certs / f"{self.name}.crt")]
+            arguments += ["--ssl-keyfile", str(certs / f"{self.name}.key")]
+            arguments.append("--enable-supernode-auth")
+        arguments += ["--database", str(state / f"{self.name}.db")]
+        return _command("cloud", "superlink", self.name, self.address, arguments, logs)
+
+    def connection(self) -> dict[str, Value]:
+        """Return its entry in Flower's configuration."""
+        if self.certs is None:
+            return {"address": self.address, "insecure": True}
+        return {"address": self.address, "root-certificates": str(self.certs.absolute() / "ca.crt")}
+
+    def public_keys(self) -> list[Path]:
+        """Return the public keys of the nodes that are admitted."""
+        if self.certs is None:
+            return []
+        if self.children is None:
+            return sorted(key for key in self.certs.glob("*.pub") if key.stem != self.name)
+        return [self.certs / f"{child}.pub" for child in self.children]
+
+
+@dataclass(frozen=True)
+class SuperNode:
+    """A child's SuperNode.
+
+    Attributes:
+        role: edge or device. The connection to the SuperLink of an edge or region has its name.
+        name: the child's name.
+        superlink: address of its parent's SuperLink.
+        certs: the folder of its certificates; None: plain text.
+        config: the other keys of its node config.
+        port: the port for its own processes on this machine; 0: a free one.
+        data: the folder of a device's data; None: the default one.
+    """
+
+    role: str
+    name: str
+    superlink: str
+    certs: Path | None
+    config: Mapping[str, Value]
+    port: int = 0
+    data: Path | None = None
+
+    def command(self, logs: Path, address: str) -> Command:
+        """Return the command that starts it, given its address for its own processes."""
+        config: dict[str, Value] = {"name": self.name}
+        if self.role == "edge":
+            config["superlink"] = self.name
+        if self.data is not None:
+            config["data-root"] = str(self.data.absolute())
+        config |= self.config
+        arguments = ["--superlink", self.superlink]
+        if self.certs is None:
+            arguments.append("--insecure")
+        else:
+            certs = self.certs.absolute()
+            config["certs"] = str(certs)
+            arguments += ["--root-certificates", str(certs / "ca.crt")]
+            arguments += ["--auth-supernode-private-key", str(certs / f"{self.name}.ssh")]
+        # TOML has no surrogates, as JSON has for some characters.
+        words = (f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in config.items())
+        arguments += ["--node-config", " ".join(words)]
+        return _command(self.role, "supernode", self.name, address, arguments, logs)
+
+
+def _command(
+    role: str, kind: str, name: str, address: str, arguments: Sequence[str], logs: Path
+) -> Command:
+    host, port = split(address)
+    program = [script(f"flower-{kind}"), "--host", host, "--port", str(port), *arguments]
+    return Command(role, f"{kind}-{name}", program, logs / f"{kind}-{name}.log")
+
+
+def add_connections(home: Path, links: Sequence[SuperLink], nodes: Sequence[SuperNode]) -> None:
+    """Add connections to these SuperLinks and the cloud's to Flower's configuration.
+
+    Other connections are kept: the folder can be the user's own FLWR_HOME.
+    """
+    above = [
+        SuperLink(str(node.config.get("parent", CLOUD)), node.superlink, node.certs)
+        for node in nodes
+        if node.role == "edge"
+    ]
+    if ours := {link.name: link.connection() for link in [*above, *links]}:
+        file, config = home / "config.toml", dict[str, Any]()
+        with suppress(FileNotFoundError, ValueError):  # a damaged file is replaced
+            config = tomllib.loads(file.read_text(encoding="utf-8"))
+        config["superlink"] = {**config.get("superlink", {}), "default": links[0].name, **ours}
+        file.write_text(tomli_w.dumps(config), encoding="utf-8")
 
 
 def up_local(config: Config, home: Path) -> None:

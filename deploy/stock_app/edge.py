@@ -8,9 +8,9 @@ from pathlib import Path
 
 from hierfl.config import Config
 from hierfl.deploy.stock_app.app import app_of, log_as_node, run_id_of
-from hierfl.deploy.stock_app.cluster_strategy import cluster_strategy
 from hierfl.deploy.stock_app.edge_app import EdgeApp
 from hierfl.deploy.stock_app.shared_grid import SharedGrid
+from hierfl.deploy.stock_app.strategies import cluster_strategy
 from hierfl.edge.enrolment import joining_of
 from hierfl.edge.forwarding import Forwarding
 from hierfl.errors import ConfigError

@@ -21,8 +21,7 @@ from flwr.serverapp.strategy import (
     Strategy,
 )
 
-from hierfl.deploy.stock_app.cluster_strategy import layers, weight_of
-from hierfl.deploy.stock_app.privacy import refuse_with_edges
+from hierfl.deploy.stock_app.strategies import layers, refuse_with_edges, weight_of
 
 KEY = "hierfl.metrics"
 """The record with which the cloud asks for the nodes' metrics, and an edge returns them.

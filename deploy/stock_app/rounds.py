@@ -30,9 +30,9 @@ from hierfl.cloud.views.base import (
     View,
 )
 from hierfl.config import Tree
-from hierfl.deploy.stock_app.replies import WEIGHT, reason
 from hierfl.deploy.stock_app.sizes import numbers
-from hierfl.flower.wire import lacks_model
+from hierfl.deploy.stock_app.strategies import WEIGHT
+from hierfl.flower.wire import lacks_model, reason
 from hierfl.link.traffic import NO_FAULTS, FaultCounts, Ledger
 from hierfl.planning.forecast import Forecast
 from hierfl.protocol.progress import DeviceStates, LinkTraffic, StepDone

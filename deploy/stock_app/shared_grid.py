@@ -10,12 +10,11 @@ from flwr.app import Array, Message
 
 from hierfl.deploy.stock_app.journal import ReplyJournal
 from hierfl.deploy.stock_app.node_metrics import NodeMetrics
-from hierfl.deploy.stock_app.replies import reason
 from hierfl.deploy.stock_app.rounds import Rounds
 from hierfl.deploy.stock_app.sizes import as_float32
 from hierfl.errors import RunFailed
 from hierfl.flower import unchanged
-from hierfl.flower.wire import is_train, lacks_model
+from hierfl.flower.wire import is_train, lacks_model, reason
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.traffic import Direction, Ledger
 

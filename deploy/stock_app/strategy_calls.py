@@ -16,10 +16,9 @@ from flwr.app import Message
 from flwr.serverapp.strategy import Strategy
 
 from hierfl.deploy.stock_app.app import older_interface
-from hierfl.deploy.stock_app.cluster_strategy import layers, reduce_minima, weight_of
 from hierfl.deploy.stock_app.node_metrics import NodeMetrics
-from hierfl.deploy.stock_app.privacy import refuse_too_few
 from hierfl.deploy.stock_app.rounds import Rounds
+from hierfl.deploy.stock_app.strategies import layers, reduce_minima, refuse_too_few, weight_of
 from hierfl.flower.wire import is_train
 from hierfl.link.flower_compat import OlderStrategy
 

@@ -112,8 +112,7 @@ def up_cloud(address: Address = "127.0.0.1:8000", certs: Certs = None, home: Hom
 
     Example: hierfl flower up cloud --address 192.0.2.1:8000 --certs certs
     """
-    from hierfl.deploy.flower.commands import SuperLink
-    from hierfl.deploy.flower.up import up
+    from hierfl.deploy.flower.up import SuperLink, up
 
     up(home, [SuperLink("cloud", address, certs)], [])
 
@@ -154,8 +153,7 @@ def up_edge(
         config |= {"devices": devices, "reserve": reserve}
     else:
         config |= {"edges": edges, "rounds": rounds, "later": later}
-    from hierfl.deploy.flower.commands import SuperLink, SuperNode
-    from hierfl.deploy.flower.up import up
+    from hierfl.deploy.flower.up import SuperLink, SuperNode, up
 
     node = SuperNode("edge", name, cloud, certs, config, port)
     up(home, [SuperLink(name, address, certs)], [node])
@@ -177,8 +175,7 @@ def up_device(
 
     Example: hierfl flower up device --name east-0 --edge 192.0.2.2:8001 --data data
     """
-    from hierfl.deploy.flower.commands import SuperNode
-    from hierfl.deploy.flower.up import up
+    from hierfl.deploy.flower.up import SuperNode, up
     from hierfl.deploy.stock_app.app import parse_texts
 
     config = parse_texts([node_config] if node_config else [], "--node-config")

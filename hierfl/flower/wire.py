@@ -12,7 +12,7 @@ import numpy as np
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from hierfl.codecs import AnyCodec, halve_zeros, make_codec
-from hierfl.errors import ConfigError, PayloadError
+from hierfl.errors import ConfigError, PayloadError, shortened
 from hierfl.flower.tensors import Tensors
 from hierfl.numerics.buffers import Vector
 from hierfl.numerics.layout import Layout
@@ -183,6 +183,11 @@ def take_update(content: RecordDict, uplink: CodecSpec) -> tuple[str, bytes, Cod
 def is_train(message: Message) -> bool:
     """Whether a message is of the category `train`, in which nodes reply with a model."""
     return message.metadata.message_type.partition(".")[0] == "train"
+
+
+def reason(reply: Message) -> str:
+    """Return the reason in an error reply."""
+    return shortened(reply.error.reason or "no reason was given")
 
 
 def lacks_model(reply: Message) -> bool:

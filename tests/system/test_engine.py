@@ -14,9 +14,8 @@ import numpy as np
 import pytest
 
 from hierfl.config import load_config
-from hierfl.deploy.flower.commands import SuperLink
-from hierfl.deploy.flower.home import add_connections
 from hierfl.deploy.flower.home import write_app as write_own_app
+from hierfl.deploy.flower.up import SuperLink, add_connections
 from hierfl.process.ports import Ports
 from tests.system.engine import (
     LIMIT_S,

@@ -24,7 +24,7 @@ from flwr.serverapp.strategy import (
 import hierfl
 from hierfl.codecs import CODECS
 from hierfl.errors import ConfigError
-from hierfl.flower import OneBit, onebit, reference
+from hierfl.flower import OneBit, compression, onebit
 from hierfl.flower.wire import KEY
 from hierfl.link.client import Responder
 from hierfl.link.memory_grid import MemoryGrid
@@ -207,7 +207,7 @@ def test_a_server_that_is_run_again_sends_the_same_messages(
     """Otherwise a restarted cloud could not use the replies that it has saved."""
     grid, sent = Nodes().grid, []
     for _ in range(2):
-        monkeypatch.setattr(reference, "_SESSIONS", count())
+        monkeypatch.setattr(compression, "_SESSIONS", count())
         first, *_ = OneBit(FedAvg()).configure_train(1, model(), ConfigRecord(), grid)
         sent.append(first.content)
     assert sent[0] == sent[1]

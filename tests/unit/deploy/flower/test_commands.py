@@ -5,9 +5,8 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
-from hierfl.deploy.flower.commands import SuperLink, SuperNode
-from hierfl.deploy.flower.home import add_connections
 from hierfl.deploy.flower.submission import _toml
+from hierfl.deploy.flower.up import SuperLink, SuperNode, add_connections
 from hierfl.link.flower_compat import parse_config_args
 
 FOLDER = Path("/data/Zo\u00eb's \U0001f4f7 \\ files")

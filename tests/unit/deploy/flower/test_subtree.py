@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from hierfl.deploy.flower.settings import gathering, topology
-from hierfl.deploy.flower.subtree import edges_below, edges_of, subtree
+from hierfl.deploy.flower.settings import edges_below, edges_of, gathering, subtree, topology
 from hierfl.errors import RunFailed
 from tests.unit.deploy.flower.test_settings import RUN_CONFIG
 

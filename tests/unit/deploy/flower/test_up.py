@@ -10,8 +10,7 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.deploy.flower import up
-from hierfl.deploy.flower.commands import SuperLink
-from hierfl.deploy.flower.home import add_connections
+from hierfl.deploy.flower.up import SuperLink, add_connections
 
 
 def test_an_edge_without_devices_is_a_device_of_the_cloud(

@@ -11,9 +11,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricR
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from hierfl.deploy.stock_app.cluster_strategy import cluster_strategy
 from hierfl.deploy.stock_app.edge_app import EdgeApp
-from hierfl.deploy.stock_app.replies import WEIGHT
+from hierfl.deploy.stock_app.strategies import WEIGHT, cluster_strategy
 from hierfl.link.client import Responder
 from hierfl.link.memory_grid import MemoryGrid
 

@@ -10,9 +10,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, 
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 
-from hierfl.deploy.stock_app.cluster_strategy import cluster_strategy
 from hierfl.deploy.stock_app.edge_app import EdgeApp
-from hierfl.deploy.stock_app.replies import WEIGHT
+from hierfl.deploy.stock_app.strategies import WEIGHT, cluster_strategy
 from hierfl.errors import ConfigError
 from hierfl.flower import OneBit, onebit
 from hierfl.link.client import Responder

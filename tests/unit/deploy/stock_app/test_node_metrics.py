@@ -22,12 +22,10 @@ from flwr.serverapp.strategy import (
 )
 
 from hierfl.deploy.stock_app.client import Leaf
-from hierfl.deploy.stock_app.cluster_strategy import cluster_strategy
 from hierfl.deploy.stock_app.edge_app import EdgeApp
 from hierfl.deploy.stock_app.node_metrics import KEY, NodeMetrics
-from hierfl.deploy.stock_app.privacy import refuse_named
-from hierfl.deploy.stock_app.replies import WEIGHT
 from hierfl.deploy.stock_app.rounds import Rounds
+from hierfl.deploy.stock_app.strategies import WEIGHT, cluster_strategy, refuse_named
 from hierfl.deploy.stock_app.strategy_calls import StrategyCalls
 from hierfl.errors import ConfigError
 from hierfl.flower import OneBit, onebit

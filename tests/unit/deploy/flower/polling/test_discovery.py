@@ -9,8 +9,8 @@ from flwr.supercore.run import RunStatus
 
 from hierfl.deploy.flower.invitation import Invitation
 from hierfl.deploy.flower.polling import relay, run
-from hierfl.deploy.flower.polling.discovery import call
 from hierfl.deploy.flower.polling.relay import RunMonitor
+from hierfl.deploy.flower.polling.run import call
 from hierfl.errors import RunFailed
 from hierfl.link.flower_compat import run_status
 from hierfl.link.frames import REVISION

@@ -1,0 +1,201 @@
+"""Flower's strategies: that of an edge, their minima of nodes, and their differential privacy.
+
+Flower's wrappers add noise for the mean of `num_sampled_clients` updates, each no longer than
+`clipping_norm`. It is too small for the mean of fewer updates, and for longer ones: such privacy is
+refused.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from flwr.serverapp.strategy import (
+    DifferentialPrivacyClientSideFixedClipping,
+    FedAvg,
+    FedXgbBagging,
+    FedXgbCyclic,
+    Strategy,
+)
+
+from hierfl.errors import ConfigError
+from hierfl.link.flower_compat import OlderStrategy
+from hierfl.loader import load
+from hierfl.units import plural
+
+KEY = "app.edge_strategy"
+
+WEIGHT = "num-examples"
+"""The default `weighted_by_key` of Flower's strategies."""
+
+MINIMA = (
+    "min_train_nodes", "min_evaluate_nodes", "min_available_nodes",
+    "min_fit_clients", "min_evaluate_clients", "min_available_clients",
+)  # fmt: skip
+"""Attributes of Flower's strategies, and of its older ones."""
+
+
+def cluster_strategy(reference: str | None, folder: Path | None, children: int) -> Strategy:
+    """Return an edge's strategy: FedAvg, or the user's own.
+
+    Args:
+        reference: `module:attribute` of a strategy, or of a class or function that returns one
+            when called without arguments; None: FedAvg.
+        folder: the app's folder; None: modules are imported from the current directory.
+        children: the number of the edge's devices. The strategy's minimum numbers of nodes are
+            reduced to it.
+
+    Raises:
+        ConfigError: if it cannot be imported, or an edge cannot run it.
+    """
+    strategy = FedAvg() if reference is None else _load(reference, folder)
+    reduce_minima(strategy, children)
+    refuse_too_few(layers(strategy), children)
+    for layer in layers(strategy):
+        if isinstance(layer, FedXgbBagging | FedXgbCyclic):
+            raise ConfigError(
+                KEY,
+                f"an edge cannot run {type(layer).__name__}: it returns all trees, where the cloud "
+                "needs the new ones",
+                "Run the app without --edges.",
+            )
+    return strategy
+
+
+def reduce_minima(strategy: Strategy | OlderStrategy, children: int) -> list[str]:
+    """Reduce a strategy's minimum numbers of nodes to those that exist; return `NAME=NUMBER` texts.
+
+    The strategy would wait for more for ever.
+    """
+    reduced = []
+    for layer in layers(strategy):
+        for name in MINIMA:
+            if getattr(layer, name, 0) > children:
+                reduced.append(f"{name}={getattr(layer, name)}")
+                setattr(layer, name, children)
+    return reduced
+
+
+def layers(strategy: Strategy | OlderStrategy) -> list[object]:
+    """Return a strategy and the strategies that it wraps, as in Flower's differential privacy."""
+    found: list[object] = [strategy]
+    for layer in found:
+        inner = (one for one in vars(layer).values() if isinstance(one, Strategy | OlderStrategy))
+        found += [one for one in inner if one not in found]
+    return found
+
+
+def weight_of(strategy: Strategy) -> str:
+    """Return the name of the metric by which a strategy weights replies."""
+    names = (getattr(layer, "weighted_by_key", None) for layer in layers(strategy))
+    return next(filter(None, names), WEIGHT)
+
+
+def _load(reference: str, folder: Path | None) -> Strategy:
+    made = load(reference, KEY, folder)
+    if callable(made) and not isinstance(made, Strategy):
+        try:
+            made = made()
+        except Exception as error:
+            raise ConfigError(
+                KEY,
+                f"{reference}() failed: {type(error).__name__}: {error}",
+                "It is called without arguments. For a strategy that needs some, name a function\n"
+                "of the app's that returns it.",
+            ) from error
+    if not isinstance(made, Strategy):
+        raise ConfigError(
+            KEY,
+            f"{reference} gives a {type(made).__module__}.{type(made).__qualname__}, "
+            "where a flwr.serverapp.strategy.Strategy is needed",
+            "Strategies of flwr.server, Flower's older interface, cannot run at an edge.",
+        )
+    return made
+
+
+CLIPPED = DifferentialPrivacyClientSideFixedClipping
+"""The strategy whose noise hides a node if it gets means of updates that nodes have clipped."""
+
+OF_EACH_NODE = frozenset({
+    "DifferentialPrivacyClientSideAdaptiveClipping",
+    "DifferentialPrivacyServerSideAdaptiveClipping",
+    "DifferentialPrivacyServerSideFixedClipping",
+})  # fmt: skip
+"""Flower's other ones, whose noise hides a node only if they get each one's reply."""
+
+
+def refuse_too_few(layers: Iterable[object], nodes: int) -> None:
+    """Raise ConfigError if the noise of a strategy is for more nodes than take part in a round.
+
+    Args:
+        layers: the strategy, and those that it wraps.
+        nodes: how many take part.
+    """
+    for layer in layers:
+        wanted = vars(layer).get("num_sampled_clients", 0)
+        if _adds_noise(layer) and wanted > nodes:
+            raise ConfigError(
+                type(layer).__name__,
+                f"num_sampled_clients is {wanted}, and a round has {plural(nodes, 'node')}: its "
+                "noise would be too small",
+                f"Set it to {nodes}, or let more nodes take part.",
+            )
+
+
+def refuse_with_edges(layers: Iterable[object], rounds: int, strategy: str | None) -> None:
+    """Raise ConfigError if the noise of a strategy is for other updates than it gets from edges.
+
+    Args:
+        layers: the ServerApp's strategy, and those that it wraps.
+        rounds: the most rounds of an edge's strategy per round of the ServerApp.
+        strategy: the edges' strategy, if the user has chosen one.
+    """
+    for layer in filter(_adds_noise, layers):
+        kind = type(layer).__name__
+        if not isinstance(layer, CLIPPED):
+            raise _needs_each_node("--edges", kind)
+        if rounds > 1:
+            raise ConfigError(
+                "--edge-rounds",
+                f"nodes clip the update of each round, and {kind} gets that of {rounds} rounds: "
+                "its noise would be too small",
+                "Use one round at the edges, or run the app without edges.",
+            )
+        if strategy:
+            raise ConfigError(
+                "--edge-strategy",
+                f"{kind} needs the mean of updates that nodes have clipped: with {strategy} at "
+                "the edges, its noise may be too small",
+                "Leave the edges their FedAvg, or run the app without edges.",
+            )
+
+
+def refuse_named(files: Iterable[Path]) -> None:
+    """Raise ConfigError if Python files name a strategy that needs the reply of each node.
+
+    On Flower's engine, hierfl has no part in the ServerApp's process. Edges have the app's code.
+    """
+    for file in files:
+        with suppress(SyntaxError, ValueError):  # nobody can import it
+            for part in ast.walk(ast.parse(file.read_bytes())):
+                if isinstance(part, ast.alias | ast.Attribute):
+                    name = part.name if isinstance(part, ast.alias) else part.attr
+                    if name in OF_EACH_NODE:
+                        raise _needs_each_node(f"{file.name}, line {part.lineno}", name)
+
+
+def _adds_noise(layer: object) -> bool:
+    """Whether a strategy has the attributes of Flower's wrappers, in either of its interfaces."""
+    names = {*vars(layer)}
+    return "noise_multiplier" in names and bool(names & {"clipping_norm", "num_sampled_clients"})
+
+
+def _needs_each_node(where: str, kind: str) -> ConfigError:
+    return ConfigError(
+        where,
+        f"{kind} needs the reply of each node, and gets one from each edge: its noise would be "
+        "too small",
+        f"Use {CLIPPED.__name__}, or run the app without edges.",
+    )
