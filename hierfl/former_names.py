@@ -39,7 +39,7 @@ def find_spec(name: str) -> ModuleSpec | None:
         return None
     if inner:
         warn(name, f"hierfl.{name}")
-    return spec_from_loader(name, _Same(import_module(f"hierfl.{name}")))
+    return spec_from_loader(name, SameModule(import_module(f"hierfl.{name}")))
 
 
 MOVED = {
@@ -83,7 +83,7 @@ def find_moved(name: str) -> ModuleSpec | None:
     for inner, one in [*sys.modules.items()]:
         if inner.startswith(f"{present}."):  # otherwise they would be imported a second time
             sys.modules[name + inner.removeprefix(present)] = one
-    return spec_from_loader(name, _Same(module))
+    return spec_from_loader(name, SameModule(module))
 
 
 def _is_users(role: str, ours: ModuleType) -> bool:
@@ -98,7 +98,7 @@ def _is_users(role: str, ours: ModuleType) -> bool:
     return found.origin is None or not Path(found.origin).samefile(str(ours.__file__))
 
 
-class _Same(Loader):
+class SameModule(Loader):
     """Gives the module that was imported under its present name, so that classes stay the same."""
 
     def __init__(self, module: ModuleType) -> None:

@@ -10,15 +10,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from importlib.abc import Loader, MetaPathFinder
+from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, spec_from_loader
 from types import ModuleType
 
+from hierfl.former_names import SameModule
 from hierfl.process.program import run
 
 
-class PreloadedPackage(MetaPathFinder, Loader):
+class PreloadedPackage(MetaPathFinder):
     """Finds hierfl among the modules that were imported before.
 
     Creating it removes its modules from `sys.modules`. The first import of hierfl restores all of
@@ -28,7 +29,6 @@ class PreloadedPackage(MetaPathFinder, Loader):
     def __init__(self) -> None:
         names = [name for name in sys.modules if name.partition(".")[0] == "hierfl"]
         self._modules = {name: sys.modules.pop(name) for name in names}
-        self._spec = self._modules["hierfl"].__spec__
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -37,22 +37,12 @@ class PreloadedPackage(MetaPathFinder, Loader):
         if name != "hierfl":
             return None
         sys.meta_path.remove(self)
-        if _origin(find_spec(name)) != _origin(self._spec):
+        # It stays out of `sys.modules`: found there, it would be executed again, as a new module.
+        found, before = find_spec(name), self._modules.pop(name)
+        if not (found and before.__spec__ and found.origin == before.__spec__.origin):
             return None
         sys.modules.update(self._modules)
-        return spec_from_loader(name, self)
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        """Return the module that was imported before."""
-        return self._modules[spec.name]
-
-    def exec_module(self, module: ModuleType) -> None:
-        """Restore the module's own spec, which the import system has replaced."""
-        module.__spec__ = self._spec
-
-
-def _origin(spec: ModuleSpec | None) -> str | None:
-    return spec.origin if spec else None
+        return spec_from_loader(name, SameModule(before))
 
 
 if __name__ == "__main__":

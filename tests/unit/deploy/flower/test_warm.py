@@ -21,6 +21,7 @@ import os, sys
 if sys.argv[1:2] == ["app"]:
     sys.path.insert(0, sys.argv[2])
     import hierfl.deploy.flower.app, hierfl
+    hierfl.deploy.flower.app.server  # the package has its modules as attributes
     print(hierfl.__file__, "hierfl.deploy.flower.edge" in sys.modules)
     raise SystemExit
 if sys.argv[1:] == ["draw"]:
