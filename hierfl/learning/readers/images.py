@@ -193,9 +193,9 @@ class Pictures(Dataset[Any]):
 
 def pictures_in(path: Path) -> list[str]:
     """Return a file, or the images in a folder and its subfolders, sorted."""
+    suffixes = readable()  # lets Pillow read those of phones
     if not path.is_dir():
         return [str(path)]
-    suffixes = readable()
     return [file for file in files_below(path) if Path(file).suffix.lower() in suffixes]
 
 

@@ -316,7 +316,7 @@ def test_predictions_are_those_of_an_evaluation(hierfl, garden):
     )
 
 
-def test_pictures_are_told_apart_one_by_one_and_in_folders(hierfl):
+def test_pictures_are_told_apart_one_by_one_and_in_folders(hierfl, monkeypatch):
     pillow = pytest.importorskip("PIL.Image")
     draw = np.random.default_rng(0)
     for name, channel in (("red", 0), ("blue", 2)):
@@ -349,3 +349,7 @@ edges: [{name: house, devices: 2}]
     assert hierfl("predict", "run", "data/red/0.png").code == 1
     code, _, err = hierfl("predict", "run", "-")
     assert code == 2 and "only tables can be on standard input, not data of images" in err
+    pytest.importorskip("pillow_heif").from_pillow(image).save("phone.heic")
+    monkeypatch.setattr(pillow, "ID", [one for one in pillow.ID if one != "HEIF"])  # as at first
+    code, out, err = hierfl("predict", "run", "phone.heic")
+    assert code == 0 and out.splitlines()[1].startswith("1,red,"), err
