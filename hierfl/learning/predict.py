@@ -14,7 +14,7 @@ from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data import Data
 from hierfl.learning.loaded import Loaded, prepared, with_samples
 from hierfl.learning.readers.images import Pictures
-from hierfl.learning.samples import Read, Samples, Table, Texts, as_samples, drawing
+from hierfl.learning.samples import Batch, Read, Samples, Table, Texts, as_samples, drawing
 from hierfl.learning.table_model import Scores, TableModel
 from hierfl.learning.tables import Array, Columns
 from hierfl.learning.task import Task, as_in_training
@@ -111,11 +111,28 @@ class Predictor(TableModel):
             ConfigError: if the task has no scores.
         """
         for start in range(0, len(samples), BATCH):
+            end = min(start + BATCH, len(samples))
             with torch.inference_mode(), drawing(0, user_code=samples.reads), guard("scores"):
-                batch = samples.batch(slice(start, min(start + BATCH, len(samples))))
-                found = _scores(self._task, self._module, as_in_training(batch, self.facts))
-            _check_lengths(found, min(BATCH, len(samples) - start))
+                found = self._of_batch(samples.batch(slice(start, end)), end - start)
             yield self.named({name: _array(values) for name, values in found.items()})
+
+    def _of_batch(self, batch: Batch, size: int) -> dict[str, torch.Tensor]:
+        try:
+            found = self._task.scores(self._module, as_in_training(batch, self.facts))
+        except NotImplementedError:
+            raise ConfigError(
+                "task", f"{type(self._task).__name__} has no output for single samples",
+                "Implement scores(model, batch), which returns {name: tensor [k]}.",
+            ) from None  # fmt: skip
+        for name, values in found.items():
+            if (shape := tuple(values.shape))[:1] != (size,):
+                raise ConfigError(
+                    "task",
+                    f"scores has returned {name} with the shape {shape} for a batch of {size}",
+                    "Return a value for each sample. A batch is (inputs, targets), or the inputs\n"
+                    "alone if the samples of the training have no targets.",
+                )
+        return found
 
     def _of_samples(self, samples: Samples, data: Data) -> Scores:
         loaded = Loaded(self._task, samples, None, self.facts, data)
@@ -129,25 +146,3 @@ def _array(values: torch.Tensor) -> Array:
     """Return values on the host, as float32 if they are shorter: NumPy has no bfloat16."""
     is_short = values.is_floating_point() and values.element_size() < 4
     return (values.float() if is_short else values).cpu().numpy()
-
-
-def _check_lengths(found: dict[str, torch.Tensor], samples: int) -> None:
-    for name, values in found.items():
-        if values.shape[:1] != (samples,):
-            raise ConfigError(
-                "task",
-                f"scores has returned {name} with the shape {tuple(values.shape)} for a batch of "
-                f"{samples}",
-                "Return a value for each sample. A batch is (inputs, targets), or the inputs\n"
-                "alone if the samples of the training have no targets.",
-            )
-
-
-def _scores(task: Task, module: nn.Module, batch: Any) -> dict[str, torch.Tensor]:
-    try:
-        return task.scores(module, batch)
-    except NotImplementedError:
-        raise ConfigError(
-            "task", f"{type(task).__name__} has no output for single samples",
-            "Implement scores(model, batch), which returns {name: tensor [k]}.",
-        ) from None  # fmt: skip

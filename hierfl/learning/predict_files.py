@@ -6,7 +6,7 @@ import io
 import logging
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hierfl.config.data_section import Csv
@@ -24,11 +24,10 @@ from hierfl.learning.predict_tables import (
     remembered,
 )
 from hierfl.learning.readers.files import files_below
-from hierfl.learning.readers.images import Pictures, pictures_in
+from hierfl.learning.readers.images import Pictures
 from hierfl.learning.readers.lines import filled, lines_in
 from hierfl.learning.saved import SavedModel
 from hierfl.learning.scoring import is_built_in, threshold_of, user_data
-from hierfl.learning.table_model import Scores
 
 log = logging.getLogger(__name__)
 
@@ -57,14 +56,7 @@ def scores_of(run: SavedModel, paths: Sequence[Path], follow: bool = False) -> F
     elif PIPE in paths:
         raise ConfigError("FILE", f"only tables can be on standard input, not data of {dataset}")
     elif dataset.images or _are_pictures(run, paths):
-        predictor = run.predictor
-        yield from _of_files(
-            paths,
-            follow,
-            pictures_in,
-            lambda file: predictor.scores(Pictures([file], predictor.mode)),
-            "pictures",
-        )
+        yield from _of_files(run.predictor, paths, follow)
     elif follow:
         raise ConfigError(
             "FILE", f"only tables and pictures can be followed, not data of {dataset}"
@@ -78,58 +70,43 @@ def scores_of(run: SavedModel, paths: Sequence[Path], follow: bool = False) -> F
 def _are_pictures(run: SavedModel, paths: Sequence[Path]) -> bool:
     """Return whether files are pictures for a model that has not learnt from such files."""
     if run.facts.encoding and run.facts.input_kind == "pixels":
-        files = [
-            file for path in paths for file in (files_below(path) if path.is_dir() else [path])
-        ]
+        files = [file for path in paths for file in _files_in(path)]
         return not files or any(Path(file).suffix.lower() in readable() for file in files)
     return is_built_in(run) and all(path.suffix != ".npz" for path in paths)
 
 
 def _of_lines(predictor: Predictor, paths: Sequence[Path], follow: bool) -> Found:
     """Yield the scores of the lines in text files, or on standard input."""
-
-    def texts_in(path: Path) -> list[str]:
-        if not path.is_dir():
-            return [str(path)]
-        return [file for file in files_below(path) if file.lower().endswith(".txt")]
-
     if PIPE in paths:
         lines = io.TextIOWrapper(sys.stdin.buffer, "utf-8-sig", "replace")
         yield from ((str(PIPE), predictor.scores(line)) for line in filled(lines))
     elif follow and not all(path.is_dir() for path in paths):
         raise ConfigError("--follow", "needs folders of texts", "For a file: tail -f FILE | ... -")
     else:
-        yield from _of_files(
-            paths,
-            follow,
-            texts_in,
-            lambda file: predictor.scores(lines_in(Path(file))),
-            ".txt files",
-        )
+        yield from _of_files(predictor, paths, follow)
 
 
-def _of_files(
-    paths: Sequence[Path],
-    follow: bool,
-    files_in: Callable[[Path], list[str]],
-    score: Callable[[str], Scores],
-    what: str,
-) -> Found:
-    """Yield the scores of whole files; a new one is read when its size is stable.
+def _of_files(predictor: Predictor, paths: Sequence[Path], follow: bool) -> Found:
+    """Yield the scores of whole pictures or text files; a new one is read when its size is stable.
 
     One in a folder that is damaged is left out with a warning.
     """
+    of_texts = predictor.facts.input_kind == "texts"
+    suffixes, what = ({".txt"}, ".txt files") if of_texts else (readable(), "pictures")
     sizes: dict[str, int] = {}
     done: set[str] = set()
     while True:
-        for file in (file for path in paths for file in files_in(path) if file not in done):
+        for file in (file for path in paths for file in _files_in(path) if file not in done):
+            if Path(file).suffix.lower() not in suffixes and Path(file) not in paths:
+                continue
             size = Path(file).stat().st_size
             if follow and sizes.get(file) != size:
                 sizes[file] = size
                 continue
             done.add(file)
             try:
-                yield file, score(file)
+                samples = lines_in(Path(file)) if of_texts else Pictures([file], predictor.mode)
+                yield file, predictor.scores(samples)
             except DataError as error:
                 if Path(file) in paths and not follow:
                     raise
@@ -139,3 +116,7 @@ def _of_files(
                 raise DataError(f"{paths[0]}: there are no {what}")
             return
         time.sleep(POLL_S)
+
+
+def _files_in(path: Path) -> Iterable[str]:
+    return files_below(path) if path.is_dir() else [str(path)]

@@ -152,7 +152,7 @@ def load_model(folder: Path | str, best: bool = False) -> SavedModel:
     folder = Path(folder)
     if (folder / DESCRIPTION).is_file() and not (folder / "config.yaml").exists():
         config, facts = read_model(folder)
-        return _saved(folder, config, facts)
+        return SavedModel(folder, config, make_task(config, facts), facts)
     if not (folder / "config.yaml").is_file():
         if (weights := last_model(folder)) is None:
             raise no_run(folder)
@@ -166,7 +166,8 @@ def load_model(folder: Path | str, best: bool = False) -> SavedModel:
         facts = _facts_again(config, folder)
     except (OSError, PayloadError) as error:
         raise ConfigError("RUN", f"{folder / FACTS}: {error}") from error
-    return _saved(folder, config, facts, BEST if best and (folder / BEST).is_file() else MODEL)
+    file = BEST if best and (folder / BEST).is_file() else MODEL
+    return SavedModel(folder, config, make_task(config, facts), facts, file)
 
 
 def _no_model(run: Path, config: Config) -> ConfigError:
@@ -180,12 +181,6 @@ def _no_model(run: Path, config: Config) -> ConfigError:
         f"{run} has no model yet: its run is not finished",
         f"Its state: hierfl status {shell_path(run)}",
     )
-
-
-def _saved(folder: Path, config: Config, facts: Facts, file: str = MODEL) -> SavedModel:
-    task = make_task(config)
-    task.facts = facts
-    return SavedModel(folder, config, task, facts, file)
 
 
 def _facts_again(config: Config, folder: Path) -> Facts:

@@ -303,8 +303,8 @@ BUILT_IN: dict[str, type[Task]] = {
 }
 
 
-def make_task(config: Config) -> Task:
-    """Return the task of a configuration.
+def make_task(config: Config, facts: Facts | None = None) -> Task:
+    """Return the task of a configuration, with the facts about all data if they are known.
 
     Raises:
         ConfigError: if there is no such task, or if it is not a `Task`.
@@ -320,7 +320,7 @@ def make_task(config: Config) -> Task:
             made = made()
     if not isinstance(made, Task):
         raise ConfigError(KEY, f"{name} is a {type(made).__name__}, not a hierfl.Task")
-    made.config = config
+    made.config, made.facts = config, facts or made.facts
     return made
 
 

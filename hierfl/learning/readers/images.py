@@ -191,14 +191,6 @@ class Pictures(Dataset[Any]):
         return pixels(image, self._mode)
 
 
-def pictures_in(path: Path) -> list[str]:
-    """Return a file, or the images in a folder and its subfolders, sorted."""
-    suffixes = readable()  # lets Pillow read those of phones
-    if not path.is_dir():
-        return [str(path)]
-    return [file for file in files_below(path) if Path(file).suffix.lower() in suffixes]
-
-
 def _classes(folder: Path) -> list[Path]:
     """Return the folders of the classes, sorted.
 
