@@ -26,7 +26,6 @@ from hierfl.learning.readers.images import Folder
 from hierfl.learning.samples import (
     Samples,
     Texts,
-    Vectors,
     Windows,
     as_samples,
     drawing,
@@ -327,8 +326,7 @@ def with_samples(config: Config, data: Data, of_model: Facts | None = None) -> D
         None if half is None else _converted(config, as_samples(half), of_model)
         for half in (data.train, data.test)
     )
-    if isinstance(vectors := train or test, Vectors):
-        encoding = vectors.encoding
+    if (vectors := train or test) and (encoding := vectors.encoding):
         made = [name for column in encoding.columns for name in encoding.names(column)]
         data = replace(data, columns=(*data.columns, *made), standard=None)  # not that of pixels
     return replace(data, train=train, test=test)

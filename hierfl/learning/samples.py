@@ -20,7 +20,7 @@ from hierfl.errors import DataError, HierflError
 from hierfl.learning.pictures import without_images
 from hierfl.learning.tables import spread
 from hierfl.learning.user_code import failure, guard
-from hierfl.protocol.facts import Encoding, InputKind
+from hierfl.protocol.facts import Encoding
 
 Batch = Any
 """A tree (tuples, lists, dicts) of tensors whose first dimension is the sample."""
@@ -36,6 +36,9 @@ class Samples(ABC):
 
     reads = False
     """Whether making a batch runs the user's code, which can use random numbers."""
+
+    encoding: Encoding | None = None
+    """How `data.encoder` has made vectors of the inputs, which follow a table's other columns."""
 
     @abstractmethod
     def __len__(self) -> int:
@@ -170,29 +173,6 @@ class Texts(Samples):
     def _not_encoded(self) -> DataError:
         first = self.columns[0][0]
         return DataError(f"a sample has a str, {first!r:.80}, not a number", NEEDS_ENCODER)
-
-
-class Vectors(Table):
-    """Samples whose inputs are vectors, float32 [n, f], after the other columns of a table.
-
-    Args:
-        inputs: see `Table`.
-        targets: [n, ...], or None.
-        words: see `Table`.
-        kind: what was encoded.
-        encoding: how.
-    """
-
-    def __init__(
-        self,
-        inputs: torch.Tensor,
-        targets: torch.Tensor | None,
-        words: Sequence[int | None],
-        kind: InputKind,
-        encoding: Encoding,
-    ) -> None:
-        super().__init__(inputs, targets, words)
-        self.kind, self.encoding = kind, encoding
 
 
 class Windows(Samples):

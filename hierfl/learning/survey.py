@@ -13,7 +13,7 @@ import torch
 from hierfl.errors import DataError
 from hierfl.learning.data import PAIR, Data, Targets
 from hierfl.learning.prepare import features
-from hierfl.learning.samples import CHUNK, Batch, Read, Samples, Vectors, drawing
+from hierfl.learning.samples import CHUNK, Batch, Read, Samples, drawing
 from hierfl.learning.tables import check_targets
 from hierfl.protocol.facts import MAX_LABELS, MAX_NAME_CHARS, Encoding, Facts, Moments
 from hierfl.protocol.names import ABSENT, class_key
@@ -52,10 +52,11 @@ def survey(data: Data, samples: Samples, targets: Targets, moments: bool) -> Fac
     if known is not None:
         inspection.labels = set(np.unique(_classes(known).numpy()).tolist())
     facts = inspection.facts(len(samples), len(samples) / len(inspected))
-    if isinstance(samples, Vectors):
-        inputs = facts.inputs and _pooled(facts.inputs, samples.encoding)
-        return replace(facts, inputs=inputs, input_kind=samples.kind, encoding=samples.encoding)
-    return facts
+    if (encoding := samples.encoding) is None:
+        return facts
+    kind = Facts(0, encoding.shape, encoding.dtype).input_kind if encoding.dtype else "texts"
+    inputs = facts.inputs and _pooled(facts.inputs, encoding)
+    return replace(facts, inputs=inputs, input_kind=kind, encoding=encoding)
 
 
 def _pooled(moments: Moments, encoding: Encoding) -> Moments:

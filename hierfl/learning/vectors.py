@@ -11,7 +11,7 @@ import logging
 import sqlite3
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence, Sized
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ from hierfl.learning.flat_model import bytes_of, dtype_name
 from hierfl.learning.model_options import options_of
 from hierfl.learning.pretrained import KEY
 from hierfl.learning.readers.images import Folder
-from hierfl.learning.samples import Read, Samples, Texts, Vectors, drawing
+from hierfl.learning.samples import Read, Samples, Table, Texts, drawing
 from hierfl.learning.sources import writable_cache
 from hierfl.learning.user_code import is_own
 from hierfl.protocol.facts import Encoding, Facts
@@ -40,6 +40,9 @@ log = logging.getLogger(__name__)
 REPORT_S = 10.0
 """Seconds between two lines about the progress; as often, new vectors are written."""
 
+Encoded = tuple[torch.Tensor, torch.Tensor | None]
+"""Vectors, float32 [n, f], and their targets."""
+
 
 class Kept:
     """The vectors that an encoder has made on this machine, by the hashes of their samples.
@@ -47,11 +50,12 @@ class Kept:
     Processes share the file. If it cannot be used, a warning says so, and nothing is kept.
 
     Args:
+        encoder: makes the vectors.
         file: the file; None: nothing is kept.
     """
 
-    def __init__(self, file: Path | None) -> None:
-        self._file = file
+    def __init__(self, encoder: Encoder, file: Path | None) -> None:
+        self.encoder, self._file = encoder, file
         self._rows: sqlite3.Connection | None = None
         self._new: dict[bytes, bytes] = {}
         if file is not None:
@@ -69,9 +73,12 @@ class Kept:
                 (found,) = rows.fetchone() or (None,)
         return None if found is None else torch.frombuffer(bytearray(found), dtype=torch.float32)
 
-    def add(self, key: bytes, vector: torch.Tensor) -> None:
-        """Note the vector of a sample, for the next `write`."""
-        self._new[key] = vector.numpy().tobytes()
+    def vector(self, key: bytes, one: torch.Tensor | str) -> torch.Tensor:
+        """Return the vector of an input with a hash; a new one is noted for the next `write`."""
+        if (vector := self.get(key)) is None:
+            vector = self.encoder(one)
+            self._new[key] = vector.numpy().tobytes()
+        return vector
 
     def write(self) -> None:
         """Write the new vectors."""
@@ -97,7 +104,7 @@ class Kept:
             self._rows = None
 
 
-def encoded(config: Config, source: Samples, samples: Samples, of_model: Facts | None) -> Vectors:
+def encoded(config: Config, source: Samples, samples: Samples, of_model: Facts | None) -> Table:
     """Return the vectors of samples, with their targets; damaged images are left out.
 
     Args:
@@ -121,14 +128,20 @@ def encoded(config: Config, source: Samples, samples: Samples, of_model: Facts |
     is_shared = file is not None and not config.data.is_own
     with (
         one_goes_first(what) if is_shared else nullcontext(),
-        closing(Kept(file)) as kept,
+        closing(Kept(encoder, file)) as kept,
         drawing(0, user_code=True),
     ):
         if isinstance(samples, Texts):
-            return _of_texts(encoder, kept, samples)
+            return _of_texts(kept, samples)
         if isinstance(source, Read) and isinstance(source.dataset, Folder):
-            return _of_folder(encoder, kept, source.dataset, samples, repr(config.data.transforms))
-        return _of_tensors(encoder, kept, samples)
+            vectors, targets = _of_folder(kept, source.dataset, samples, config.data.transforms)
+        else:
+            vectors, targets = _of_tensors(kept, samples)
+        first = _parts(samples, 0)[0][0]
+    size = vectors.shape[1]
+    table = Table(vectors, targets, [None] * size)
+    table.encoding = Encoding(encoder.weights, size, tuple(first.shape), dtype_name(first), ())
+    return table
 
 
 def _file(config: Config, encoder: Encoder) -> Path | None:
@@ -141,94 +154,56 @@ def _file(config: Config, encoder: Encoder) -> Path | None:
     return cache / "vectors" / f"{_hash(repr(about)).hex()[:16]}.sqlite"
 
 
-def _of_texts(encoder: Encoder, kept: Kept, samples: Texts) -> Vectors:
+def _of_texts(kept: Kept, samples: Texts) -> Table:
     texts = [text for row in zip(*samples.columns, strict=True) for text in row]
-    found = _all(encoder, kept, len(texts), lambda i: (_hash(texts[i]), lambda: texts[i]))
-    vectors = _stacked([*found.values()])
-    encoding = Encoding(encoder.weights, vectors.shape[1], (), "", samples.names)
+    vectors = _stacked([kept.vector(_hash(texts[i]), texts[i]) for i in _counted(texts, kept)])
     inputs = vectors.reshape(len(samples), -1)
     words: list[int | None] = [None] * inputs.shape[1]
     if (others := samples.others) is not None:
         inputs, words = torch.cat([others.tensors[0], inputs], 1), [*others.words, *words]
-    return Vectors(inputs, samples.targets, words, "texts", encoding)
+    table = Table(inputs, samples.targets, words)
+    table.encoding = Encoding(kept.encoder.weights, vectors.shape[1], (), "", samples.names)
+    return table
 
 
-def _of_folder(
-    encoder: Encoder, kept: Kept, folder: Folder, samples: Samples, transforms: str
-) -> Vectors:
+def _of_folder(kept: Kept, folder: Folder, samples: Samples, transforms: object) -> Encoded:
     """Encode image files; those that are known by their bytes need not be decoded."""
-
-    def read(index: int) -> torch.Tensor | None:
-        picture = _parts(samples, index)[0][0]
-        return None if folder.is_damaged(index) else picture  # then it is another one
-
-    def sample(index: int) -> tuple[bytes, Callable[[], Any]]:
-        return _hash(transforms, folder.content(index)), lambda: read(index)
-
-    found = _all(encoder, kept, len(samples), sample)
+    found = {}
+    for index in _counted(samples, kept):
+        key = _hash(repr(transforms), folder.content(index))
+        if (vector := kept.get(key)) is None:
+            picture = _parts(samples, index)[0][0]
+            if folder.is_damaged(index):  # then it is another one
+                continue
+            vector = kept.vector(key, picture)
+        found[index] = vector
     folder.are_whole(found)
-    targets = torch.tensor([folder.targets[index] for index in found])
-    return _vectors(encoder, samples, found, targets)
+    return _stacked([*found.values()]), torch.tensor([folder.targets[index] for index in found])
 
 
-def _of_tensors(encoder: Encoder, kept: Kept, samples: Samples) -> Vectors:
-    targets: list[torch.Tensor] = []
-
-    def sample(index: int) -> tuple[bytes, Callable[[], Any]]:
+def _of_tensors(kept: Kept, samples: Samples) -> Encoded:
+    vectors, targets = [], []
+    for index in _counted(samples, kept):
         inputs, *target = _parts(samples, index)
-        targets.extend(target)
-        values = bytes_of(inputs).tobytes()
-        return _hash(f"{inputs.dtype} {tuple(inputs.shape)}", values), inputs[0].clone
-
-    found = _all(encoder, kept, len(samples), sample)
-    return _vectors(encoder, samples, found, torch.cat(targets) if targets else None)
+        key = _hash(f"{inputs.dtype} {tuple(inputs.shape)}", bytes_of(inputs).tobytes())
+        vectors.append(kept.vector(key, inputs[0].clone()))
+        targets += target
+    return _stacked(vectors), torch.cat(targets) if targets else None
 
 
-def _vectors(
-    encoder: Encoder, samples: Samples, found: dict[int, torch.Tensor], targets: torch.Tensor | None
-) -> Vectors:
-    """Return the vectors of samples whose inputs are tensors."""
-    first = _parts(samples, 0)[0][0]
-    inputs, dtype = _stacked([*found.values()]), dtype_name(first)
-    encoding = Encoding(encoder.weights, inputs.shape[1], tuple(first.shape), dtype, ())
-    kind = Facts(0, encoding.shape, dtype).input_kind
-    assert kind is not None
-    return Vectors(inputs, targets, [None] * encoding.size, kind, encoding)
-
-
-def _all(
-    encoder: Encoder,
-    kept: Kept,
-    count: int,
-    sample: Callable[[int], tuple[bytes, Callable[[], Any]]],
-) -> dict[int, torch.Tensor]:
-    """Return the vectors of some inputs by position, and show how far it is.
-
-    Args:
-        encoder: makes those that are not kept.
-        kept: has the others, and gets the new ones.
-        count: the number of inputs.
-        sample: returns the hash of the input at a position, and what reads it. If this returns
-            None, it is left out.
-    """
-    found: dict[int, torch.Tensor] = {}
-    places: Any = range(count)
+def _counted(inputs: Sized, kept: Kept) -> Iterator[int]:
+    """Yield the positions of some inputs; now and then, say how far it is and write the vectors."""
+    places: Any = range(count := len(inputs))
     if count > 1 and sys.stderr.isatty():
         places = track(places, "encoding", console=Console(stderr=True), transient=True)
     told, before = time.monotonic(), 0
     for place in places:
-        key, read = sample(place)
-        vector = kept.get(key)
-        if vector is None and (one := read()) is not None:
-            kept.add(key, vector := encoder(one))
-        if vector is not None:
-            found[place] = vector
+        yield place
         if (now := time.monotonic()) - told > REPORT_S:
             kept.write()
             left = duration((now - told) * (count - place - 1) / (place + 1 - before))
             log.info("encoded %d of %d samples; %s left", place + 1, count, left)
             told, before = now, place + 1
-    return found
 
 
 def _stacked(vectors: Sequence[torch.Tensor]) -> torch.Tensor:
