@@ -20,8 +20,8 @@ from hierfl.loader import folders
 
 log = logging.getLogger(__name__)
 
-POLL_S, TOLD_S = 0.1, 10.0
-"""Seconds between two looks at a lock, and until it is said for what a process waits."""
+POLL_S, TOLD_AFTER = 0.1, 100
+"""Seconds between two looks at a lock, and the looks until it is said for what a process waits."""
 
 _called: set[str] = set()
 """What this process has called."""
@@ -37,49 +37,37 @@ def one_goes_first(what: str) -> Iterator[None]:
     Args:
         what: the user's code that the block calls. It is the same if the folder is the same, too.
     """
-    if what in _called:
-        yield
-        return
     name = hashlib.sha256(f"{folders()[0]}\0{what}".encode()).hexdigest()[:16]
-    with ExitStack() as until_exit:  # the first process keeps the second lock as long as it lives
-        with ExitStack() as meanwhile:
-            turn = _open(f"{name}.turn", meanwhile)
-            if _wait(turn, what) and _locked(_open(f"{name}.done", until_exit)):
-                yield
-                _called.add(what)
-                until_exit.pop_all()
-                return
+    with ExitStack() as turn, ExitStack() as done:
+        has_turn = what not in _called and _lock(f"{name}.turn", turn, waits_for=what)
+        is_first = has_turn and _lock(f"{name}.done", done)
+        if not is_first:
+            turn.close()
         yield
         _called.add(what)
+        if is_first:
+            done.pop_all()  # it keeps this lock as long as it lives
 
 
-def _open(name: str, stack: ExitStack) -> int:
-    """Open a lock file until a stack ends; return -1 if that is not possible."""
+def _lock(name: str, stack: ExitStack, waits_for: str = "") -> bool:
+    """Lock a file until a stack ends; return False if another process has it, or none can.
+
+    With `waits_for`, the code that the other process calls, it waits until the file is free.
+    """
     if (cache := writable_cache()) is None:
-        return -1
+        return False
     try:
         (cache / ".first").mkdir(exist_ok=True)
         handle = os.open(cache / ".first" / name, os.O_RDWR | os.O_CREAT, 0o600)
+        stack.callback(os.close, handle)
+        looks = 0
+        while not (is_locked := lock_descriptor(handle, blocking=False)) and waits_for:
+            looks += 1
+            if looks == TOLD_AFTER:
+                log.warning(
+                    "waiting for another process of this machine, which calls %s first", waits_for
+                )
+            time.sleep(POLL_S)
     except OSError:
-        return -1
-    stack.callback(os.close, handle)
-    return handle
-
-
-def _locked(handle: int) -> bool | None:
-    """Take a lock; return False if another process has it, and None if there are no locks."""
-    try:
-        return bool(lock_descriptor(handle, blocking=False)) if handle >= 0 else None
-    except OSError:
-        return None
-
-
-def _wait(turn: int, what: str) -> bool:
-    """Wait until no other process is the first; return whether there are locks."""
-    begin, told = time.monotonic(), False
-    while (locked := _locked(turn)) is False:
-        if not told and time.monotonic() - begin > TOLD_S:
-            told = True
-            log.warning("waiting for another process of this machine, which calls %s first", what)
-        time.sleep(POLL_S)
-    return locked is True
+        return False
+    return is_locked
