@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import zipfile
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,12 +15,13 @@ from unicodedata import normalize
 from hierfl.config import CLOUD
 from hierfl.config.data_section import Csv, Images, Npz, TextFiles
 from hierfl.config.types import NAME_PATTERN
-from hierfl.errors import ConfigError, DataError
+from hierfl.errors import ConfigError
 from hierfl.learning.cells import codes_in, is_missing, label, value_of
 from hierfl.learning.pictures import FILES, OF_PHONES
 from hierfl.learning.readers.dialect import places_of
 from hierfl.learning.readers.files import files_below, visible
 from hierfl.learning.readers.images import PARTS
+from hierfl.learning.readers.npz import arrays_in
 from hierfl.learning.readers.records import (
     CsvFile,
     have_words,
@@ -154,7 +154,8 @@ def detect(root: Path, pattern: str = "") -> Found | None:
         if tests and columns.label not in CsvFile(tests[0], Csv()).names:
             keys["test"] = None  # in competitions, only the organizers know the labels
     elif kind == "npz":
-        keys |= _arrays(files[0])
+        arrays = iter(arrays_in(files[0]))  # the largest, and the next one
+        keys |= {"inputs": next(arrays, "x"), "target": next(arrays, None)}
     usual = dict(READERS[kind]())
     return Found(
         root, devices, kind, {key: name for key, name in keys.items() if name != usual[key]},
@@ -298,14 +299,3 @@ def _runs(cells: Sequence[str]) -> bool:
     """Return whether numbers only grow, or only fall."""
     known = [value for value in map(value_of, cells) if value is not None]
     return known in (sorted(known), sorted(known, reverse=True)) and len({*known}) > 1
-
-
-def _arrays(file: Path) -> dict[str, str | None]:
-    """Return which arrays have the inputs and the targets: the largest, and the next one."""
-    try:
-        with zipfile.ZipFile(file) as archive:
-            members = sorted(archive.infolist(), key=lambda member: -member.file_size)
-    except (OSError, zipfile.BadZipFile) as error:
-        raise DataError(f"{file}: {error}", "It is damaged.") from error
-    names = [member.filename.removesuffix(".npy") for member in members]
-    return {"inputs": names[0], "target": names[1] if len(names) > 1 else None}

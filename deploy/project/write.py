@@ -23,6 +23,7 @@ from hierfl.encoding import shell_path
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data import Targets
 from hierfl.learning.readers.table import read_csv
+from hierfl.units import join_names
 
 TASKS = {
     "csv": ("classification", "regression", "reconstruction"),
@@ -288,7 +289,8 @@ def _reader(data: Found, task: str, notes: list[str], encodes: bool) -> dict[str
     columns, left_out = data.columns, dict(data.columns.left_out)
     target = None
     if task == "classification" and (target := columns.label):
-        notes.append(f"`{target}` is the label, with {_listed(columns.classes[target])}.")
+        classes = join_names(columns.classes[target], 6)
+        notes.append(f"`{target}` is the label, with the classes {classes}.")
     elif task == "regression":
         numbers = [name for name in columns.features if name not in columns.classes]
         target = next((name for name in VALUES if name in columns.features), [None, *numbers][-1])
@@ -312,11 +314,6 @@ def _reader(data: Found, task: str, notes: list[str], encodes: bool) -> dict[str
         notes += [f"`{name}` is left out: {reason}." for name, reason in left_out.items()]
     notes.append("Rows with missing values are left out; `missing: linear` fills them in instead.")
     return {**keys, "missing": "drop"}
-
-
-def _listed(words: Sequence[str]) -> str:
-    shown = ", ".join(words[:6])
-    return f"the classes {shown}" + (f" and {len(words) - 6} more" if len(words) > 6 else "")
 
 
 def _model(data: Found | str, task: str) -> Any:

@@ -154,8 +154,8 @@ def first_of(unread: Mapping[str, str]) -> str:
 
 def halves(
     root: Path, files: str, test: str | None, damage: Damage = emptiness
-) -> tuple[list[Path], list[Path]]:
-    """Return the files for training, and those for evaluation, without those that are damaged.
+) -> list[list[Path]]:
+    """Return the files for training, and those for evaluation if any, without damaged ones.
 
     If all are, they are returned, so that the reader says why it cannot read them.
 
@@ -170,5 +170,4 @@ def halves(
     """
     held_out = [] if test is None else files_of(root, test)
     both = files_of(root, files, held_out), held_out
-    train, held_out = ([file for file in half if not damage(file)] or half for half in both)
-    return train, held_out
+    return [[file for file in half if not damage(file)] or half for half in both if half]

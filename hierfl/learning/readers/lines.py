@@ -22,7 +22,7 @@ def read_lines(keys: TextFiles, root: Path, targets: Targets) -> Data:
     Raises:
         DataError: if there are no such files, or if one is in no folder of a class.
     """
-    parts = [files for files in halves(root, keys.files, keys.test) if files]
+    parts = halves(root, keys.files, keys.test)
     files = [file for part in parts for file in part]
     if targets != "none" and (loose := [file for file in files if file.parent == root]):
         raise DataError(

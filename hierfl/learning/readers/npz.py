@@ -31,7 +31,7 @@ def read_npz(keys: Npz, root: Path) -> Data:
         DataError: if a file or an array is missing or invalid.
     """
     names = (keys.inputs, keys.target) if keys.target else (keys.inputs,)
-    found = [files for files in halves(root, keys.files, keys.test, damage) if files]
+    found = halves(root, keys.files, keys.test, damage)
     parts = [[_arrays(file, names) for file in files] for files in found]
     labels = None
     if keys.target and any(arrays[1].dtype.kind == "U" for half in parts for arrays in half):
@@ -61,13 +61,14 @@ def _needs_float64(inputs: Array) -> bool:
 
 
 def arrays_in(file: Path) -> Sequence[str]:
-    """Return the names of the arrays in a file.
+    """Return the names of the arrays in a file, the largest first.
 
     Raises:
         DataError: if it is no npz file.
     """
     with _opened(file) as archive:
-        return [*_members(archive)]
+        members = _members(archive)
+    return sorted(members, key=lambda name: -members[name].file_size)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import copy
 from pathlib import Path
 
 import numpy as np
@@ -10,6 +11,7 @@ import numpy.typing as npt
 import torch
 
 from hierfl.errors import DataError
+from hierfl.learning.partition import Indices
 from hierfl.learning.samples import Batch, Samples, narrow
 
 Array = npt.NDArray[np.generic]
@@ -21,7 +23,6 @@ class Rows(Samples):
     Args:
         parts: the arrays of each file, with a row per sample.
         files: the file of each part.
-        indices: the rows that are used, int64 [n]; None: all.
         exact: whether inputs of float64 are not converted to float32.
 
     Raises:
@@ -29,23 +30,16 @@ class Rows(Samples):
     """
 
     def __init__(
-        self,
-        parts: Sequence[tuple[Array, ...]],
-        files: Sequence[Path],
-        indices: torch.Tensor | None = None,
-        exact: bool = False,
+        self, parts: Sequence[tuple[Array, ...]], files: Sequence[Path], exact: bool = False
     ) -> None:
-        self._exact = exact
-        self._parts = parts
-        self._files = files
         _check_rows(parts, files)
+        self._parts, self._files, self._exact = parts, files, exact
         self._kinds = [
             np.result_type(*(array.dtype for array in arrays))
             for arrays in zip(*parts, strict=True)
         ]
-        self._ends = np.cumsum([len(part[0]) for part in parts])
-        total = int(self._ends[-1]) if len(parts) else 0
-        self._indices = torch.arange(total) if indices is None else indices
+        self._starts = np.cumsum([0, *(len(part[0]) for part in parts)])
+        self._indices = torch.arange(int(self._starts[-1]))
 
     def __len__(self) -> int:
         """Return the number of rows."""
@@ -53,33 +47,31 @@ class Rows(Samples):
 
     def batch(self, where: torch.Tensor | slice) -> Batch:
         """Return some rows as (inputs, targets), or the inputs alone without targets."""
-        rows = self._indices[where].numpy()
-        file = np.searchsorted(self._ends, rows, side="right")
-        order = np.argsort(file, kind="stable")
-        pieces = []
-        for number in np.unique(file):
-            of_file = rows[order][file[order] == number]
-            first = int(self._ends[number]) - len(self._parts[number][0])
-            pieces.append([array[of_file - first] for array in self._parts[number]])
-        back = torch.from_numpy(np.argsort(order, kind="stable"))
-        leaves = [
-            torch.from_numpy(np.concatenate(arrays, dtype=kind))[back]
-            for arrays, kind in zip(zip(*pieces, strict=True), self._kinds, strict=True)
-        ]
-        leaves = [
-            leaf if self._exact and not place else narrow(leaf) for place, leaf in enumerate(leaves)
-        ]
+        files, rows = self._places(where)
+        leaves = []
+        for place, kind in enumerate(self._kinds):
+            values = np.empty((len(rows), *self._parts[0][place].shape[1:]), kind)
+            for file in np.unique(files):
+                values[files == file] = self._parts[file][place][rows[files == file]]
+            leaf = torch.from_numpy(values)
+            leaves.append(leaf if self._exact and not place else narrow(leaf))
         return tuple(leaves) if len(leaves) > 1 else leaves[0]
 
     def take(self, indices: torch.Tensor) -> Rows:
         """Return a subset of the rows, which are not copied."""
-        return Rows(self._parts, self._files, self._indices[indices], self._exact)
+        some = copy(self)
+        some._indices = self._indices[indices]
+        return some
 
     def name_of(self, index: int) -> str:
-        row = int(self._indices[index])
-        number = int(np.searchsorted(self._ends, row, side="right"))
-        first = int(self._ends[number]) - len(self._parts[number][0])
-        return f"row {row - first} of {self._files[number]}"
+        (file,), (row,) = self._places(slice(index, index + 1))
+        return f"row {row} of {self._files[file]}"
+
+    def _places(self, where: torch.Tensor | slice) -> tuple[Indices, Indices]:
+        """Return the numbers of the files that have some samples, and their rows there."""
+        rows = self._indices[where].numpy()
+        files = np.searchsorted(self._starts, rows, side="right") - 1
+        return files, rows - self._starts[files]
 
 
 def _check_rows(parts: Sequence[tuple[Array, ...]], files: Sequence[Path]) -> None:

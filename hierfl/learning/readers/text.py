@@ -33,51 +33,43 @@ def read_text(keys: TextFiles, root: Path) -> Data:
     Raises:
         DataError: if there are no such files, or if all are too short.
     """
-    found = [_rows(files, keys.length) for files in halves(root, keys.files, keys.test) if files]
+    found = [_rows(files, keys.length) for files in halves(root, keys.files, keys.test)]
     if not all(map(len, found)):
         raise DataError(f"{root}: no file like {keys.files} has {keys.length} bytes")
     return Data(*found)
 
 
 def _rows(files: Sequence[Path], length: int) -> Rows:
-    small: list[Array] = []
-    parts: list[tuple[Array, ...]] = []
-    named: list[Path] = []
+    """Return the pieces of some files; those of small ones are joined."""
+    small: list[Array] = [np.zeros((0, length), np.uint8)]
+    large: dict[Path, tuple[Array]] = {}
     for file in files:
         try:
-            pieces = _pieces(file, length)
+            text = _text(file)
         except (OSError, ValueError) as error:
             raise DataError(f"{file}: {error}") from error
-        if pieces.size >= MIN_MAPPED:
-            parts.append((pieces,))
-            named.append(file)
-        elif len(pieces):
+        pieces = text[: len(text) // length * length].reshape(-1, length)
+        if len(text) < MIN_MAPPED:
             small.append(pieces)
-    if small:
-        parts.insert(0, (np.concatenate(small),))
-        named.insert(0, files[0])
-    return Rows(parts, named)
+        else:
+            large[file] = (pieces,)
+    return Rows([(np.concatenate(small),), *large.values()], [files[0], *large])
 
 
-def _pieces(file: Path, length: int) -> Array:
-    """Return the pieces of a file's text in UTF-8, uint8 [n, length].
+def _text(file: Path) -> Array:
+    """Return a file's text in UTF-8, uint8 [n].
 
     Text that is neither UTF-8 nor UTF-16 is not converted, because its encoding is not known.
     """
     with file.open("rb") as stream:
         start = stream.read(_START)
-    text: Array
     if (encoding := encoding_of(start)) != "utf-8-sig":
-        text = np.frombuffer(file.read_bytes().decode(encoding).encode(), np.uint8)
-        return text[: len(text) // length * length].reshape(-1, length)
+        return np.frombuffer(file.read_bytes().decode(encoding).encode(), np.uint8)
     try:
         codecs.getincrementaldecoder("utf-8")().decode(start)
     except UnicodeDecodeError:
         log.warning("%s is not UTF-8 text; the model learns from its bytes as they are", file)
     mark = len(codecs.BOM_UTF8) * start.startswith(codecs.BOM_UTF8)
-    size = (file.stat().st_size - mark) // length * length
-    if size < MIN_MAPPED:
-        text = np.fromfile(file, np.uint8, size, offset=mark)
-    else:
-        text = np.memmap(file, np.uint8, "r", mark, (size,))
-    return text.reshape(-1, length)
+    if file.stat().st_size - mark < MIN_MAPPED:
+        return np.fromfile(file, np.uint8, offset=mark)
+    return np.memmap(file, np.uint8, "r", mark)
