@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -16,13 +17,16 @@ from hierfl.learning.data import Data, Node, Targets
 from hierfl.learning.idx import read_idx
 from hierfl.learning.prepare import Standard
 from hierfl.learning.readers import read
-from hierfl.learning.sources import IDX_STEMS, SOURCES, Source, find, idx_file
+from hierfl.learning.sources import SOURCES, Source, find
 from hierfl.learning.torch_compat import import_torchvision
 from hierfl.learning.user_code import call_own, is_own, not_built_in
 
 _KEY = "data.dataset"
 
 _DIGITS = Path("datasets", "data", "digits.csv.gz")
+
+Arrays = tuple[npt.NDArray[np.uint8], npt.NDArray[np.integer]]
+"""Images [n, channels, height, width] and their classes, for training or for tests."""
 
 
 def load_named(config: Config, node: Node, targets: Targets) -> Data:
@@ -73,7 +77,12 @@ def load_dataset(name: str, root: Path | None = None) -> Data:
   torchvision.datasets.{source.torchvision}(ROOT, download=True), then --set data.root=ROOT{debian}
 or use one that needs no download: --set data.dataset=digits""",
         )
-    return _idx(source, folder) if source.idx else _cifar10(source, folder)
+    mean, std = (torch.tensor(c).mul(255).view(-1, 1, 1) for c in (source.mean, source.std))
+    halves = [
+        (torch.from_numpy(np.ascontiguousarray(images)), torch.from_numpy(labels.astype(np.int64)))
+        for images, labels in (_idx if source.idx else _cifar10)(source, folder)
+    ]
+    return Data(*halves, standard=Standard(mean, std))
 
 
 def is_here(name: str, root: Path | None = None) -> bool:
@@ -94,35 +103,19 @@ def known_source(name: str) -> Source:
     raise not_built_in(_KEY, "data set", name, [*SOURCES, "digits"], "my_package.data:load")
 
 
-def _idx(source: Source, folder: Path) -> Data:
-    files = [idx_file(folder, stem) or folder / stem for stem in IDX_STEMS]
-    train_images, train_labels, test_images, test_labels = map(read_idx, files)
-    return _images(
-        source, (train_images[:, None], train_labels), (test_images[:, None], test_labels)
-    )
+def _idx(source: Source, folder: Path) -> Iterator[Arrays]:
+    train_images, train_labels, test_images, test_labels = map(read_idx, source.files(folder))
+    yield train_images[:, None], train_labels
+    yield test_images[:, None], test_labels
 
 
-def _cifar10(source: Source, folder: Path) -> Data:
-    dataset = import_torchvision().datasets.CIFAR10
-    try:
-        halves = [dataset(folder, train=train) for train in (True, False)]
-    except (RuntimeError, OSError) as error:
-        raise DataError(f"{folder}: {error}", f"hierfl data get {source.name}") from error
-    train, test = ((h.data.transpose(0, 3, 1, 2), np.array(h.targets)) for h in halves)
-    return _images(source, train, test)
-
-
-Arrays = tuple[npt.NDArray[np.uint8], npt.NDArray[np.integer]]
-
-
-def _images(source: Source, train: Arrays, test: Arrays) -> Data:
-    """Return the data of ten classes of byte images, with the constants for standardizing."""
-    mean, std = (torch.tensor(c).mul(255).view(-1, 1, 1) for c in (source.mean, source.std))
-    halves = [
-        (torch.from_numpy(np.ascontiguousarray(images)), torch.from_numpy(labels.astype(np.int64)))
-        for images, labels in (train, test)
-    ]
-    return Data(*halves, standard=Standard(mean, std))
+def _cifar10(source: Source, folder: Path) -> Iterator[Arrays]:
+    for train in (True, False):
+        try:
+            half = import_torchvision().datasets.CIFAR10(folder, train=train)
+        except (RuntimeError, OSError) as error:
+            raise DataError(f"{folder}: {error}", f"hierfl data get {source.name}") from error
+        yield half.data.transpose(0, 3, 1, 2), np.array(half.targets)
 
 
 def _digits() -> Data:

@@ -10,14 +10,13 @@ import tempfile
 import threading
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 from hierfl.errors import DataError
 from hierfl.learning.datasets import known_source, load_dataset
-from hierfl.learning.sources import IDX_STEMS, Source, cache, find
+from hierfl.learning.sources import Source, cache, find
 from hierfl.learning.torch_compat import import_torchvision
 
 Report = Callable[[str], None]
@@ -67,8 +66,9 @@ def obtain(name: str, root: Path | None, report: Report) -> Path:
     for label, method in methods.items():
         report(f"{name}: trying {label}")
         try:
-            with _temporary(target) as folder:
-                _move(source, method(source, folder), target)
+            target.parent.mkdir(parents=True, exist_ok=True)  # files are renamed within it
+            with tempfile.TemporaryDirectory(dir=target.parent, prefix=".fetch-") as folder:
+                _move(source, method(source, Path(folder)), target)
         except (DataError, OSError, RuntimeError) as error:
             reason = " ".join(str(error).split())[:200]
             report(f"  {reason}")
@@ -91,14 +91,6 @@ def _hint(source: Source, target: Path) -> str:
     return "\n".join(line for line in lines if line)
 
 
-@contextmanager
-def _temporary(target: Path) -> Iterator[Path]:
-    """Yield a temporary folder on the target's file system, so that files can be renamed."""
-    target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".fetch-") as folder:
-        yield Path(folder)
-
-
 def _move(source: Source, fetched: Path, target: Path) -> None:
     """Check the files of a data set, and move them to the target folder.
 
@@ -106,15 +98,11 @@ def _move(source: Source, fetched: Path, target: Path) -> None:
     recognized as present.
     """
     load_dataset(source.name, fetched)
-    if source.idx:
-        forms = [(f"{stem}.gz", stem) for stem in IDX_STEMS]
-        names = [next(name for name in form if (fetched / name).exists()) for form in forms]
-    else:
-        batches = fetched / "cifar-10-batches-py"
-        names = [f"{batches.name}/{file.name}" for file in batches.iterdir()]
-    for name in names:
-        (target / name).parent.mkdir(parents=True, exist_ok=True)
-        os.replace(fetched / name, target / name)
+    for plain in source.files(fetched):
+        file = packed if (packed := plain.with_suffix(".gz")).exists() else plain
+        place = target / file.relative_to(fetched)
+        place.parent.mkdir(parents=True, exist_ok=True)
+        os.replace(file, place)
 
 
 def _copy(found: Path, source: Source, folder: Path) -> Path:
@@ -136,7 +124,7 @@ def _torchvision(source: Source, folder: Path) -> Path:
         dataset(folder, download=True)
     finally:
         socket.setdefaulttimeout(before)
-    return folder / source.torchvision / "raw" if source.idx else folder
+    return source.of_torchvision(folder)
 
 
 def _answers(url: str) -> bool:

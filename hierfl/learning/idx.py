@@ -21,6 +21,8 @@ from hierfl.errors import DataError
 from hierfl.learning.sources import cache
 from hierfl.process.replace_file import move
 
+_AGAIN = "remove it, then run `hierfl data get`"
+
 _CHUNK = 1 << 20
 
 _LARGE = 1 << 20
@@ -41,7 +43,7 @@ def read_idx(path: Path) -> npt.NDArray[np.uint8]:
             return _mapped(path)
         return _read(path)
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{path}: {error}", "remove it, then run `hierfl data get`") from error
+        raise DataError(f"{path}: {error}", _AGAIN) from error
 
 
 def _mapped(path: Path) -> npt.NDArray[np.uint8]:
@@ -81,7 +83,7 @@ def _parse(file: IO[bytes], path: Path) -> npt.NDArray[np.uint8]:
         raise DataError(f"{path}: not an IDX file of bytes (it begins with {magic.hex() or '-'})")
     shape = np.frombuffer(file.read(4 * magic[3]), ">u4")
     if shape.size < magic[3]:
-        raise DataError(f"{path}: incomplete header", "remove it, then run `hierfl data get`")
+        raise DataError(f"{path}: incomplete header", _AGAIN)
     size = int(shape.prod(dtype=np.uint64))
     if size > 1 << 32:
         raise DataError(f"{path}: its header states a size of {size} bytes")
@@ -92,7 +94,5 @@ def _parse(file: IO[bytes], path: Path) -> npt.NDArray[np.uint8]:
         filled += len(block)
     if filled < size or file.read(1):
         found = f"{filled} bytes" if filled < size else "more"
-        raise DataError(
-            f"{path}: {size} bytes expected, {found} found", "remove it, then run `hierfl data get`"
-        )
+        raise DataError(f"{path}: {size} bytes expected, {found} found", _AGAIN)
     return values.reshape(tuple(int(n) for n in shape))

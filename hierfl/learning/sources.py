@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +34,18 @@ class Source:
     idx: bool
     mean: tuple[float, ...]
     std: tuple[float, ...]
+
+    def files(self, folder: Path) -> list[Path]:
+        """Return its files in a folder, where IDX may be compressed; [] if some are missing."""
+        if not self.idx:
+            return [*folder.glob("cifar-10-batches-py/*")]
+        plain = (folder / stem for stem in IDX_STEMS)
+        files = [file if file.is_file() else file.with_suffix(".gz") for file in plain]
+        return files if all(file.is_file() for file in files) else []
+
+    def of_torchvision(self, root: Path) -> Path:
+        """Return the folder into which torchvision downloads it, given its `root`."""
+        return root / self.torchvision / "raw" if self.idx else root
 
 
 SOURCES = {
@@ -85,38 +96,13 @@ def find(source: Source, root: Path | None) -> Path | None:
     subfolders of hierfl, Debian and torchvision are searched. `root` can also be the folder of the
     data set itself.
     """
-    return next((f for f in _folders(source, root) if is_whole(source, f)), None)
-
-
-def _folders(source: Source, root: Path | None) -> Iterator[Path]:
-    environment = os.environ.get("HIERFL_DATA")
-    usual = [Path(environment)] if environment else []
-    usual += [cache(), SYSTEM]
-    if root is not None:
-        usual.insert(0, root)
-        yield root
-    for place in usual:
-        yield place / source.name
-        yield place / source.torchvision / "raw" if source.idx else place
-
-
-def is_whole(source: Source, folder: Path) -> bool:
-    """Return whether a folder has all files of a data set."""
-    if source.idx:
-        return all(idx_file(folder, stem) is not None for stem in IDX_STEMS)
-    return (folder / "cifar-10-batches-py").is_dir()
-
-
-def idx_file(folder: Path, stem: str) -> Path | None:
-    """Return the path of a plain or compressed IDX file, or None."""
-    files = (folder / stem, folder / f"{stem}.gz")
-    return next((file for file in files if file.is_file()), None)
+    named = os.environ.get("HIERFL_DATA")
+    folders = [root] if root else []
+    for place in filter(None, (root, Path(named) if named else None, cache(), SYSTEM)):
+        folders += [place / source.name, source.of_torchvision(place)]
+    return next(filter(source.files, folders), None)
 
 
 def bytes_of(source: Source, folder: Path) -> int:
     """Return the size of a data set's files in bytes."""
-    if source.idx:
-        files = [idx_file(folder, stem) for stem in IDX_STEMS]
-    else:
-        files = [*(folder / "cifar-10-batches-py").iterdir()]
-    return sum(file.stat().st_size for file in files if file is not None)
+    return sum(file.stat().st_size for file in source.files(folder))
