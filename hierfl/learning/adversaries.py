@@ -11,19 +11,18 @@ from hierfl.numerics.accelerator import move_beside
 class SignFlip(Trainer):
     """Returns negated gradients; so everything that the algorithm computes from them is negated."""
 
+    factor = -1
+
     def gradient(self, generator: np.random.Generator) -> float:
         loss = super().gradient(generator)
-        self.model.gradient *= np.float32(-1)
+        self.model.gradient *= np.float32(self.factor)
         return loss
 
 
 class Shout(SignFlip):
     """Returns negated gradients, multiplied by ten; so the scales of scaled signs are, too."""
 
-    def gradient(self, generator: np.random.Generator) -> float:
-        loss = super().gradient(generator)
-        self.model.gradient *= np.float32(10)
-        return loss
+    factor = -10
 
 
 class RandomVote(Trainer):

@@ -93,10 +93,8 @@ def check_metrics(
         ConfigError: if the task does not have it, or if its metrics are invalid.
         UserCodeError: if the user's code fails.
     """
-    few = torch.arange(
-        0, len(samples), -(-len(samples) // MOST_CHECKED)
-    )  # of all classes, if sorted
-    sums = metric_sums(task, model, samples.take(few))
+    step = -(-len(samples) // MOST_CHECKED)  # some of all classes, if they are sorted
+    sums = metric_sums(task, model, samples.take(torch.arange(0, len(samples), step)))
     figures = figures_of(task, sums)
     if evaluate.compares and evaluate.metric not in figures:
         known = ", ".join(figures)
@@ -182,7 +180,11 @@ def evaluates_at_devices(config: Config, test: Samples | None) -> bool:
         )
     if config.privacy is not None and test is None:  # devices must not send exact metrics
         if config.evaluate.compares:
-            raise no_evaluation_data(private=True)
+            raise ConfigError(
+                "evaluate",
+                "models must be compared, but privacy does not let devices send metrics",
+                "Put data into the cloud's data.root.",
+            )
         return False
     if not config.data.is_own:
         if test is None and (config.evaluate.compares or config.devices_evaluate):
@@ -198,18 +200,8 @@ def evaluates_at_devices(config: Config, test: Samples | None) -> bool:
     return at_devices
 
 
-def no_evaluation_data(private: bool = False) -> ConfigError:
-    """Return the error for a run that must compare models, but has no data for evaluation.
-
-    Args:
-        private: whether it has the section `privacy`.
-    """
-    if private:
-        return ConfigError(
-            "evaluate",
-            "models must be compared, but privacy does not let devices send metrics",
-            "Put data into the cloud's data.root.",
-        )
+def no_evaluation_data() -> ConfigError:
+    """Return the error for a run that must compare models, but has no data for evaluation."""
     return ConfigError(
         "evaluate",
         "models must be compared, but there are no data for their evaluation",

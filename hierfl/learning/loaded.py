@@ -35,7 +35,7 @@ from hierfl.learning.sources import FORMS
 from hierfl.learning.survey import class_counts, labels_of, number_by, parts_of, survey
 from hierfl.learning.task import Task
 from hierfl.learning.tasks import make_task
-from hierfl.learning.transforms import make_transform, transformed
+from hierfl.learning.transforms import transformed
 from hierfl.learning.user_code import UserCodeError, guard, is_own
 from hierfl.learning.vectors import encoded
 from hierfl.learning.zoo import TAKES
@@ -111,16 +111,18 @@ def load_data(config: Config, name: str = CLOUD) -> Loaded:
     task, node = make_task(config), node_of(config, name)
     if config.data.is_own and node.role == "cloud" and not _has_data(config, node):
         return Loaded(task, None, None, None, Data(None))
+    what = f"{config.task}.load" if is_own(config.task) else str(config.data.dataset)
+    where = f"{name}, {what}" if config.data.is_own else what
     try:
         with (
-            one_goes_first(f"load of {_what(config)}") if _calls_own(config) else nullcontext(),
+            one_goes_first(f"load of {what}") if is_own(what) else nullcontext(),
             drawing(config.seed % 2**63, user_code=True),
-            guard(_what(config)),
+            guard(what),
         ):
             data = task.load(node)
         if not isinstance(data, Data):
             raise DataError(f"load must return hierfl.Data, not {type(data).__name__}")
-        with guard(_what(config)):
+        with guard(what):
             folders = [half for half in (data.train, data.test) if isinstance(half, Folder)]
             for folder in folders:
                 folder.skips = True
@@ -137,9 +139,9 @@ def load_data(config: Config, name: str = CLOUD) -> Loaded:
             raise
         raise UserCodeError(error.message, f"{NO_FOLDER}, {node.root}, does not exist.") from error
     except DataError as error:
-        raise DataError(f"{_where(config, name)}: {error.message}", error.hint) from error
+        raise DataError(f"{where}: {error.message}", error.hint) from error
     except OSError as error:  # of a reader; those of the user's code are UserCodeErrors
-        raise DataError(f"{_where(config, name)}: {error}") from error
+        raise DataError(f"{where}: {error}") from error
 
 
 def load_all(config: Config) -> tuple[dict[str, Loaded], Facts]:
@@ -264,20 +266,6 @@ def _has_data(config: Config, node: Node) -> bool:
     return config.data.root is not None and node.root.is_dir()
 
 
-def _what(config: Config) -> str:
-    return f"{config.task}.load" if is_own(config.task) else str(config.data.dataset)
-
-
-def _calls_own(config: Config) -> bool:
-    """Return whether the user's code loads the data."""
-    return is_own(config.task) or is_own(config.data.dataset.name or "")
-
-
-def _where(config: Config, name: str) -> str:
-    what = _what(config)
-    return f"{name}, {what}" if config.data.is_own else what
-
-
 def _loaded(config: Config, task: Task, node: Node, data: Data) -> Loaded:
     """Convert the data to samples, compute the facts, and hold out samples for evaluation."""
     data = with_samples(config, data)
@@ -336,9 +324,7 @@ def _converted(config: Config, source: Samples, of_model: Facts | None) -> Sampl
     samples = source if config.data.encoder is None else with_texts(source)
     if not isinstance(samples, Texts):
         samples = _channels_first(config, samples)
-    if config.data.transforms:
-        key = "data.transforms"
-        samples = transformed(samples, make_transform(config.data.transforms, key), key)
+    samples = transformed(samples, config.data.transforms, "data.transforms")
     return samples if config.data.encoder is None else encoded(config, source, samples, of_model)
 
 

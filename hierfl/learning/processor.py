@@ -48,9 +48,7 @@ def moved(batch: Any, device: torch.device) -> Any:
     """Return a batch (any tree of tensors) on a processor."""
     if device.type == "cpu":
         return batch
-    leaves, spec = pytree.tree_flatten(batch)
-    there = [leaf.to(device) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves]
-    return pytree.tree_unflatten(there, spec)
+    return pytree.tree_map_only(torch.Tensor, lambda leaf: leaf.to(device), batch)
 
 
 class ProcessorVector(torch.Tensor):

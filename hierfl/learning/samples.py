@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from itertools import chain, pairwise
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import numpy.typing as npt
@@ -164,15 +164,12 @@ class Texts(Samples):
         """Return the number of samples."""
         return len(self.columns[0])
 
-    def batch(self, where: torch.Tensor | slice) -> Batch:
-        raise self._not_encoded()
-
-    def take(self, indices: torch.Tensor) -> Samples:
-        raise self._not_encoded()
-
-    def _not_encoded(self) -> DataError:
+    def batch(self, where: torch.Tensor | slice) -> NoReturn:
         first = self.columns[0][0]
-        return DataError(f"a sample has a str, {first!r:.80}, not a number", NEEDS_ENCODER)
+        raise DataError(f"a sample has a str, {first!r:.80}, not a number", NEEDS_ENCODER)
+
+    def take(self, indices: torch.Tensor) -> NoReturn:
+        self.batch(indices)
 
 
 class Windows(Samples):
@@ -272,10 +269,13 @@ class Read(Samples):
 
     def __init__(self, dataset: Dataset[Any], indices: torch.Tensor | None = None) -> None:
         assert isinstance(dataset, Sized)
-        self.dataset = dataset
+        self.dataset, self.name = dataset, type(dataset).__name__
         if indices is None:
-            with guard(f"{_what(dataset)}.__len__"):
-                indices = torch.arange(_length(dataset))
+            with guard(f"{self.name}.__len__"):
+                try:
+                    indices = torch.arange(len(dataset))
+                except (ValueError, TypeError) as error:  # negative or not an integer
+                    raise DataError(f"{self.name}: {error}") from error
         self.indices = indices
 
     def __len__(self) -> int:
@@ -285,7 +285,7 @@ class Read(Samples):
     def batch(self, where: torch.Tensor | slice) -> Batch:
         numbers = self.indices[where].tolist()
         if hasattr(self.dataset, "__getitems__"):
-            with guard(f"{_what(self.dataset)}.__getitems__"):
+            with guard(f"{self.name}.__getitems__"):
                 items = self.dataset.__getitems__(numbers)
         else:
             items = []
@@ -295,7 +295,7 @@ class Read(Samples):
             except (HierflError, KeyboardInterrupt):
                 raise
             except BaseException as error:
-                raise failure(error, f"sample {number} of {_what(self.dataset)}") or error from None
+                raise failure(error, f"sample {number} of {self.name}") or error from None
         return pytree.tree_map_only(torch.Tensor, narrow, _collated(items))
 
     def take(self, indices: torch.Tensor) -> Read:
@@ -304,17 +304,6 @@ class Read(Samples):
 
     def name_of(self, index: int) -> str:
         return f"sample {int(self.indices[index])}"
-
-
-def _what(dataset: object) -> str:
-    return type(dataset).__name__
-
-
-def _length(dataset: Sized) -> int:
-    try:
-        return len(dataset)
-    except (ValueError, TypeError) as error:  # negative or not an integer
-        raise DataError(f"{_what(dataset)}: {error}") from error
 
 
 def _collated(items: list[Any]) -> Batch:
@@ -414,7 +403,7 @@ def with_texts(samples: Samples) -> Samples:
     if not isinstance(samples, Read) or not len(samples):
         return samples
     dataset = samples.dataset
-    with guard(_what(dataset)), drawing(0, user_code=True):
+    with guard(samples.name), drawing(0, user_code=True):
         if isinstance(first := dataset[0], str):
             return Texts([[dataset[i] for i in range(len(samples))]])
         if not isinstance(_first(first), str) or len(first) != 2:

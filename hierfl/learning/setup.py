@@ -42,7 +42,7 @@ from hierfl.learning.survey import IGNORED, labels_of, number_by
 from hierfl.learning.task import Task
 from hierfl.learning.tasks import Classification, Segmentation, make_task
 from hierfl.learning.trainer import Trainer
-from hierfl.learning.transforms import make_transform, transformed
+from hierfl.learning.transforms import transformed
 from hierfl.learning.user_code import guard, is_own, reporting_once
 from hierfl.protocol.facts import Facts, merge
 from hierfl.secure import fewest_ballots
@@ -241,9 +241,7 @@ def make_trainer(
         samples = samples.take(torch.from_numpy(shares[name]))
         test = _of_classes(data.test, samples) if config.devices_evaluate and data.test else None
         data = replace(data, test=test)
-    if config.data.augment:
-        key = "data.augment"
-        samples = transformed(samples, make_transform(config.data.augment, key), key)
+    samples = transformed(samples, config.data.augment, "data.augment")
     fault = next((ADVERSARIES[kind] for kind, names in config.faults if name in names), None)
     model, samples = model_for(config, data.task, facts), prepared(config, data, samples, facts)
     if config.is_noisy and fault is None:

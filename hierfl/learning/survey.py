@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -143,7 +144,6 @@ class _Inspection:
     inputs: Moments | None = None
     targets: Moments | None = None
     labels: set[int] | None = None
-    seen: bool = False
     extent: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
 
     def read(self, samples: Samples) -> None:
@@ -175,12 +175,11 @@ class _Inspection:
                 "A sample must be (input, target); without targets, use task: reconstruction."
                 + (f"\n{PAIR}" if self.data.test is not None else ""),
             )
-        self.seen = True
 
     def _add_inputs(self, inputs: torch.Tensor, samples: Samples, start: int) -> None:
         shape, dtype = tuple(inputs.shape[1:]), str(inputs.dtype).removeprefix("torch.")
         dtype = "float32" if dtype == "float64" else dtype  # what the model receives
-        if self.seen and (shape, dtype) != (self.shape, self.dtype):
+        if self.dtype and (shape, dtype) != (self.shape, self.dtype):
             before = f"{self.dtype} {self.shape}"
             raise DataError(
                 f"inputs are {dtype} {shape} from sample {start} on, but {before} before"
@@ -190,10 +189,10 @@ class _Inspection:
             raise DataError(f"inputs are empty: their shape is {shape}")
         if inputs.is_floating_point():
             self._refuse_not_finite(inputs, samples, start)
-        elif self._are_tokens(shape, dtype):
-            highest = int(inputs.max()) if inputs.numel() else 0
-            self.highest = max(highest, self.highest or 0)
-        if self.moments and inputs.numel() and not inputs.is_complex():
+        elif not self.moments and (dtype == "int64" or (dtype == "uint8" and len(shape) < 2)):
+            # Integers that are not standardized are tokens.
+            self.highest = max(int(inputs.max()), self.highest or 0)
+        if self.moments and not inputs.is_complex():
             found = Moments.of(features(inputs))
             self.inputs = found if self.inputs is None else self.inputs + found
 
@@ -220,10 +219,6 @@ class _Inspection:
         self.labels = (self.labels or set()) | ({*classes} - {IGNORED})
         if len(self.labels) > MAX_LABELS:
             raise DataError(f"targets have more than {MAX_LABELS} different values")
-
-    def _are_tokens(self, shape: tuple[int, ...], dtype: str) -> bool:
-        """Return whether the inputs are tokens: integers that are not standardized."""
-        return not self.moments and (dtype == "int64" or (dtype == "uint8" and len(shape) < 2))
 
     def _refuse_not_finite(self, inputs: torch.Tensor, samples: Samples, start: int) -> None:
         if torch.isfinite(inputs).all():
@@ -257,10 +252,10 @@ class _Inspection:
                 f"there are {len(names)} names of classes, but a target is {classes[-1]}"
             )
         labels: Any = classes if names is None else sorted({str(names[i]) for i in classes})
+        inputs, targets = _scaled(self.inputs, scale), _scaled(self.targets, scale)
         return Facts(
-            examples, self.shape, self.dtype if self.shape is not None else "",
-            columns, tuple(labels), self.highest, self.target_shape,
-            _scaled(self.inputs, scale), _scaled(self.targets, scale), categories,
+            examples, self.shape, self.dtype, columns, tuple(labels), self.highest,
+            self.target_shape, inputs, targets, categories,
         )  # fmt: skip
 
 
@@ -269,7 +264,7 @@ def _refuse_names(data: Data, shape: tuple[int, ...] | None) -> None:
     for what, names in (("labels", data.labels or ()), ("columns", data.columns)):
         if isinstance(names, str) or not all(isinstance(name, str) for name in names):
             raise DataError(f"{what} must be a list of strings, not {list(names)!r:.200}")
-        if twins := [name for name in names if names.count(name) > 1]:
+        if twins := [name for name, count in Counter(names).items() if count > 1]:
             raise DataError(f"{what} has {twins[0]!r} twice")
         if long := [name for name in names if len(name) > MAX_NAME_CHARS]:
             raise DataError(
@@ -331,11 +326,11 @@ def _classes(targets: torch.Tensor, samples: Samples | None = None, start: int =
         DataError: if they are not integers of at least 0, or `IGNORED` in a target of several.
     """
     if targets.is_floating_point():
-        wrong = targets != targets.round()  # also true for NaN
-        if not torch.isfinite(targets).all() or wrong.any():
+        wrong = (targets != targets.round()) | targets.isinf()  # also true for NaN
+        if wrong.any():
             raise DataError(
                 "targets must be classes, integers from 0; there is "
-                + _first(targets, wrong | ~torch.isfinite(targets), samples, start),
+                + _first(targets, wrong, samples, start),
                 "For real-valued targets, use task: regression.",
             )
     classes = targets.long()

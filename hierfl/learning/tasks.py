@@ -85,15 +85,14 @@ class Regression(Task):
         """Return the mean squared error of the standardized values."""
         inputs, values = batch
         mean, deviation = self._unit(values.device)
-        return functional.mse_loss(
-            _like(output_of(model, inputs), values), (values - mean) / deviation
-        )
+        outputs = output_of(model, inputs).reshape_as(values)  # [k, 1] and [k] are both accepted
+        return functional.mse_loss(outputs, (values - mean) / deviation)
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """Return the sums for `mse`, `mae` and `r2`, and the sum of the loss."""
         inputs, values = batch
         mean, deviation = self._unit(values.device)
-        outputs = _like(output_of(model, inputs), values)
+        outputs = output_of(model, inputs).reshape_as(values)
         expected = precise(values).reshape(len(values), -1)
         error = precise(outputs * deviation + mean).reshape(len(values), -1) - expected
         scaled = functional.mse_loss(outputs, (values - mean) / deviation)
@@ -150,12 +149,12 @@ class Reconstruction(Task):
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         """Return the mean squared error of the standardized inputs."""
         inputs = _inputs(batch)
-        return functional.mse_loss(_like(output_of(model, inputs), inputs), inputs)
+        return functional.mse_loss(output_of(model, inputs).reshape_as(inputs), inputs)
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """Return the sums of the squared errors, which are also the loss, and absolute errors."""
         inputs = _inputs(batch)
-        error = precise(_like(output_of(model, inputs), inputs) - inputs).flatten(1)
+        error = precise(output_of(model, inputs).reshape_as(inputs) - inputs).flatten(1)
         squared = error.square().mean(1).sum()
         return {
             "examples": len(inputs),
@@ -167,7 +166,7 @@ class Reconstruction(Task):
     def scores(self, model: nn.Module, batch: Batch) -> dict[str, torch.Tensor]:
         """Return each sample's mean squared error and, of tables, the column with the largest."""
         inputs, count = _inputs(batch), len(self.facts.columns)
-        errors = (_like(output_of(model, inputs), inputs) - inputs).square()
+        errors = (output_of(model, inputs).reshape_as(inputs) - inputs).square()
         scores = {"mse": errors.flatten(1).mean(1)}
         if count and inputs.shape[-1] == count:
             scores["column"] = (errors.sum(1) if errors.ndim == 3 else errors).argmax(-1)
@@ -328,8 +327,3 @@ def _inputs(batch: Batch) -> torch.Tensor:
     """Return the inputs of a batch with or without targets."""
     inputs: torch.Tensor = batch[0] if isinstance(batch, tuple | list) else batch
     return inputs
-
-
-def _like(outputs: torch.Tensor, expected: torch.Tensor) -> torch.Tensor:
-    """Return outputs in the shape of the targets; [k, 1] and [k] are both accepted."""
-    return outputs.reshape(expected.shape)

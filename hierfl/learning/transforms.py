@@ -21,7 +21,7 @@ Transform = Callable[[Any], Any]
 """Maps an image, or an image and its mask, to transformed ones."""
 
 
-def make_transform(specs: Sequence[Spec], key: str) -> Transform:
+def _composed(specs: Sequence[Spec], key: str) -> Transform:
     """Return a composition of transforms of `torchvision.transforms.v2`.
 
     Args:
@@ -57,9 +57,9 @@ def _value(value: Any) -> Any:
     return value
 
 
-def transformed(samples: Samples, transform: Transform, key: str) -> Read:
-    """Return samples whose inputs are transformed when a batch needs them."""
-    return Read(_Transformed(samples, transform, key))
+def transformed(samples: Samples, specs: Sequence[Spec], key: str) -> Samples:
+    """Return samples whose inputs are transformed when a batch needs them; see `_composed`."""
+    return Read(_Transformed(samples, _composed(specs, key), key)) if specs else samples
 
 
 class _Transformed(Dataset[Any]):
@@ -80,8 +80,11 @@ class _Transformed(Dataset[Any]):
         inputs, *rest = item if isinstance(item, tuple | list) else (item,)
         image = pytree.tree_leaves(inputs)[0]  # of several inputs, torchvision transforms the first
         try:
-            if rest and _is_mask(rest[0], image):
-                inputs, rest[0] = _with_mask(self._transform, inputs, rest[0])
+            if rest and _is_mask(rest[0], image):  # it moves with the image, and keeps its values
+                from torchvision.tv_tensors import Mask
+
+                inputs, mask = self._transform((inputs, Mask(rest[0])))
+                rest[0] = mask.as_subclass(torch.Tensor)
             else:
                 inputs = self._transform(inputs)
         except (TypeError, ValueError, RuntimeError) as error:
@@ -99,11 +102,3 @@ def _is_mask(target: Any, image: torch.Tensor) -> bool:
         and target.ndim >= 2
         and target.shape[-2:] == image.shape[-2:]
     )
-
-
-def _with_mask(transform: Transform, inputs: Any, mask: torch.Tensor) -> tuple[Any, torch.Tensor]:
-    """Transform an image and its mask in the same way; the mask's values do not change."""
-    from torchvision.tv_tensors import Mask
-
-    inputs, mask = transform((inputs, Mask(mask)))
-    return inputs, mask.as_subclass(torch.Tensor)

@@ -17,7 +17,7 @@ from hierfl.learning.readers.files import TooManyDamaged
 from hierfl.learning.readers.images import Folder
 from hierfl.learning.samples import as_samples
 from hierfl.learning.setup import make_trainer
-from hierfl.learning.transforms import make_transform, transformed
+from hierfl.learning.transforms import transformed
 from tests.unit.learning.readers.conftest import Make, batch, load_all_of
 
 
@@ -108,7 +108,7 @@ def test_masks_are_moved_with_their_images(config: Make, tmp_path: Path) -> None
         augment=[{"RandomHorizontalFlip": {"p": 1}}, "RandomVerticalFlip"],
     )  # fmt: skip
     held = load_data(chosen, "a").held()
-    flipped = transformed(held, make_transform(chosen.data.augment, "data.augment"), "data.augment")
+    flipped = transformed(held, chosen.data.augment, "data.augment")
     for samples in (held, flipped):
         images, found = samples.batch(slice(None))
         assert found.shape == (12, 6, 6) and torch.equal(images[:, 0].long(), found)
@@ -117,7 +117,7 @@ def test_masks_are_moved_with_their_images(config: Make, tmp_path: Path) -> None
 
 def test_samples_with_masks_may_have_several_inputs() -> None:
     image, mask, more = torch.rand(6, 1, 4, 4), torch.arange(96).reshape(6, 4, 4), torch.rand(6, 3)
-    flip = make_transform([{"RandomHorizontalFlip": {"p": 1}}], "data.augment")
+    flip = [{"RandomHorizontalFlip": {"p": 1}}]
     inputs, found = transformed(as_samples(((image, more), mask)), flip, "").batch(slice(None))
     assert torch.equal(inputs[0], image.flip(-1)) and torch.equal(inputs[1], more)
     assert torch.equal(found, mask.flip(-1))
