@@ -21,9 +21,8 @@ from hierfl.learning.trainer import Trainer
 from hierfl.link import link_pb2 as pb
 from hierfl.numerics.client_sampling import sampled_places
 from hierfl.planning.plan import Plan
-from hierfl.protocol.checkpoint import Checkpoint
+from hierfl.protocol.checkpoint import Checkpoint, InCheckpoint, InMemory, KeptVector
 from hierfl.protocol.checkpoint_files import CheckpointStore
-from hierfl.protocol.kept_vector import InCheckpoint, InMemory, KeptVector
 from hierfl.protocol.messages import (
     Base,
     BaseAck,

@@ -11,8 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from hierfl.algorithms.base import Algorithm, State, Step
-from hierfl.algorithms.local_steps import LocalSteps
+from hierfl.algorithms.base import Algorithm, LocalSteps, State, Step
 from hierfl.learning.flat_model import FlatModel
 from hierfl.numerics.accelerator import has_finite_norm
 from hierfl.protocol.checkpoint import checked_array, checked_like

@@ -7,8 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from hierfl.algorithms import BUILT_IN
-from hierfl.algorithms.base import Algorithm, State, Step
-from hierfl.algorithms.local_steps import LocalSteps, local_steps_of
+from hierfl.algorithms.base import Algorithm, LocalSteps, State, Step, local_steps_of
 from hierfl.algorithms.opening import opening_of
 from hierfl.algorithms.schedule import from_bits, to_bits
 from hierfl.clients.personal import Personal
@@ -16,8 +15,7 @@ from hierfl.codecs import AnyCodec
 from hierfl.learning.trainer import Trainer
 from hierfl.link import link_pb2 as pb
 from hierfl.numerics.accelerator import has_finite_norm, is_finite, move_beside, to_host
-from hierfl.protocol.checkpoint import Checkpoint, state_arrays, to_array
-from hierfl.protocol.kept_vector import InMemory, KeptVector
+from hierfl.protocol.checkpoint import Checkpoint, InMemory, KeptVector, state_arrays, to_array
 from hierfl.protocol.messages import Base
 from hierfl.protocol.vectors import from_bytes, model_hash, to_bytes, whole_from_bytes
 

@@ -47,8 +47,7 @@ if "grpc" not in _sys.modules:
 TYPE_CHECKING = False  # type checkers assume True; the import of typing would take time
 if TYPE_CHECKING:
     from hierfl import flower
-    from hierfl.algorithms.base import Algorithm
-    from hierfl.algorithms.local_steps import LocalSteps
+    from hierfl.algorithms.base import Algorithm, LocalSteps
     from hierfl.algorithms.opening import RoundOpening
     from hierfl.api.run import Callback, Run, load_run, run
     from hierfl.api.topology import Topology
@@ -135,7 +134,7 @@ _MODULES = {
     "HierflError": "hierfl.errors",
     "LinkClient": "hierfl.link.client",
     "LinkGrid": "hierfl.link.link_grid",
-    "LocalSteps": "hierfl.algorithms.local_steps",
+    "LocalSteps": "hierfl.algorithms.base",
     "NextToken": "hierfl.learning.tasks",
     "Node": "hierfl.learning.data",
     "PayloadSizes": "hierfl.codecs.base",

@@ -43,7 +43,10 @@ def find_spec(name: str) -> ModuleSpec | None:
 
 
 MOVED = {
+    "hierfl.algorithms.air_mean": "hierfl.algorithms.mean",
+    "hierfl.algorithms.local_steps": "hierfl.algorithms.base",
     "hierfl.api.comparison": "hierfl.experiments.comparison",
+    "hierfl.codecs.registry": "hierfl.codecs",
     "hierfl.deploy.doctor.stock_app": "hierfl.deploy.doctor.main",
     "hierfl.deploy.doctor.versions": "hierfl.deploy.doctor.main",
     "hierfl.deploy.flower.commands": "hierfl.deploy.flower.up",
@@ -65,10 +68,12 @@ MOVED = {
     "hierfl.flower.reference": "hierfl.flower.compression",
     "hierfl.link.responder": "hierfl.link.client",
     "hierfl.link.server": "hierfl.link.link_grid",
+    "hierfl.numerics.bit_counter": "hierfl.numerics.bit_planes",
     "hierfl.numerics.draws": "hierfl.numerics.rng",
     "hierfl.numerics.quantize": "hierfl.codecs",
     "hierfl.process.flower_log": "hierfl.process.log_throttle",
     "hierfl.process.retry": "hierfl.process.replace_file",
+    "hierfl.protocol.kept_vector": "hierfl.protocol.checkpoint",
 }
 """The present names of modules that users import."""
 

@@ -36,9 +36,8 @@ from typing import Any, ClassVar
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import EdgeRound, Settings, State, Step
+from hierfl.algorithms.base import EdgeRound, LocalSteps, Settings, State, Step
 from hierfl.algorithms.ef_signsgd import EFSignRound, EFSignSGD
-from hierfl.algorithms.local_steps import LocalSteps
 from hierfl.algorithms.mean import update_momentum
 from hierfl.codecs import FactoredSign, error_feedback
 from hierfl.numerics.layout import Layout

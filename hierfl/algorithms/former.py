@@ -12,8 +12,7 @@ from collections.abc import Callable
 from types import new_class
 from typing import Any, cast
 
-from hierfl.algorithms.base import Algorithm, UplinkKind
-from hierfl.algorithms.local_steps import LocalSteps
+from hierfl.algorithms.base import Algorithm, LocalSteps, UplinkKind
 from hierfl.algorithms.opening import RoundOpening
 from hierfl.former_names import warn
 

@@ -22,9 +22,8 @@ from typing import ClassVar
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import Settings, State, Step
+from hierfl.algorithms.base import LocalSteps, Settings, State, Step
 from hierfl.algorithms.hier_sgd import HierSGD, decode_float32
-from hierfl.algorithms.local_steps import LocalSteps
 from hierfl.algorithms.mean import update_momentum
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.layout import Layout

@@ -23,9 +23,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from hierfl.algorithms.air_mean import AirMean
 from hierfl.algorithms.base import EdgeRound, PayloadLengths, Settings, State, Step
-from hierfl.algorithms.mean import Averaging, AveragingRound, WeightedMean, update_momentum
+from hierfl.algorithms.mean import AirMean, Averaging, AveragingRound, WeightedMean, update_momentum
 from hierfl.codecs import Float32
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.layout import Layout

@@ -25,8 +25,7 @@ from typing import ClassVar
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import EdgeRound, PayloadLengths, Settings, State, Step
-from hierfl.algorithms.local_steps import LocalSteps
+from hierfl.algorithms.base import EdgeRound, LocalSteps, PayloadLengths, Settings, State, Step
 from hierfl.algorithms.mean import MAX_VALUE, Averaging, AveragingRound, update_momentum
 from hierfl.algorithms.mean_vote import TYPICAL_DEVICES
 from hierfl.codecs import TopKTwoBit, error_feedback

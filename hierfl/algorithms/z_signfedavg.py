@@ -26,8 +26,7 @@ from typing import ClassVar
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import Settings, State, Step
-from hierfl.algorithms.local_steps import LocalSteps
+from hierfl.algorithms.base import LocalSteps, Settings, State, Step
 from hierfl.algorithms.mean_vote import MeanVote
 from hierfl.numerics.accelerator import move_beside
 from hierfl.numerics.layout import Layout

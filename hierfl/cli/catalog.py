@@ -88,7 +88,7 @@ def _built_in(kind: Kind) -> Mapping[str, object]:
 
             return ALGORITHMS
         case Kind.CODECS:
-            from hierfl.codecs.registry import CODECS
+            from hierfl.codecs import CODECS
 
             return CODECS
         case Kind.DATASETS:

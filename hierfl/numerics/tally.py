@@ -17,8 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hierfl.errors import PayloadError
-from hierfl.numerics.bit_counter import BitCounter
-from hierfl.numerics.bit_planes import above, check_planes, from_planes
+from hierfl.numerics.bit_planes import BitCounter, above, check_planes, from_planes
 from hierfl.numerics.buffers import BytesLike, as_bytes, blocks, frozen
 from hierfl.numerics.signs import check, packed_size
 

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hierfl.errors import PayloadError
-from hierfl.numerics.bit_counter import BitCounter
-from hierfl.numerics.bit_planes import above, check_planes
+from hierfl.numerics.bit_planes import BitCounter, above, check_planes
 from hierfl.numerics.buffers import Bits, BytesLike, as_bytes, frozen
 from hierfl.numerics.signs import check, packed_size
 

@@ -20,7 +20,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from hierfl.algorithms.local_steps import local_steps_of
+from hierfl.algorithms.base import local_steps_of
 from hierfl.algorithms.opening import opening_of
 from hierfl.config import Config, Role
 from hierfl.numerics.client_sampling import sample_size

@@ -1,4 +1,8 @@
-"""A checkpoint: a node's state at the start of a round, and its format with a checksum."""
+"""A checkpoint: a node's state at the start of a round, and its format with a checksum.
+
+A device needs the base of a round again only at the round's end. With a large model, its memory is
+needed for the gradient meanwhile, so a `KeptVector` can stay in the file, to be read in blocks.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +10,19 @@ import json
 import os
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 import numpy as np
 
 from hierfl.errors import CheckpointError, OtherRelease
+from hierfl.numerics.buffers import Vector, blocks
 from hierfl.protocol import safetensors_format
 from hierfl.protocol.safetensors_format import Tensor
+from hierfl.protocol.vectors import F32
 from hierfl.version import __version__
 
 _FORMAT = 3
@@ -25,6 +32,7 @@ _EARLIER = {1: "f33766a", 2: "aceb35e"}
 """The last commits that read the formats before the first release."""
 _CHECKSUM = 4  # bytes
 _BLOCK = 1 << 20  # bytes
+_KEPT_BLOCK = 1 << 18  # coordinates
 _STATE = "state."
 """How the names of the arrays of a node's state in the algorithm begin."""
 
@@ -254,3 +262,56 @@ def seek_array(file: BinaryIO, name: str) -> None:
         file.seek(start, os.SEEK_CUR)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CheckpointError(f"its header is damaged: {error}") from error
+
+
+@dataclass(frozen=True)
+class InMemory:
+    """A vector in memory, float32[d]."""
+
+    vector: Vector
+
+    def read(self) -> Iterator[tuple[slice, Vector]]:
+        """Yield the places and the values of all blocks, in order."""
+        for block in blocks(self.vector.size, _KEPT_BLOCK):
+            yield block, self.vector[block]
+
+
+@dataclass(frozen=True)
+class InCheckpoint:
+    """An array of a checkpoint.
+
+    Attributes:
+        path: the file.
+        name: the array's name.
+        d: the number of coordinates.
+        checksum: the CRC-32 of the vector as little-endian float32.
+    """
+
+    path: Path
+    name: str
+    d: int
+    checksum: int
+
+    def read(self) -> Iterator[tuple[slice, Vector]]:
+        """Yield the same as `InMemory.read`.
+
+        Raises:
+            CheckpointError: if the vector is not what was kept. Earlier blocks may be wrong then.
+        """
+        found = 0
+        try:
+            with self.path.open("rb") as file:
+                seek_array(file, self.name)
+                for block in blocks(self.d, _KEPT_BLOCK):
+                    part = np.fromfile(file, F32, block.stop - block.start)
+                    if part.size < block.stop - block.start:
+                        break
+                    found = zlib.crc32(part.data, found)
+                    yield block, part.astype(np.float32, copy=False)
+        except OSError as error:
+            raise CheckpointError(f"cannot read {self.path}: {error.strerror}") from error
+        if found != self.checksum:
+            raise CheckpointError(f"{self.path} is damaged")
+
+
+KeptVector = InMemory | InCheckpoint

@@ -15,8 +15,7 @@ from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 from numpy.typing import NDArray
 
 from hierfl.errors import PayloadError
-from hierfl.numerics.bit_counter import BitCounter
-from hierfl.numerics.bit_planes import check_planes
+from hierfl.numerics.bit_planes import BitCounter, check_planes
 from hierfl.numerics.buffers import Bits, frozen
 from hierfl.numerics.signs import packed_size
 

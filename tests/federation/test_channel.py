@@ -9,9 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hierfl.algorithms.air_mean import AirMean, fading
 from hierfl.algorithms.base import Step
-from hierfl.algorithms.mean import WeightedMean
+from hierfl.algorithms.mean import AirMean, WeightedMean, fading
 from hierfl.config import load_config
 from hierfl.config.digest import digest
 from hierfl.errors import ConfigError

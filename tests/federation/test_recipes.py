@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hierfl.algorithms import BUILT_IN
-from hierfl.algorithms.local_steps import LocalSteps
+from hierfl.algorithms.base import LocalSteps
 from hierfl.algorithms.rates import factors_of
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout

@@ -18,7 +18,7 @@ from hierfl.algorithms import BUILT_IN
 from hierfl.cli.main import app
 from hierfl.cli.options import present
 from hierfl.cloud.metrics import RoundMetrics, Summary
-from hierfl.codecs.registry import CODECS
+from hierfl.codecs import CODECS
 from hierfl.config import load_config
 from hierfl.config.read import make_config
 from hierfl.link.traffic import FaultCounts

@@ -9,11 +9,18 @@ import numpy as np
 import pytest
 
 from hierfl.algorithms import algorithm_class
-from hierfl.algorithms.base import EdgeRound, Settings, State, Step, WeightedReport
+from hierfl.algorithms.base import (
+    EdgeRound,
+    LocalSteps,
+    Settings,
+    State,
+    Step,
+    WeightedReport,
+    local_steps_of,
+)
 from hierfl.algorithms.former import adapted
 from hierfl.algorithms.hier_fedavg import HierFedAvg
 from hierfl.algorithms.hier_signsgd import HierSignSGD
-from hierfl.algorithms.local_steps import LocalSteps, local_steps_of
 from hierfl.algorithms.opening import NoOpening, RoundOpening, opening_of
 from hierfl.codecs import Sign
 from hierfl.errors import ConfigError
@@ -140,3 +147,17 @@ def test_former_names_of_modules_and_classes() -> None:
         importlib.import_module("hierfl.numerics.nothing")
     base = importlib.import_module("hierfl.algorithms.base")
     assert base.Report is WeightedReport
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("algorithms.air_mean", "AirMean"),
+        ("algorithms.local_steps", "LocalSteps"),
+        ("codecs.registry", "make_codec"),
+        ("numerics.bit_counter", "BitCounter"),
+    ],
+)
+def test_joined_modules_keep_their_names(module: str, name: str) -> None:
+    assert callable(getattr(importlib.import_module(f"hierfl.{module}"), name))

@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 from hierfl.algorithms import BUILT_IN
-from hierfl.algorithms.base import PayloadLengths, Settings, Step
-from hierfl.algorithms.local_steps import LocalSteps, local_steps_of
+from hierfl.algorithms.base import LocalSteps, PayloadLengths, Settings, Step, local_steps_of
 from hierfl.algorithms.opening import NoOpening, OpeningLengths, RoundOpening, opening_of
 from hierfl.codecs import RandomizedCodec
 from hierfl.errors import PayloadError

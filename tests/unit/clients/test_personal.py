@@ -8,8 +8,7 @@ import numpy as np
 import pytest
 
 from hierfl.algorithms import BUILT_IN
-from hierfl.algorithms.base import Step
-from hierfl.algorithms.local_steps import local_steps_of
+from hierfl.algorithms.base import Step, local_steps_of
 from hierfl.clients.personal import Personal
 from hierfl.config import load_config
 from hierfl.errors import CheckpointError

@@ -32,9 +32,8 @@ from hierfl.learning.samples import Tensors
 from hierfl.learning.tasks import BUILT_IN, Regression
 from hierfl.learning.trainer import Trainer
 from hierfl.numerics.accelerator import is_finite, to_host
-from hierfl.protocol.checkpoint import load, to_parts
+from hierfl.protocol.checkpoint import InMemory, load, to_parts
 from hierfl.protocol.facts import Facts, Moments
-from hierfl.protocol.kept_vector import InMemory
 from hierfl.protocol.messages import Base
 from hierfl.protocol.vectors import to_bytes
 

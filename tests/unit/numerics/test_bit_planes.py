@@ -7,10 +7,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from hierfl.errors import PayloadError
-from hierfl.numerics import bit_counter as counter_module
 from hierfl.numerics import bit_planes as planes_module
-from hierfl.numerics.bit_counter import BitCounter
-from hierfl.numerics.bit_planes import above, check_planes, from_planes, to_planes
+from hierfl.numerics.bit_planes import BitCounter, above, check_planes, from_planes, to_planes
 
 
 def unpacked(bits: np.ndarray, d: int) -> np.ndarray:
@@ -71,7 +69,6 @@ def test_counter_adds_weights_in_any_mixture(
 
 
 def test_counter_across_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(counter_module, "BLOCK", 16)
     monkeypatch.setattr(planes_module, "BLOCK", 16)
     generator = np.random.default_rng(0)
     vectors = generator.integers(0, 256, (21, 53), dtype=np.uint8)
