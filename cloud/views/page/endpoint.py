@@ -1,4 +1,4 @@
-"""The address and the access token of the live page."""
+"""The address of an HTTP server, and the access token of the live page."""
 
 from __future__ import annotations
 
@@ -52,6 +52,20 @@ class Endpoint:
         return f"http://{shown.address}/" + (f"?token={token}" if token else "")
 
 
+def bind(address: str) -> Endpoint:
+    """Listen at an address, host:port; with IPv4, if the host has both kinds of address.
+
+    Raises:
+        ValueError: if it is not an address.
+        OSError: if this fails.
+    """
+    host, port = split(address)
+    family = min(found[0] for found in socket.getaddrinfo(host, port))
+    both = host == "::" and socket.has_dualstack_ipv6()
+    listener = socket.create_server((host, port), family=family, dualstack_ipv6=both)
+    return Endpoint(listener, host, listener.getsockname()[1])
+
+
 def listen(address: str) -> Endpoint:
     """Listen for browsers at an address, host:port; port 0 lets the kernel choose.
 
@@ -60,13 +74,7 @@ def listen(address: str) -> Endpoint:
         RunFailed: if another program uses the port.
     """
     try:
-        host, port = split(address)
-    except ValueError as error:
-        raise ConfigError(f"--page {address}", str(error)) from None
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    both = host == "::" and socket.has_dualstack_ipv6()
-    try:
-        listener = socket.create_server((host, port), family=family, dualstack_ipv6=both)
+        return bind(address)
     except (OSError, UnicodeError) as error:
         reason = getattr(error, "strerror", None) or str(error)
         if getattr(error, "errno", None) == errno.EADDRINUSE:
@@ -75,7 +83,8 @@ def listen(address: str) -> Endpoint:
                 "Give another port, or port 0 for any that is free.",
             ) from None
         raise ConfigError(f"--page {address}", f"cannot listen there: {reason}") from None
-    return Endpoint(listener, host, listener.getsockname()[1])
+    except ValueError as error:
+        raise ConfigError(f"--page {address}", str(error)) from None
 
 
 def token_for(endpoint: Endpoint, folder: Path, always: bool = False) -> str:

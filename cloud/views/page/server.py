@@ -25,6 +25,7 @@ from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
+from starlette.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from hierfl.cloud.views.base import View
@@ -76,8 +77,47 @@ SECURITY = {
 }
 
 
-class Page(View):
-    """Serves a run's page from its construction to `close`.
+class Server(View):
+    """Serves an ASGI app in a thread, from its construction to `close`; `name` is for the log."""
+
+    def __init__(self, app: ASGIApp, endpoint: Endpoint, name: str) -> None:
+        self._listener, self._name = endpoint.listener, name
+        self._server = uvicorn.Server(
+            uvicorn.Config(
+                app,
+                loop="asyncio",
+                http=_Connection,
+                headers=ONE_REQUEST,
+                backlog=MOST_CONNECTIONS,  # asyncio accepts as many at once
+                ws="none",
+                lifespan="off",
+                log_config=None,
+                access_log=False,
+                server_header=False,
+                limit_concurrency=MOST_READERS,
+                timeout_graceful_shutdown=int(CLOSE_S),
+            )
+        )
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop the server when all responses are complete, or after `CLOSE_S`."""
+        self._server.should_exit = True
+        self._thread.join(2 * CLOSE_S)
+
+    def _run(self) -> None:
+        logging.getLogger("uvicorn.error").setLevel(logging.ERROR)  # anyone can cause warnings
+        try:
+            asyncio.run(self._server.serve([self._listener]))
+        except Exception as error:
+            log.warning("%s has failed: %s: %s", self._name, type(error).__name__, error)
+        finally:
+            self._listener.close()
+
+
+class Page(Server):
+    """Serves a run's page; `close` waits until all browsers have the final state.
 
     Args:
         state: the state of the run.
@@ -104,41 +144,9 @@ class Page(View):
             state.add_line(CLOUD, line)
         self._now, self._drawn = dict[str, Any](), -REFRESH_S
         self._charts, self._charted, self._charts_due = "", list[Mapping[str, Any]](), 0.0
-        self._listener = endpoint.listener
-        self._server = uvicorn.Server(
-            uvicorn.Config(
-                self._app(endpoint),
-                loop="asyncio",
-                http=_Connection,
-                headers=ONE_REQUEST,
-                backlog=MOST_CONNECTIONS,  # asyncio accepts as many at once
-                ws="none",
-                lifespan="off",
-                log_config=None,
-                access_log=False,
-                server_header=False,
-                limit_concurrency=MOST_READERS,
-                timeout_graceful_shutdown=int(CLOSE_S),
-            )
-        )
-        self._thread = threading.Thread(target=self._run, name="page", daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        """Stop the server when all browsers have the final state, or after `CLOSE_S`."""
-        self._server.should_exit = True
-        self._thread.join(2 * CLOSE_S)
+        super().__init__(self._app(endpoint), endpoint, "the live page")
 
     # -- in the page's thread --------------------------------------------------------------------
-
-    def _run(self) -> None:
-        logging.getLogger("uvicorn.error").setLevel(logging.ERROR)  # anyone can cause warnings
-        try:
-            asyncio.run(self._server.serve([self._listener]))
-        except Exception as error:
-            log.warning("the live page has failed: %s: %s", type(error).__name__, error)
-        finally:
-            self._listener.close()
 
     def _draw(self) -> dict[str, Any]:
         """Return the values of now, which are computed once for all browsers."""

@@ -27,6 +27,7 @@ from hierfl.cloud.exporters.factory import LIBRARIES, export
 from hierfl.cloud.exporters.figures import figures, scalars
 from hierfl.cloud.views.background import Background
 from hierfl.cloud.views.base import EdgePresence, Event, Problem, TrainingStarted, View
+from hierfl.cloud.views.page import server
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config, load_config
 from hierfl.errors import ConfigError, RunFailed
@@ -71,17 +72,15 @@ def test_connections_to_prometheus_without_a_request_are_limited_and_end(
     pytest.importorskip("prometheus_client")
     from hierfl.cloud.exporters import prometheus
 
-    monkeypatch.setattr(prometheus._Handler, "timeout", 0.5)
-    monkeypatch.setattr(prometheus, "MOST_THREADS", threading.active_count() + 4)
+    monkeypatch.setattr(server, "REQUEST_S", 0.3)
+    monkeypatch.setattr(server, "MOST_CONNECTIONS", 4)
     view = prometheus.Prometheus(RunState(asking()), "127.0.0.1:0")
-    with ExitStack() as idle:
-        for _ in range(9):
-            last = idle.enter_context(socket.create_connection(("127.0.0.1", view.port), 20))
-        assert last.recv(1) == b""
-        assert threading.active_count() <= prometheus.MOST_THREADS
-        wait_until(lambda: threading.active_count() < prometheus.MOST_THREADS, 20)
-        with urllib.request.urlopen(f"http://127.0.0.1:{view.port}/metrics", timeout=20) as answer:
-            assert answer.status == 200
+    with ExitStack() as stack:
+        address = "127.0.0.1", view.port
+        for idle in [stack.enter_context(socket.create_connection(address, 20)) for _ in range(6)]:
+            with suppress(ConnectionResetError):
+                assert idle.recv(1) == b""
+        wait_until(lambda: answers(f"http://127.0.0.1:{view.port}/metrics"), 20)
     view.close()
 
 
@@ -261,7 +260,7 @@ def test_mlflows_own_server_has_each_round_also_what_it_has_missed(tmp_path: Pat
          "--artifacts-destination", str(tmp_path / "artifacts")],
         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
         env={**os.environ, "MLFLOW_DISABLE_TELEMETRY": "true"},
-    ) as server:  # fmt: skip
+    ) as tracker:  # fmt: skip
         try:
             wait_until(lambda: answers(f"{uri}/health"), 300)
             for event in (evaluated(2, 0.5), evaluated(3, 0.75), finished()):
@@ -269,7 +268,7 @@ def test_mlflows_own_server_has_each_round_also_what_it_has_missed(tmp_path: Pat
             join(view)
             shown_by_mlflow(uri, (1, 2, 3))
         finally:
-            os.killpg(server.pid, signal.SIGTERM)
+            os.killpg(tracker.pid, signal.SIGTERM)
     assert len(said) == 1 and "Connection refused" in said[0]
 
 
