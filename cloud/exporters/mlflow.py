@@ -5,22 +5,12 @@ from __future__ import annotations
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from hierfl.cloud.exporters.figures import scalars
 from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, View
 from hierfl.config import Config
 from hierfl.config.dotted import described
 from hierfl.errors import ConfigError
-
-if TYPE_CHECKING:
-    from mlflow.entities import Metric
-
-MOST_METRICS, MOST_PARAMS, LONGEST_PARAM = 1000, 100, 500
-"""MLflow's limits: entries per request, and characters of a parameter's value."""
-
-GONE = ("RESOURCE_DOES_NOT_EXIST", "INVALID_PARAMETER_VALUE", "INVALID_STATE")
-"""The error codes for a run that the server does not know, or that was deleted."""
 
 SETTINGS = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
@@ -30,6 +20,18 @@ SETTINGS = {
 }
 """Defaults for MLflow's environment variables: no telemetry, no long retries if the server is not
 available (the next round tries again), and no output into the display of the run."""
+
+for _name, _value in SETTINGS.items():  # MLflow reads some when it is imported
+    os.environ.setdefault(_name, _value)
+
+from mlflow import MlflowClient, MlflowException  # noqa: E402
+from mlflow.entities import Metric, Param  # noqa: E402
+
+MOST_METRICS, MOST_PARAMS, LONGEST_PARAM = 1000, 100, 500
+"""MLflow's limits: entries per request, and characters of a parameter's value."""
+
+GONE = ("RESOURCE_DOES_NOT_EXIST", "INVALID_PARAMETER_VALUE", "INVALID_STATE")
+"""The error codes for a run that the server does not know, or that was deleted."""
 
 
 class MLflow(View):
@@ -48,10 +50,6 @@ class MLflow(View):
     """
 
     def __init__(self, config: Config, uri: str, folder: Path) -> None:
-        for name, value in SETTINGS.items():
-            os.environ.setdefault(name, value)
-        from mlflow import MlflowClient, MlflowException
-
         self._config = config
         self._folder = folder
         try:
@@ -69,8 +67,6 @@ class MLflow(View):
         """
         match event:
             case RoundEvaluated(metrics):
-                from mlflow.entities import Metric
-
                 now, named = int(time.time() * 1000), scalars(metrics)
                 self._unsent += [
                     Metric(name, value, now, metrics.round) for name, value in named.items()
@@ -96,8 +92,6 @@ class MLflow(View):
 
     def _begin(self) -> str:
         """Return the id of the MLflow run; the first process of a run folder creates it."""
-        from mlflow import MlflowException
-
         file = self._folder / "mlflow.id"
         if file.exists():
             run: str = file.read_text(encoding="utf-8").strip()
@@ -128,8 +122,6 @@ class MLflow(View):
 
     def _describe(self, run: str) -> None:
         """Log the configuration as the run's parameters."""
-        from mlflow.entities import Param
-
         params = [
             Param(key, str(value)[:LONGEST_PARAM]) for key, value in described(self._config).items()
         ]

@@ -30,6 +30,7 @@ from hierfl.cloud.views.base import EdgePresence, Event, Problem, TrainingStarte
 from hierfl.cloud.views.page import server
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config, load_config
+from hierfl.deploy.doctor import workload
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.planning.plan import resolve
 from tests.system.harness import wait_until
@@ -165,6 +166,8 @@ def test_a_library_that_is_missing_is_named(
     with pytest.raises(ConfigError, match=f"metrics.{module}: .* is not installed") as error:
         exported(asking(key), tmp_path, print)
     assert str(error.value.hint).endswith(f" -m pip install 'hierfl[{module}]'")
+    (found,) = workload.exporters(asking(key))
+    assert f"hierfl[{module}]" in repr(found)
 
 
 class Away(View):
