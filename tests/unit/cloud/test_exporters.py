@@ -23,7 +23,7 @@ from typing import Any
 
 import pytest
 
-from hierfl.cloud.exporters.factory import LIBRARIES, export
+from hierfl.cloud.exporters.factory import export
 from hierfl.cloud.exporters.figures import figures, scalars
 from hierfl.cloud.views.background import Background
 from hierfl.cloud.views.base import EdgePresence, Event, Problem, TrainingStarted, View
@@ -158,7 +158,7 @@ def test_tensorboard_reads_each_round(hierfl: Run) -> None:
 def test_a_library_that_is_missing_is_named(
     key: str, module: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    library = next(library for library, key in LIBRARIES.items() if key == module)
+    library = {"prometheus": "prometheus_client", "otlp": "opentelemetry"}.get(module, module)
     for name in [*sys.modules]:
         if name == f"hierfl.cloud.exporters.{module}" or name.partition(".")[0] == library:
             monkeypatch.delitem(sys.modules, name)
@@ -414,10 +414,7 @@ def test_an_opentelemetry_collector_is_sent_what_prometheus_scrapes() -> None:
 def test_a_server_that_is_away_is_told_once_and_the_run_goes_on(
     key: str, hierfl: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    library = next(library for library, one in LIBRARIES.items() if one == key)
-    pytest.importorskip(
-        {"opentelemetry": "opentelemetry.exporter.otlp.proto.http"}.get(library, library)
-    )
+    pytest.importorskip("opentelemetry.exporter.otlp.proto.http" if key == "otlp" else key)
     monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
     with socket.create_server(("127.0.0.1", 0)) as other:
