@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from html import escape
 
+from hierfl.runs.results import Row
 from hierfl.units import duration, energy, size
 
 WIDTH, HEIGHT = 440, 230
@@ -69,21 +70,6 @@ class Series:
     points: Points
 
 
-@dataclass(frozen=True)
-class Mark:
-    """An event, drawn as a vertical line.
-
-    Attributes:
-        x: its position.
-        label: its description.
-        bad: whether it is a fault.
-    """
-
-    x: float
-    label: str
-    bad: bool
-
-
 def nice_ticks(low: float, high: float) -> list[float]:
     """Return multiples of 1, 2 or 5 times a power of ten in [low, high].
 
@@ -102,7 +88,7 @@ def nice_ticks(low: float, high: float) -> list[float]:
 
 
 def line_chart(
-    series: Sequence[Series], x: str, y: str, marks: Sequence[Mark] = (), from_zero: bool = False
+    series: Sequence[Series], x: str, y: str, events: Sequence[Row] = (), from_zero: bool = False
 ) -> str:
     """Return a chart as an SVG element, or a short HTML text if there are no points.
 
@@ -110,7 +96,8 @@ def line_chart(
         series: the curves; one without points is not drawn, but keeps its colour.
         x: one of `AXES`.
         y: the name of the values; accuracies are shown in %.
-        marks: the events; those outside the curves' range are drawn at its end.
+        events: lines of events.jsonl, which are drawn as vertical lines if `x` is the time; those
+            outside the curves' range at its end.
         from_zero: whether the y axis starts at 0.
     """
     x_label, x_format = AXES[x]
@@ -140,12 +127,13 @@ def line_chart(
         parts.append(
             f'<text x="{to_x(tick)}" y="{HEIGHT - BOTTOM + 18}" class="mid">{x_format(tick)}</text>'
         )
-    for mark in marks:
-        at = to_x(min(max(mark.x, min(xs)), max(xs)))
-        kind = "fault" if mark.bad else "back"
+    for event in events if x == "wall_s" else ():
+        at = to_x(min(max(event["wall_s"], min(xs)), max(xs)))
+        kind = "fault" if event["bad"] else "back"
+        text = f"{event['wall_s']:.1f} s: {event['node']} {event['what']}"
         parts.append(
             f'<line class="{kind}" x1="{at}" x2="{at}" y1="{TOP}" y2="{HEIGHT - BOTTOM}">'
-            f"<title>{escape(mark.label)}</title></line>"
+            f"<title>{escape(text)}</title></line>"
         )
     parts.append(
         f'<text x="{(LEFT + WIDTH - RIGHT) / 2:g}" y="{HEIGHT - 6}" class="mid label">'

@@ -61,7 +61,9 @@ def costs(runs: Sequence[RunResult]) -> str:
         lines = slowest(nodes, run.config.quorum.devices == 1), used and f"Energy: {used}."
         said += [f"<p>{escape(prefix + line)}</p>" for line in lines if line]
         order = sorted(nodes.items(), key=lambda node: -node[1].get("answer_s", 0))
-        rows += [[prefix + name, *_cells(cost)] for name, cost in order[:MOST_ROWS]]
+        for name, cost in order[:MOST_ROWS]:
+            cells = (text(cost[key]) if key in cost else "" for key, (_, text) in COLUMNS.items())
+            rows.append([prefix + name, *cells])
     heads = ["node", *(head for head, _ in COLUMNS.values())]
     return "".join(said) + _chart(runs) + (table(heads, rows) if rows else "")
 
@@ -129,10 +131,6 @@ def _cause(cost: Cost) -> str:
     if cost.get("crowded"):  # a request that waits for a core looks like one on a slow link
         return "crowded"
     return "link" if not computes else "shared" if cost.get("devices") else "gradient"
-
-
-def _cells(cost: Cost) -> list[str]:
-    return [text(cost[name]) if name in cost else "" for name, (_, text) in COLUMNS.items()]
 
 
 def _chart(runs: Sequence[RunResult]) -> str:

@@ -8,7 +8,7 @@ from html import escape
 from itertools import pairwise
 
 from hierfl.config.dotted import dotted
-from hierfl.report.chart import AXES, Mark, Points, Series, captioned, line_chart
+from hierfl.report.chart import AXES, Points, Series, captioned, line_chart
 from hierfl.runs.results import EVENTS, MAIN_METRICS, RunResult
 from hierfl.units import duration, metric_text, size
 
@@ -178,11 +178,7 @@ def chart(
     from_zero: bool = False,
 ) -> str:
     """Return a chart with each run's points; see `line_chart`. One run's time has its events."""
-    events = runs[0].events[:MAX_EVENTS] if len(runs) == 1 and x == "wall_s" else ()
-    marks = [
-        Mark(one["wall_s"], f"{one['wall_s']:.1f} s: {one['node']} {one['what']}", one["bad"])
-        for one in events
-    ]
+    marks = runs[0].events[:MAX_EVENTS] if len(runs) == 1 else ()
     series = [Series(run.label, points(run)) for run in runs]
     return captioned(caption, line_chart(series, x, y, marks, from_zero))
 
