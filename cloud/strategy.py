@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -21,39 +22,30 @@ from hierfl.rounds.state import RoundResult
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class HierStrategy:
     """Hierarchical training with any algorithm of `hierfl.algorithms`.
 
-    Args:
+    Attributes:
         rounds: runs the rounds; its grid is the one that `start` is given.
         schedule: the learning rate of each round, and how many rounds there are.
         on_round: called with each round's result.
         on_open: called when all nodes have a round's base.
         evaluates: whether devices evaluate the model after a round.
         stops: whether the training ends now, before its last round.
-
-    Attributes:
-        rounds: as above.
-        schedule: as above.
-        done: the rounds that were done before this process began.
+        done: the rounds that were done before this process began; it is not an argument.
     """
 
-    def __init__(
-        self,
-        rounds: Rounds,
-        schedule: Schedule,
-        on_round: Callable[[RoundResult], None] = lambda result: None,
-        on_open: Callable[[], None] = lambda: None,
-        evaluates: Callable[[int], bool] = lambda round_: False,
-        stops: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self.rounds = rounds
-        self.schedule = schedule
-        self.done = rounds.state.round - 1
-        self._on_round = on_round
-        self._on_open = on_open
-        self._evaluates = evaluates
-        self._stops = stops
+    rounds: Rounds
+    schedule: Schedule
+    on_round: Callable[[RoundResult], None] = lambda result: None
+    on_open: Callable[[], None] = lambda: None
+    evaluates: Callable[[int], bool] = lambda round_: False
+    stops: Callable[[], bool] = lambda: False
+    done: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.done = self.rounds.state.round - 1
 
     @property
     def base(self) -> np.ndarray:
@@ -85,15 +77,15 @@ class HierStrategy:
         if num_rounds is not None:
             last = min(last, self.done + num_rounds)
         for round_ in range(self.done + 1, last + 1):
-            if self._stops():
+            if self.stops():
                 break
-            requests = self.rounds.open(self.schedule.rate(round_), self._evaluates(round_ - 1))
-            self._on_open()
-            if self._stops():  # devices evaluate a model when they receive it
+            requests = self.rounds.open(self.schedule.rate(round_), self.evaluates(round_ - 1))
+            self.on_open()
+            if self.stops():  # devices evaluate a model when they receive it
                 break
             replies = grid.send_and_receive(requests, timeout=timeout)
-            self._on_round(self.rounds.close(replies))
+            self.on_round(self.rounds.close(replies))
 
     def finish(self) -> tuple[TierTraffic, FaultCounts]:
         """Send the last base to the edges; see `Rounds.finish`."""
-        return self.rounds.finish(self._evaluates(self.rounds.state.round - 1))
+        return self.rounds.finish(self.evaluates(self.rounds.state.round - 1))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import fields
 from html import escape
 from pathlib import Path
 from typing import Any, Literal
@@ -94,14 +93,10 @@ class Run(RunResult):
         rows = {
             "run": str(self.folder),
             "federation": describe(self.config) + self._state(),
-            **{
-                name: metric_text(name, value)
-                for name in (self.main_metric, "loss")
-                if (value := self.metrics.last(name)) is not None
-            },
+            **self.last_figures(),
             "steps per second": f"{summary['steps_per_s']:.4g}" if summary else "",
             "model SHA-256": summary.get("model_sha256", ""),
-        }  # fmt: skip
+        }
         return table([[name, value] for name, value in rows.items() if value]) + curve([self])
 
 
@@ -111,8 +106,7 @@ def load_run(folder: Path | str) -> Run:
     Raises:
         ConfigError: if it is not a run folder, or is one of another version of hierfl.
     """
-    found = results.load_run(folder)
-    return Run(**{field.name: getattr(found, field.name) for field in fields(found)})
+    return Run(**vars(results.load_run(folder)))
 
 
 def run(

@@ -139,15 +139,6 @@ def trial_in(folder: Path, config: Config, setting: Mapping[str, str]) -> Trial:
     return Trial(config, folder, setting)
 
 
-def stored_trial(folder: Path, setting: Mapping[str, str]) -> Trial:
-    """Return the trial that has begun in a folder.
-
-    Raises:
-        ConfigError: if none has.
-    """
-    return Trial(_read(folder / "config.yaml"), folder, setting)
-
-
 def _read(topology: Path | None, sets: Sequence[str] = ()) -> Config:
     """Return a configuration. A stored one has all keys, so its default metric is no choice."""
     config = resolve(load_config(topology, sets))
@@ -415,7 +406,8 @@ class Register:
         for name, setting in self._settings().items():
             if setting.keys() == own[0].keys() and all(t.setting != setting for t in found):
                 with suppress(ConfigError):  # it has not begun
-                    found.append(stored_trial(self._out / name, setting))
+                    folder = self._out / name
+                    found.append(Trial(_read(folder / "config.yaml"), folder, setting))
         if len(found) == len(trials):
             return trials
         for seed in values_of(found, "seed"):

@@ -12,6 +12,7 @@ from hierfl.config.sections import MODES
 from hierfl.encoding import path_text, shell_path
 from hierfl.errors import ConfigError, HierflError, OtherRelease, pip_install
 from hierfl.runs import lines
+from hierfl.units import metric_text
 
 Row = Mapping[str, Any]
 
@@ -183,6 +184,11 @@ class RunResult:
         wanted = MAIN_METRICS if chosen == "loss" else (chosen, *MAIN_METRICS)
         first = [name for name in wanted if name in names]
         return [*first, "loss" if "loss" in names else "train_loss"][0]
+
+    def last_figures(self) -> dict[str, str]:
+        """Return the last values of the main metric and of the loss as text, if it has them."""
+        last = {name: self.metrics.last(name) for name in (self.main_metric, "loss")}
+        return {name: metric_text(name, value) for name, value in last.items() if value is not None}
 
     def axis(self, name: str) -> list[float]:
         """Return the values of one of `AXES`, one per round.

@@ -20,7 +20,7 @@ from hierfl.runs.folder import LOCK
 from hierfl.runs.owner import holder
 from hierfl.runs.repeated import summary_of, worse_text
 from hierfl.runs.results import RunResult, load_run, no_run
-from hierfl.units import metric_text, plural
+from hierfl.units import plural
 
 FILE, PAUSE = "status.json", "pause.json"
 """The status of a run; and the same, while the nodes wait for the run after it (`repeat`)."""
@@ -137,17 +137,12 @@ def _all(nodes: Sequence[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
 
 def _of_results(run: RunResult) -> dict[str, Any]:
     """Return what the results say of a run in one process, which writes no status."""
-    figures = {
-        name: value
-        for name in (run.main_metric, "loss")
-        if (value := run.metrics.last(name)) is not None
-    }
     return {
         "name": run.config.name,
         "training": bool(run.metrics),
         "round": run.metrics[-1]["round"] if run.metrics else 0,
         "rounds": run.config.algorithm.rounds,
-        "figures": "  ".join(f"{name} {metric_text(name, figures[name])}" for name in figures),
+        "figures": "  ".join(f"{name} {text}" for name, text in run.last_figures().items()),
         "edges": [],
     }
 

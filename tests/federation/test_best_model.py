@@ -23,7 +23,7 @@ def test_all_keep_the_best_model(tree: str, best: int, tmp_path: Path) -> None:
         bases[rounds.state.round - 1] = rounds.state.base
         rounds.best = min(best, max(1, rounds.state.round - 1)) + 1
 
-    made.strategy._on_open = on_open
+    made.strategy.on_open = on_open
     made.run()
     bases[6] = rounds.state.base
     below = {name: node.keep(best + 1) for name, node in made.inner.items()}

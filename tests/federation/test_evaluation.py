@@ -32,7 +32,7 @@ def test_the_federations_figure_and_the_worst_devices(every: int) -> None:
     plain.run()
     evaluating = federation()
     rounds = evaluating.strategy.rounds
-    evaluating.strategy._evaluates = lambda round_: round_ > 0 and round_ % every == 0
+    evaluating.strategy.evaluates = lambda round_: round_ > 0 and round_ % every == 0
     heard: dict[int, tuple[Evaluated, str]] = {}
     losses = {}
 
@@ -41,7 +41,7 @@ def test_the_federations_figure_and_the_worst_devices(every: int) -> None:
             round_ = rounds.state.round - 1
             heard[round_], losses[round_] = rounds.evaluated, expected(rounds.state.base)
 
-    evaluating.strategy._on_open = opened
+    evaluating.strategy.on_open = opened
     evaluating.run()
     opened()
     assert list(heard) == [round_ for round_ in range(1, 5) if round_ % every == 0]
