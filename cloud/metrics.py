@@ -157,7 +157,7 @@ def figures_in(line: Mapping[str, Any]) -> dict[str, float | None]:
     return {name: value for name, value in line.items() if name not in _OTHERS}
 
 
-def figures_text(figures: Figures) -> str:
+def figures_text(figures: Figures, between: str = "  ") -> str:
     """Return metrics as text, with the loss at the end; "" if there are none.
 
     >>> figures_text({"loss": 0.25, "accuracy": 0.875, "r2": None})
@@ -166,7 +166,7 @@ def figures_text(figures: Figures) -> str:
     'mse 1.235e-05  perplexity 1e+30'
     """
     ordered = [name for name in figures if name != "loss"] + ["loss"] * ("loss" in figures)
-    return "  ".join(f"{escaped(name)} {metric_text(name, figures[name])}" for name in ordered)
+    return between.join(f"{escaped(name)} {metric_text(name, figures[name])}" for name in ordered)
 
 
 def worst_text(worst: Worst | None) -> str:

@@ -79,7 +79,7 @@ def title(config: Config, forecast: Forecast | None) -> str:
 
 def in_words(figures: Figures, worst: Worst | None = None) -> str:
     """Return metrics and that of the worst device, with commas; "" if there are none."""
-    return ", ".join(filter(None, [*figures_text(figures).split("  "), worst_text(worst)]))
+    return ", ".join(filter(None, [figures_text(figures, ", "), worst_text(worst)]))
 
 
 def closing_lines(summary: Summary, folder: Path) -> Iterator[str]:

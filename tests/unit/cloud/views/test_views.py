@@ -30,7 +30,7 @@ from hierfl.cloud.views.base import (
     TrainingStarted,
     View,
 )
-from hierfl.cloud.views.lines import Plain, byte_lines
+from hierfl.cloud.views.lines import Plain, byte_lines, in_words
 from hierfl.cloud.views.live import Live, open_view
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config, load_config
@@ -393,3 +393,7 @@ def test_a_view_of_ones_own_sees_a_whole_run_in_order(tmp_path: Path) -> None:
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert last.summary.to_json() == summary
     assert "wire" not in summary
+
+
+def test_spaces_in_the_name_of_a_metric_stay() -> None:
+    assert in_words({"loss": 0.5, "error  5": 0.25}) == "error  5 0.2500, loss 0.5000"
