@@ -46,6 +46,14 @@ MOVED = {
     "hierfl.algorithms.air_mean": "hierfl.algorithms.mean",
     "hierfl.algorithms.local_steps": "hierfl.algorithms.base",
     "hierfl.api.comparison": "hierfl.experiments.comparison",
+    "hierfl.cloud.metrics_file": "hierfl.cloud.files",
+    "hierfl.cloud.notify": "hierfl.cloud.status",
+    "hierfl.cloud.record": "hierfl.cloud.training",
+    "hierfl.cloud.views.factory": "hierfl.cloud.views.live",
+    "hierfl.cloud.views.notebook": "hierfl.cloud.views.live",
+    "hierfl.cloud.views.relay": "hierfl.cloud.views.background",
+    "hierfl.cloud.views.summary": "hierfl.cloud.views.lines",
+    "hierfl.cloud.write_file": "hierfl.cloud.files",
     "hierfl.codecs.registry": "hierfl.codecs",
     "hierfl.deploy.doctor.stock_app": "hierfl.deploy.doctor.main",
     "hierfl.deploy.doctor.versions": "hierfl.deploy.doctor.main",
@@ -74,6 +82,12 @@ MOVED = {
     "hierfl.process.flower_log": "hierfl.process.log_throttle",
     "hierfl.process.retry": "hierfl.process.replace_file",
     "hierfl.protocol.kept_vector": "hierfl.protocol.checkpoint",
+    "hierfl.report.run_charts": "hierfl.report.sections",
+    "hierfl.report.run_tables": "hierfl.report.sections",
+    "hierfl.report.style": "hierfl.report.page",
+    "hierfl.runs.new_rows": "hierfl.runs.repeated",
+    "hierfl.runs.recovery": "hierfl.runs.resume",
+    "hierfl.runs.strict_json": "hierfl.runs.lines",
 }
 """The present names of modules that users import."""
 
