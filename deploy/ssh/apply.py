@@ -8,8 +8,8 @@ repeated.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -19,7 +19,6 @@ from hierfl.deploy.ssh.desired_state import (
     FOLDER,
     ROLES,
     DesiredState,
-    Unit,
     folder_with,
     packed,
     unit_file,
@@ -34,36 +33,42 @@ from hierfl.version import __version__
 Say = Callable[[str], None]
 
 
-def apply(remote: Remote, needs: DesiredState, package: Package | None, say: Say) -> None:
+def apply(remote: Remote, needs: DesiredState, say: Say, package: Package | None = None) -> None:
     """Change what differs on a host, and restart the units that are affected.
 
     Args:
         remote: the host.
         needs: its desired state.
-        package: the package for its venv; None: it has an interpreter with hierfl.
         say: called with a line for each change.
+        package: the package for its venv, if it `installs` one.
 
     Raises:
         RunFailed: if it cannot be reached, or a command on it fails.
     """
-    found = survey(remote, needs)
+    found, package = HostFacts(remote, needs), package if needs.installs else None
     _check(needs, found, say)
     user, paths = needs.host.user, needs.host.paths
     if needs.units and not found.user:
         options = f"--system --no-create-home --home-dir {paths.state} --shell /usr/sbin/nologin"
         remote.root(f"useradd {options} {user}")
         say(f"user {user} created")
-    changed = package is not None and found.package != package.fingerprint()
-    if changed and package is not None:
-        say(f"installing {package.name} into {paths.venv}")
-        _install(remote, paths, package)
+    due = package if package and found.package != package.fingerprint() else None
+    if due:
+        say(f"installing {due.name} into {paths.venv}")
+        _install(remote, paths, due)
     files = _put(remote, needs, found, say)
     started = _restart(remote, needs, package, found, say)
-    if not (changed or files or started):
+    if not (due or files or started):
         say("nothing to change")
 
 
 def _check(needs: DesiredState, found: HostFacts, say: Say) -> None:
+    if needs.host.python and not found.python:
+        raise RunFailed(
+            f"{needs.host.python} has no hierfl",
+            f"It is this host's `python` in hosts.yaml. Without that key, a venv is created in "
+            f"{needs.host.paths.venv}.",
+        )
     if others := found.code - {needs.host.paths.code}:
         other = PurePosixPath(min(others)).parent
         raise RunFailed(
@@ -89,8 +94,8 @@ def _check(needs: DesiredState, found: HostFacts, say: Say) -> None:
             "this kernel limits no memory, so `memory` has no effect: on a Raspberry Pi, add "
             "cgroup_enable=memory to the line in /boot/firmware/cmdline.txt, and restart it"
         )
-    if found.python not in (None, __version__):
-        say(f"{needs.python} has hierfl {found.python}; this machine has {__version__}")
+    if found.python not in ("", __version__):
+        say(f"{needs.host.python} has hierfl {found.python}; this machine has {__version__}")
 
 
 def _other_federation(needs: DesiredState, found: HostFacts) -> str:
@@ -214,8 +219,8 @@ def _keep_runs(needs: DesiredState, found: HostFacts) -> list[str]:
 
 def _restart(
     remote: Remote, needs: DesiredState, package: Package | None, found: HostFacts, say: Say
-) -> list[Unit]:
-    """Restart the units whose fingerprint has changed since their start; return them."""
+) -> bool:
+    """Restart the units whose fingerprint has changed since their start; return whether any has."""
     fingerprints = {unit: needs.fingerprint(unit, package) for unit in needs.units}
     due = [unit for unit in needs.units if found.started.get(unit.name) != fingerprints[unit]]
     for unit in due:
@@ -226,20 +231,19 @@ def _restart(
             f"echo {fingerprints[unit]} > {needs.host.paths.started}/{unit.name}"
         )
         say(f"{unit.name} {'restarted' if unit.name in found.started else 'started'}")
-    return due
+    return bool(due)
 
 
 # -- the current state -----------------------------------------------------------------------------
 
 
-@dataclass
 class HostFacts:
-    """The state of a host.
+    """The state of a host, which is read without changing it.
 
     Attributes:
         user: whether the nodes' user exists.
         limits_memory: whether systemd can limit the memory of units.
-        python: the version of hierfl in the host's own interpreter; None: not asked.
+        python: the version of hierfl in the host's own interpreter; "": it has none.
         package: the fingerprint of the package that is installed in the venv.
         entries: path -> hash of the content, mode and owner, for the desired entries.
         held: the files in the folders of certificates and of the user's own code.
@@ -249,59 +253,29 @@ class HostFacts:
         runs: the run folder of the cloud's unit; "": there is none.
         started: unit -> the fingerprint with which it was started; "" if it was stopped, or has
             failed for good.
-    """
-
-    user: bool = False
-    limits_memory: bool = False
-    python: str | None = None
-    package: str = ""
-    entries: dict[str, str] = field(default_factory=dict)
-    held: list[str] = field(default_factory=list)
-    strays: list[str] = field(default_factory=list)
-    code: set[str] = field(default_factory=set)
-    topology: str = ""
-    runs: str = ""
-    started: dict[str, str] = field(default_factory=dict)
-
-
-def survey(remote: Remote, needs: DesiredState) -> HostFacts:
-    """Return the state of a host, without changing it.
 
     Raises:
-        RunFailed: if it cannot be reached, or `python` of hosts.yaml has no hierfl.
+        RunFailed: if it cannot be reached.
     """
-    found, hashes = HostFacts(), dict[str, str]()
-    for line in remote.root(_script(needs)).splitlines():
-        kind, _, rest = line.partition(" ")
-        first, _, last = rest.rpartition(" ")
-        match kind:
-            case "user" | "limits_memory":
-                setattr(found, kind, True)
-            case "python" | "package" | "runs":
-                setattr(found, kind, rest)
-            case "topology":
-                found.topology += f"{rest}\n"
-            case "hash":
-                hashes[last] = first.rstrip()
-            case "entry":
-                found.entries[last] = f"{hashes.get(last, FOLDER)} {first}"
-            case "held":
-                found.held.append(rest)
-            case "stray":
-                found.strays.append(rest)
-            case "code":
-                found.code.add(rest)
-            case "started":
-                found.started[last] = first
-            case "ended" if first != "0":
-                found.started[last] = ""
-    if needs.host.python is not None and found.python is None:
-        raise RunFailed(
-            f"{needs.host.python} has no hierfl",
-            f"It is this host's `python` in hosts.yaml. Without that key, a venv is created in "
-            f"{needs.host.paths.venv}.",
-        )
-    return found
+
+    def __init__(self, remote: Remote, needs: DesiredState) -> None:
+        told = defaultdict[str, list[str]](list)  # the script's lines, by their first word
+        for line in remote.root(_script(needs)).splitlines():
+            kind, _, rest = line.partition(" ")
+            told[kind].append(rest)
+        self.user, self.limits_memory = "user" in told, "limits_memory" in told
+        self.python, self.package = "".join(told["python"]), "".join(told["package"])
+        self.topology, self.runs = "\n".join(told["topology"]), "".join(told["runs"])
+        self.held, self.strays, self.code = told["held"], told["stray"], {*told["code"]}
+        hashes, modes = _by_name(told["hash"]), _by_name(told["entry"])
+        self.entries = {path: f"{hashes.get(path, FOLDER)} {mode}" for path, mode in modes.items()}
+        self.started = _by_name(told["started"])
+        self.started |= {unit: "" for unit, code in _by_name(told["ended"]).items() if code != "0"}
+
+
+def _by_name(lines: Iterable[str]) -> dict[str, str]:
+    """Return what lines say of the file or the unit that is their last word."""
+    return {name: said.rstrip() for said, _, name in (line.rpartition(" ") for line in lines)}
 
 
 def _script(needs: DesiredState) -> str:

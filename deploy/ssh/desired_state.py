@@ -7,17 +7,17 @@ import io
 import tarfile
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path, PurePosixPath
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import digest
 from hierfl.config.dotted import changed
 from hierfl.config.folder import as_written
+from hierfl.config.hosts import nodes_in
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.deploy.ssh.package import Package
 from hierfl.tls.identity import CA
-from hierfl.tls.policy import identity, revocation_file
+from hierfl.tls.policy import identity, revocation_file_of
 from hierfl.tls.revocation import FILE
 
 Topologies = dict[object, bytes]
@@ -78,7 +78,6 @@ class DesiredState:
         units: the units of its nodes.
         entries: its files and folders, parents first.
         elsewhere: paths of keys that are not on this machine and must be on the host.
-        python: the interpreter that runs the nodes.
         runs: the folder of the cloud's runs that follow each other; "": there are none.
     """
 
@@ -86,7 +85,6 @@ class DesiredState:
     units: list[Unit]
     entries: list[Entry]
     elsewhere: list[str]
-    python: str
     runs: str = ""
 
     @property
@@ -128,23 +126,9 @@ def needs(
     """
     units, python = units_of(config, host), host.python or f"{host.paths.venv}/bin/python"
     if not units:
-        return DesiredState(host, [], [], [], python)
+        return DesiredState(host, [], [], [])
     texts = {unit.role: unit_text(unit.role, config, host, python) for unit in units}
-    certificates, elsewhere = [], []
-    if config.security.certs is not None:
-        certificates.append(Entry(host.paths.certs, 0o755, "root", None))
-        for file in _certificates(config, config.security.certs, units):
-            there = f"{host.paths.certs}/{file.name}"
-            if not file.exists():
-                elsewhere.append(there)
-            elif file.suffix == ".key":
-                certificates.append(Entry(there, 0o600, host.user, file.read_bytes()))
-            else:
-                certificates.append(Entry(there, 0o644, "root", file.read_bytes()))
-        revoked = revocation_file(config)
-        if revoked is not None and revoked.exists() and any(u.role != "device" for u in units):
-            there = f"{host.paths.certs}/{FILE}"  # read at each hello: no unit is restarted
-            certificates.append(Entry(there, 0o644, "root", revoked.read_bytes()))
+    certificates, elsewhere = _certificates(config, host, units)
     paths, files = host.paths, {**(code or {})}
     if config.start_from is not None and _copies_model(config, host):
         files[MODEL] = config.start_from.read_bytes()
@@ -161,7 +145,7 @@ def needs(
         *(Entry(unit_file(role), 0o644, "root", text.encode()) for role, text in texts.items()),
     ]
     runs = run_folder(config, host) if config.repeat is not None and "cloud" in texts else ""
-    return DesiredState(host, units, entries, elsewhere, python, runs)
+    return DesiredState(host, units, entries, elsewhere, runs)
 
 
 def folder_with(folder: str, files: Mapping[str, bytes]) -> Iterator[Entry]:
@@ -199,15 +183,26 @@ def _there(path: Path | None) -> Path | None:
     return None if path is None else Path(path.as_posix().removeprefix(path.drive))
 
 
-def _certificates(config: Config, folder: Path, units: list[Unit]) -> Iterator[Path]:
-    """Yield the certificate files of units; a key may be missing on this machine."""
-    yield folder / f"{CA}.crt"
-    for name in chain.from_iterable(unit.identities for unit in units):
-        certificate = folder / f"{name}.crt"
-        if certificate.with_suffix(".key").exists() or not certificate.exists():
+def _certificates(config: Config, host: Host, units: list[Unit]) -> tuple[list[Entry], list[str]]:
+    """Return the folder of certificates for units, and the keys that this machine does not have."""
+    here, there = config.security.certs, host.paths.certs
+    if here is None:
+        return [], []
+    names = [name for unit in units for name in unit.identities]
+    for name in names:
+        if (here / f"{name}.key").exists() or not (here / f"{name}.crt").exists():
             identity(config, name)
-        yield certificate
-        yield certificate.with_suffix(".key")
+    entries, elsewhere = [Entry(there, 0o755, "root", None)], []
+    for name in (f"{CA}.crt", *(f"{name}.{kind}" for name in names for kind in ("crt", "key"))):
+        mode, owner = (0o600, host.user) if name.endswith(".key") else (0o644, "root")
+        if (here / name).exists():
+            entries.append(Entry(f"{there}/{name}", mode, owner, (here / name).read_bytes()))
+        else:
+            elsewhere.append(f"{there}/{name}")
+    revoked = revocation_file_of(config, here)  # it is read at each hello: no unit is restarted
+    if revoked.exists() and any(unit.role != "device" for unit in units):
+        entries.append(Entry(f"{there}/{FILE}", 0o644, "root", revoked.read_bytes()))
+    return entries, elsewhere
 
 
 # -- systemd's units: one for the cloud, and a template each for edges and devices -----------------
@@ -223,22 +218,17 @@ class Unit:
     Attributes:
         role: cloud, edge or device.
         node: its name in the topology.
-        devices: the devices that it runs, if it is one of the topology's `hosts`.
+        identities: the names in its certificates: its own, or those of the devices that it runs.
     """
 
     role: str
     node: str
-    devices: tuple[str, ...] = ()
+    identities: tuple[str, ...]
 
     @property
     def name(self) -> str:
         """The unit's name without a suffix."""
         return "hierfl-cloud" if self.role == "cloud" else f"hierfl-{self.role}@{self.node}"
-
-    @property
-    def identities(self) -> tuple[str, ...]:
-        """The names in its certificates."""
-        return self.devices or (self.node,)
 
     @property
     def service(self) -> str:
@@ -249,7 +239,7 @@ class Unit:
 def units_of(config: Config, host: Host) -> list[Unit]:
     """Return the units of a host's nodes: parents before children."""
     roles = {**config.tree.roles, **dict.fromkeys(config.hosts, "device")}
-    units = [Unit(roles[node], node, config.hosts.get(node, ())) for node in host.nodes]
+    units = [Unit(roles[node], node, nodes_in(config, node)) for node in host.nodes]
     return sorted(units, key=lambda unit: ROLES.index(unit.role))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,7 @@ from hierfl.config.hosts import nodes_in
 from hierfl.config.own_code import own_code
 from hierfl.deploy.ssh.apply import Say, apply
 from hierfl.deploy.ssh.desired_state import UNITS, DesiredState, Topologies, needs, run_folder
-from hierfl.deploy.ssh.inventory import Hosts, read_hosts
+from hierfl.deploy.ssh.inventory import read_hosts
 from hierfl.deploy.ssh.package import Package, package
 from hierfl.deploy.ssh.ssh import Remote
 from hierfl.deploy.stock_app.app import app_of
@@ -45,20 +45,24 @@ class Fleet:
     def __init__(self, config: Config, file: Path, password: str = "") -> None:
         refuse_exposure(config)
         hosts = read_hosts(file, config)
-        _refuse_unreachable(config, hosts)
+        machines = {
+            node: host.name for host in hosts.hosts for name in host.nodes
+            for node in nodes_in(config, name)
+        }  # fmt: skip
+        _refuse_unreachable(config, machines)
         _refuse_free_ports(config)
         if config.app is not None:
             app_of(config)  # what Flower would refuse is not copied
         code = own_code(config)
         files = code.files()
         topologies: Topologies = {}
-        self._needs = [needs(config, host, files, topologies) for host in hosts.hosts]
+        self._hosts = {
+            Remote(host, hosts.ssh_config, password): needs(config, host, files, topologies)
+            for host in hosts.hosts
+        }
         self._config = config
         self._requirements = code.requirements
-        self._remotes = [Remote(host, hosts.ssh_config, password) for host in hosts.hosts]
-        placed = {node for one in self._needs for unit in one.units for node in unit.identities}
-        self._homeless = [node for node in config.tree.names if node not in placed]
-        self._installs = any(one.installs for one in self._needs)
+        self._homeless = [node for node in config.tree.names if node not in machines]
 
     def show(self, wheel: Path | None, constraints: Path | None, units: bool) -> None:
         """Print the desired state of each host, without contacting any.
@@ -73,10 +77,10 @@ class Fleet:
         """
         self._package(wheel, constraints)
         what = str(wheel) if wheel else "the running version of hierfl"
-        for remote, one in zip(self._remotes, self._needs, strict=True):
+        for remote, one in self._hosts.items():
             print("\n".join(_shown(remote, one, what, units)), end="\n\n")
         if units:
-            print("\n".join(_shown_units(self._needs)), end="\n\n")
+            print("\n".join(_shown_units(self._hosts.values())), end="\n\n")
         self._tell_homeless()
         more = "" if units else " --units shows all files and units."
         print(f"Nothing was changed. Add --apply to carry it out.{more}")
@@ -88,12 +92,8 @@ class Fleet:
             RunFailed: if it failed on some hosts.
         """
         built = self._package(wheel, constraints)
-
-        def bring(remote: Remote, one: DesiredState, say: Say) -> None:
-            apply(remote, one, built if one.installs else None, say)
-
         self._tell_homeless()
-        self._each(bring)
+        self._each(partial(apply, package=built))
 
     def do(self, verb: str) -> None:
         """Run a verb on all hosts: start, stop, status or logs.
@@ -108,7 +108,7 @@ class Fleet:
 
     def _absent(self) -> dict[str, str]:
         """Return the nodes that take no part, as the cloud knows them."""
-        for remote, one in zip(self._remotes, self._needs, strict=True):
+        for remote, one in self._hosts.items():
             if CLOUD in one.host.nodes:
                 try:
                     runs = run_folder(self._config, one.host)
@@ -121,7 +121,7 @@ class Fleet:
         return {}
 
     def _each(self, work: Work) -> None:
-        width = max(len(one.host.name) for one in self._needs)
+        width = max(len(one.host.name) for one in self._hosts.values())
         printing = threading.Lock()
 
         def one(remote: Remote, needs: DesiredState) -> str | None:
@@ -134,30 +134,30 @@ class Fleet:
             try:
                 work(remote, needs, say)
             except HierflError as error:
-                if remote.closed:
-                    return name
-                with printing:
-                    print(f"{name}: {render(error)}", file=sys.stderr, flush=True)
+                if not remote.closed:
+                    with printing:
+                        print(f"{name}: {render(error)}", file=sys.stderr, flush=True)
                 return name
             return None
 
         with ThreadPoolExecutor(AT_ONCE) as pool:
             try:
-                failed = [name for name in pool.map(one, self._remotes, self._needs) if name]
+                failed = [name for name in pool.map(one, self._hosts, self._hosts.values()) if name]
             except KeyboardInterrupt:
-                for remote in self._remotes:
+                for remote in self._hosts:
                     remote.close()
                 raise
         if failed:
             raise RunFailed(
-                f"{len(failed)} of {len(self._needs)} hosts failed: {', '.join(failed)}",
+                f"{len(failed)} of {len(self._hosts)} hosts failed: {', '.join(failed)}",
                 "Repeat the command when the errors above are corrected.",
             )
 
     def _package(self, wheel: Path | None, constraints: Path | None) -> Package | None:
         """Return what hosts install, if any does, after a check of the revoked certificates."""
         revocations(self._config)  # parents that did not understand the list would admit nobody
-        return package(wheel, constraints, self._requirements) if self._installs else None
+        installs = any(one.installs for one in self._hosts.values())
+        return package(wheel, constraints, self._requirements) if installs else None
 
     def _tell_homeless(self) -> None:
         if self._homeless:
@@ -194,7 +194,7 @@ def _shown(remote: Remote, needs: DesiredState, package: str, files: bool) -> It
         yield f"  systemctl enable --now {shlex.quote(unit.service)}"
 
 
-def _shown_units(all_needs: list[DesiredState]) -> Iterator[str]:
+def _shown_units(all_needs: Iterable[DesiredState]) -> Iterator[str]:
     """Yield the unit files, each once if it is the same on several hosts."""
     hosts: dict[tuple[str, str], list[str]] = {}
     for one in all_needs:
@@ -206,12 +206,8 @@ def _shown_units(all_needs: list[DesiredState]) -> Iterator[str]:
         yield from (f"  {line}".rstrip() for line in text.splitlines())
 
 
-def _refuse_unreachable(config: Config, hosts: Hosts) -> None:
+def _refuse_unreachable(config: Config, machines: Mapping[str, str]) -> None:
     """Refuse an address that leads each machine to itself, if children are on other machines."""
-    machines = {
-        node: host.name for host in hosts.hosts for name in host.nodes
-        for node in nodes_in(config, name)
-    }  # fmt: skip
     for parent, children in config.tree.children.items():
         address, own = config.address_of(parent), machines.get(parent)
         place = split(address)[0]
@@ -298,7 +294,7 @@ def logs(remote: Remote, needs: DesiredState, say: Say) -> None:
             say(f"{unit.node}: {line}")
 
 
-VERBS: dict[str, Callable[[Remote, DesiredState, Say], None]] = {
+VERBS: dict[str, Work] = {
     "start": partial(_turn, "start"),
     "stop": partial(_turn, "stop"),
     "status": status,

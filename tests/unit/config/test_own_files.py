@@ -16,7 +16,7 @@ from hierfl.config import Config, load_config
 from hierfl.config.own_code import MOST_BYTES, own_code
 from hierfl.config.read import read_config
 from hierfl.deploy.containers.compose import compose
-from hierfl.deploy.ssh.apply import survey
+from hierfl.deploy.ssh.apply import HostFacts
 from hierfl.deploy.ssh.desired_state import Unit, needs, unit_text
 from hierfl.deploy.ssh.inventory import Host, Paths
 from hierfl.deploy.ssh.package import Package
@@ -134,7 +134,7 @@ def test_a_host_gets_the_code_and_a_change_of_it_restarts_its_nodes(folder: Path
                      "/etc/hierfl/code/pkg/__init__.py"]  # fmt: skip
     assert {(there[path].mode, there[path].owner) for path in paths[2:]} == {(0o644, "root")}
     again = needs(config, host, {"task.py": b"2", "pkg/__init__.py": b""})
-    device = Unit("device", "d")
+    device = Unit("device", "d", ("d",))
     assert first.fingerprint(device, None) != again.fingerprint(device, None)
     assert "WorkingDirectory=/etc/hierfl/code\n" in unit_text("device", config, host, "python")
 
@@ -153,7 +153,7 @@ def test_a_module_that_is_gone_is_found_on_the_host(folder: Path) -> None:
     host = Host(name="shelf", nodes=("e", "d"), paths=paths)
     wanted = needs(config_of("task=task:Mine"), host, {"pkg/task.py": b"1"})
     put(folder, {"etc/code/pkg/task.py": "1", "etc/code/pkg/gone.py": ""})
-    found = survey(cast(Remote, Here()), wanted)
+    found = HostFacts(cast(Remote, Here()), wanted)
     code = f"{folder}/etc/code/pkg"
     assert sorted(found.held) == [f"{code}/gone.py", f"{code}/task.py"]
     assert found.entries[f"{code}/task.py"].startswith(hashlib.sha256(b"1").hexdigest())

@@ -50,7 +50,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
 def told(host: Host, config: Config = CONFIG) -> list[str]:
     """Deploy to a host whose packages are ready; return what was said."""
     said: list[str] = []
-    apply(Remote(host, None), needs(config, host), None, said.append)
+    apply(Remote(host, None), needs(config, host), said.append)
     return [line for line in said if "limits no memory" not in line]
 
 
@@ -228,5 +228,5 @@ def test_a_venv_without_pip_is_completed(host: Host, tmp_path: Path) -> None:
     (tmp_path / "bin" / "python3").symlink_to(sys.executable)
     package = Package("none.whl", b"not a wheel", b"")
     with pytest.raises(RunFailed, match=r"none\.whl"):  # from pip
-        apply(Remote(host, None), needs(CONFIG, host), package, print)
+        apply(Remote(host, None), needs(CONFIG, host), print, package)
     assert list(venv.glob("lib/python*/site-packages/pip"))

@@ -115,13 +115,11 @@ def test_a_process_with_several_devices_is_one_unit_with_all_their_keys(config: 
 
 
 def test_parents_come_before_children() -> None:
-    assert units_of(CONFIG, SHELF) == [
-        Unit("edge", "east"), Unit("device", "pi.mount"), Unit("device", "pi-1"),
-    ]  # fmt: skip
+    assert [unit.node for unit in units_of(CONFIG, SHELF)] == ["east", "pi.mount", "pi-1"]
 
 
 def test_a_node_s_name_is_no_suffix() -> None:
-    assert Unit("device", "pi.mount").service == "hierfl-device@pi.mount.service"
+    assert units_of(CONFIG, SHELF)[1].service == "hierfl-device@pi.mount.service"
 
 
 # -- entries --------------------------------------------------------------------------------------
@@ -200,7 +198,7 @@ def test_only_the_units_that_differ_start_again(config: Config) -> None:
     assert [
         unit for unit in before.units
         if before.fingerprint(unit, None) != after.fingerprint(unit, None)
-    ] == [Unit("device", "pi-1")]  # fmt: skip
+    ] == [Unit("device", "pi-1", ("pi-1",))]  # fmt: skip
 
 
 def test_another_package_starts_all_units_again(config: Config) -> None:
