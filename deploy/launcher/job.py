@@ -14,6 +14,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from ipaddress import ip_address
 from itertools import accumulate
 from pathlib import Path
@@ -37,6 +38,10 @@ MARK = ".job"
 
 MOST_NAMED = 4
 """Of a machine's devices, in the line that says where everything runs."""
+
+
+class MachineLost(Exception):
+    """The job has lost a machine, and goes on with the others."""
 
 
 def begun(config: Config, out: Path | None) -> Path | None:
@@ -168,6 +173,7 @@ def spread(config: Config, out: Path, machines: Sequence[Machine]) -> Iterator[P
     _refuse_addresses(config)
     _refuse_missing_data(config)
     hosts, where = arrange(config, machines)
+    key_of = config.tree.key_of
     with ExitStack() as stack:
         stack.enter_context(_alone_in_job())
         ips = _ips(machines)
@@ -186,11 +192,8 @@ def spread(config: Config, out: Path, machines: Sequence[Machine]) -> Iterator[P
             certs = Path(
                 stack.enter_context(tempfile.TemporaryDirectory(prefix=".certs-", dir=out))
             )
-        keys = {
-            name: "cloud" if name == CLOUD else config.tree.find(name).key for name in addresses
-        }
         sets = [
-            *(f"{keys[name]}.address={json.dumps(at)}" for name, at in addresses.items()),
+            *(f"{key_of(name)}.address={json.dumps(at)}" for name, at in addresses.items()),
             f"security.certs={json.dumps(str(certs.absolute()), ensure_ascii=False)}",
             *([f"hosts={json.dumps(hosts)}"] if hosts != config.hosts else []),
         ]
@@ -198,8 +201,22 @@ def spread(config: Config, out: Path, machines: Sequence[Machine]) -> Iterator[P
         make_certificates(placed, certs)
         (certs / "ca.key").unlink()
         print(told(placed, where, machines), file=sys.stderr, flush=True)
-        arguments = [part for text in sets for part in ("--set", text)]
-        yield Placement(placed, arguments, machines=_commands(placed, where))
+        check = partial(_check, config, machines)
+        yield Placement(placed, sets, machines=_commands(placed, where), check=check)
+
+
+def _check(config: Config, machines: Sequence[Machine]) -> None:
+    """Raise if the job has lost a machine.
+
+    An edge cannot be restarted elsewhere, at another address, so all nodes are placed anew.
+    """
+    if lost := {*machines} - {*slurm.machines()}:
+        if config.restart == "always":
+            raise MachineLost
+        raise RunFailed(
+            f"job {slurm.job()} has lost {', '.join(sorted(machine.name for machine in lost))}",
+            "With `restart: always`, a run goes on on the other machines.",
+        )
 
 
 def _commands(config: Config, where: Mapping[str, Machine]) -> dict[str, list[str]]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import os
 import secrets
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -14,10 +14,9 @@ from hierfl.cloud.views.background import receiver
 from hierfl.cloud.views.base import View
 from hierfl.config import Config
 from hierfl.config.hosts import processes_of
-from hierfl.deploy.launcher.job import note_job, spread
+from hierfl.deploy.launcher.job import MachineLost, note_job, spread
 from hierfl.deploy.launcher.supervisor import Placement, Supervisor
 from hierfl.encoding import argument
-from hierfl.errors import RunFailed
 from hierfl.process import slurm
 from hierfl.process.ports import Ports
 from hierfl.process.processes import Command, Processes
@@ -29,9 +28,8 @@ DEVICE_BYTES = 60 << 20
 
 BuildCommand = Callable[[str, str, Sequence[str]], Sequence[str]]
 
-
-class _Lost(Exception):
-    """The job has lost a machine, and goes on with the others."""
+Place = Callable[[Config, Path], AbstractContextManager[Placement]]
+"""Prepares where the nodes of the run in a folder are started."""
 
 
 def run_local(
@@ -42,6 +40,7 @@ def run_local(
     build: BuildCommand | None = None,
     view: View | None = None,
     quiet: bool = False,
+    place: Place | None = None,
 ) -> None:
     """Run every node of `config` as a process until the cloud has finished.
 
@@ -59,80 +58,60 @@ def run_local(
             `python -P`; the default is `node_command`.
         view: receives the events, in another thread; None: events are ignored.
         quiet: whether the cloud's standard output goes to its log, too.
+        place: another place for the nodes, such as a testbed.
 
     Raises:
         ConfigError: an address with port 0 cannot be bound on this machine.
         HierflError: a node failed.
     """
+
+    def commands(placement: Placement, events: str) -> Iterator[Command]:
+        sets = [part for text in placement.sets for part in ("--set", text)]
+        environment = {**placement.environment, SECRET: secrets.token_hex(16)}
+        for name, role in processes_of(placement.config).items():
+            arguments = (build or partial(node_command, out=out))(role, name, sets)
+            yield Command(
+                role,
+                name,
+                [*arguments, *(["--events", events] if events and role == "cloud" else [])],
+                out / "logs" / f"{name}.log",
+                shown=(1,) if role == "cloud" and not quiet else (),
+                namespace=placement.namespaces.get(name, ""),
+                environment=environment,
+                machine=placement.machines.get(name, ()),
+            )
+
     note_job(config, out)
+    restart = config.restart == "always"
     with slurm.requeueing():
-        while machines := slurm.machines():
-            with suppress(_Lost), spread(config, out, machines) as placement:
-                check = partial(_check, config, machines)
-                run_at(placement, out, processes, build, view, quiet, check)
+        while True:
+            with (
+                suppress(MachineLost),
+                (place or _place)(config, out) as placement,
+                receiver(view) if view else nullcontext("") as events,
+                nullcontext(processes) if processes else Processes() as started,
+            ):
+                supervisor = Supervisor(started, restart=restart, check=placement.check)
+                supervisor.run([*commands(placement, events)])
                 return
-        with Ports() as ports:
-            run_at(_here(config, ports), out, processes, build, view, quiet)
 
 
-def _here(config: Config, ports: Ports) -> Placement:
-    """Return the placement on this machine, with a free port for each address whose port is 0."""
-    sets = []
-    for key, asked in config.addresses().items():
-        if (fixed := ports.fix(key, asked)) != asked:
-            sets += ["--set", f"{key}={fixed}"]
-    if hosts := shared_hosts(config, available_memory()[0]):
-        config = config.model_copy(update={"hosts": hosts})
-        sets += ["--set", f"hosts={json.dumps(hosts)}"]
-    return Placement(config, sets)
-
-
-def _check(config: Config, machines: Sequence[slurm.Machine]) -> None:
-    """Raise if the job has lost a machine.
-
-    An edge cannot be restarted elsewhere, at another address, so all nodes are placed anew.
-    """
-    if lost := {*machines} - {*slurm.machines()}:
-        if config.restart == "always":
-            raise _Lost
-        raise RunFailed(
-            f"job {slurm.job()} has lost {', '.join(sorted(machine.name for machine in lost))}",
-            "With `restart: always`, a run goes on on the other machines.",
-        )
-
-
-def run_at(
-    placement: Placement,
-    out: Path,
-    processes: Processes | None = None,
-    build: BuildCommand | None = None,
-    view: View | None = None,
-    quiet: bool = False,
-    check: Callable[[], None] = lambda: None,
-) -> None:
-    """Run every node as a process in a given place; see `run_local` and `Supervisor`."""
-    config = placement.config
-    environment = {**placement.environment, SECRET: secrets.token_hex(16)}
-
-    def command(name: str, role: str) -> Command:
-        arguments = (build or partial(node_command, out=out))(role, name, placement.sets)
-        return Command(
-            role,
-            name,
-            [*arguments, *(["--events", events] if events and role == "cloud" else [])],
-            out / "logs" / f"{name}.log",
-            shown=(1,) if role == "cloud" and not quiet else (),
-            namespace=placement.namespaces.get(name, ""),
-            environment=environment,
-            machine=placement.machines.get(name, ()),
-        )
-
-    with (
-        receiver(view) if view else nullcontext("") as events,
-        nullcontext(processes) if processes else Processes() as started,
-    ):
-        commands = [command(name, role) for name, role in processes_of(config).items()]
-        Supervisor(started, restart=config.restart == "always", check=check).run(commands)
+@contextmanager
+def _place(config: Config, out: Path) -> Iterator[Placement]:
+    """Yield the placement in the job, or on this machine with a free port for each port 0."""
+    if machines := slurm.machines():
+        with spread(config, out, machines) as placement:
+            yield placement
+        return
+    with Ports() as ports:
+        sets = []
+        for key, asked in config.addresses().items():
+            if (fixed := ports.fix(key, asked)) != asked:
+                sets.append(f"{key}={fixed}")
+        if hosts := shared_hosts(config, available_memory()[0]):
+            config = config.model_copy(update={"hosts": hosts})
+            sets.append(f"hosts={json.dumps(hosts)}")
+        yield Placement(config, sets)
 
 
 def node_command(role: str, name: str, sets: Sequence[str], out: Path) -> list[str]:
@@ -145,18 +124,15 @@ def node_command(role: str, name: str, sets: Sequence[str], out: Path) -> list[s
     return ["-m", "hierfl", role, config, "--name", name, *sets, *place]
 
 
-def shared_hosts(
-    config: Config, memory: int, cores: int | None = None
-) -> Mapping[str, tuple[str, ...]]:
+def shared_hosts(config: Config, memory: int) -> Mapping[str, tuple[str, ...]]:
     """Return `hosts` for a run on this machine; none if its devices fit into half of the memory.
 
     Args:
         config: the federation. If it has `hosts`, or a Flower app, nothing is changed.
         memory: the available memory, in bytes.
-        cores: the number of processes; None: one for each core.
     """
     devices = [name for name, role in processes_of(config).items() if role == "device"]
     if config.hosts or config.app or 2 * DEVICE_BYTES * len(devices) <= memory:
         return {}
-    number = min(cores or os.cpu_count() or 1, len(devices))
+    number = min(os.cpu_count() or 1, len(devices))
     return {f"devices-{i}": tuple(devices[i::number]) for i in range(number)}

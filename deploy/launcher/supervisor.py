@@ -12,14 +12,7 @@ from typing import NoReturn
 
 from hierfl.config import Config
 from hierfl.errors import ParentFailed
-from hierfl.process.processes import (
-    Command,
-    Process,
-    Processes,
-    describe,
-    failure,
-    open_log,
-)
+from hierfl.process.processes import Command, Process, Processes, describe, failure, open_log
 
 GOODBYE_S = 30.0
 """Seconds that the cloud may keep running after the first node has exited with code 0, and the
@@ -38,10 +31,11 @@ class Placement:
 
     Attributes:
         config: the federation, with the `hosts` of this start.
-        sets: the arguments that fix the addresses.
+        sets: `key=value` strings for all nodes, which fix the addresses.
         namespaces: node -> its network namespace; nodes that are not listed use the launcher's.
         environment: variables for all nodes.
         machines: process -> what starts it on another machine; see `Command.machine`.
+        check: see `Supervisor`.
     """
 
     config: Config
@@ -49,6 +43,7 @@ class Placement:
     namespaces: Mapping[str, str] = field(default_factory=dict)
     environment: Mapping[str, str] = field(default_factory=dict)
     machines: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    check: Callable[[], None] = field(default=lambda: None)
 
 
 class Supervisor:

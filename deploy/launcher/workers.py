@@ -15,8 +15,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from logging.handlers import QueueHandler
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
-from queue import SimpleQueue
 from threading import Lock
+from types import SimpleNamespace
 
 from hierfl.cloud.views.base import Event, View
 from hierfl.errors import RunFailed
@@ -118,17 +118,6 @@ class _Remote:
         self._worker.call(self._name, None)
 
 
-class _Forward(QueueHandler):
-    """Sends log records to the cloud's process, which writes them between its other lines."""
-
-    def __init__(self, cloud: Connection) -> None:
-        super().__init__(SimpleQueue())  # it stays empty
-        self._cloud = cloud
-
-    def enqueue(self, record: logging.LogRecord) -> None:
-        self._cloud.send(record)
-
-
 def _work(
     children: Mapping[str, Answering], cloud: Connection, relay: Relay, others: Sequence[Connection]
 ) -> None:
@@ -139,8 +128,9 @@ def _work(
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     gc.freeze()  # what belongs to the other process must not be finalized here
     relay.send = cloud.send
+    to_cloud = SimpleNamespace(put_nowait=cloud.send)  # it writes records between its other lines
     for logger in map(logging.getLogger, (None, "hierfl", "flwr")):
-        logger.handlers = [_Forward(cloud)] if logger.handlers else []
+        logger.handlers = [QueueHandler(to_cloud)] if logger.handlers else []
     with suppress(EOFError, BrokenPipeError):
         while True:
             name, frame = cloud.recv()

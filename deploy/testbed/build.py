@@ -16,12 +16,12 @@ from pathlib import Path
 from hierfl.cloud.views.base import View
 from hierfl.config import Config, Link
 from hierfl.config.quantities import bits_per_second, microseconds
-from hierfl.deploy.launcher.local import run_at
+from hierfl.deploy.launcher.local import run_local
 from hierfl.deploy.launcher.supervisor import Placement
-from hierfl.deploy.testbed.iproute import Refused, batch, require
+from hierfl.deploy.testbed.iproute import batch, require
 from hierfl.deploy.testbed.link_control import Record, kept, sweep, testbed_name
 from hierfl.deploy.testbed.topology import Wiring
-from hierfl.errors import ConfigError
+from hierfl.errors import ConfigError, RunFailed
 from hierfl.planning.transit import burst
 from hierfl.process.processes import Processes
 from hierfl.runs import interface_counters
@@ -32,20 +32,18 @@ IPV6 = Path("/proc/net/if_inet6")
 def run_testbed(
     config: Config, *, out: Path, processes: Processes, view: View | None = None
 ) -> None:
-    """Run every node of `config` in its own network namespace; see `run_local`.
+    """Run every node of `config` in its own network namespace; see `run_local` and `testbed`."""
+    run_local(config, out=out, processes=processes, view=view, place=_place)
 
-    Raises:
-        ConfigError: if this machine cannot build a testbed.
-        HierflError: if building it fails.
-    """
+
+@contextmanager
+def _place(config: Config, out: Path) -> Iterator[Placement]:
     with testbed(config, out) as wiring:
-        sets = [part for key, at in wiring.listens.items() for part in ("--set", f"{key}={at}")]
+        sets = [f"{key}={at}" for key, at in wiring.listens.items()]
         if config.security.certs is None:  # the traffic stays on this machine
-            sets += ["--set", "security.insecure=true"]
-        placement = Placement(
-            config, sets, wiring.namespaces, {interface_counters.VARIABLE: wiring.switch}
-        )
-        run_at(placement, out, processes, view=view)
+            sets.append("security.insecure=true")
+        counted = {interface_counters.VARIABLE: wiring.switch}
+        yield Placement(config, sets, wiring.namespaces, counted)
 
 
 @contextmanager
@@ -62,7 +60,7 @@ def testbed(config: Config, out: Path) -> Iterator[Wiring]:
     """
     require()
     sweep()
-    wiring = Wiring.of(config, testbed_name(os.getpid()))
+    wiring = Wiring(config, testbed_name(os.getpid()))
     with kept(Record(str(out.resolve()), wiring.switch, wiring.cuts)):
         batch("ip", [f"netns add {name}" for name in (*wiring.namespaces.values(), wiring.switch)])
         batch("ip", list(_at_switch(wiring)), wiring.switch)
@@ -75,7 +73,7 @@ def testbed(config: Config, out: Path) -> Iterator[Wiring]:
 
 
 def _at_switch(wiring: Wiring) -> Iterator[str]:
-    for bridge in wiring.bridges:
+    for bridge in dict.fromkeys(wire.bridge for wire in wiring.wires):
         yield f"link add {bridge} type bridge"
         yield from _up(bridge)
     for w in wiring.wires:
@@ -124,13 +122,22 @@ def shape(wiring: Wiring) -> None:
         ConfigError: if the kernel lacks a queueing discipline.
     """
     inside: defaultdict[str, list[str]] = defaultdict(list)
-    namespaces = wiring.namespaces
     for wire in wiring.wires:
-        inside[namespaces[wire.node]] += disciplines(wire.interface, wire.link.up, wire.link)
+        inside[wiring.namespaces[wire.node]] += disciplines(wire.interface, wire.link.up, wire.link)
         inside[wiring.switch] += disciplines(wire.port, wire.link.down, wire.link)
-    for namespace, commands in inside.items():
-        if commands:
-            _apply(namespace, commands)
+    try:
+        for namespace, commands in inside.items():
+            if commands:
+                batch("tc", commands, namespace)
+    except RunFailed as error:
+        if "kind is unknown" not in error.message:
+            raise
+        kind = "netem" if " netem " in error.message else "tbf"
+        raise ConfigError(
+            "links",
+            f"this machine's kernel has no {kind}, which {NEEDED_BY[kind]} need",
+            f"Try `modprobe sch_{kind}`, or remove {NEEDED_BY[kind]} from `links`.",
+        ) from None
 
 
 def disciplines(device: str, rate: str | None, link: Link) -> list[str]:
@@ -155,17 +162,3 @@ def disciplines(device: str, rate: str | None, link: Link) -> list[str]:
             f"qdisc add dev {device} {place} tbf rate {bits}bit burst {burst(bits)} limit {queue}"
         )
     return commands
-
-
-def _apply(namespace: str, commands: list[str]) -> None:
-    try:
-        batch("tc", commands, namespace)
-    except Refused as refused:
-        kind = "netem" if " netem " in refused.command else "tbf"
-        if "kind is unknown" not in refused.reason:
-            raise
-        raise ConfigError(
-            "links",
-            f"this machine's kernel has no {kind}, which {NEEDED_BY[kind]} need",
-            f"Try `modprobe sch_{kind}`, or remove {NEEDED_BY[kind]} from `links`.",
-        ) from None

@@ -26,29 +26,11 @@ def require() -> None:
         raise ConfigError("--testbed", "only root may create networks", "Use sudo.")
 
 
-class Refused(RunFailed):
-    """A command of `ip` or `tc` failed.
-
-    Attributes:
-        command: the command.
-        reason: the program's message.
-    """
-
-    def __init__(self, program: str, command: str, reason: str) -> None:
-        super().__init__(
-            f"`{program} {command}` failed: {reason}",
-            "Check that root may create network namespaces; in a container this requires "
-            "CAP_SYS_ADMIN.",
-        )
-        self.command = command
-        self.reason = reason
-
-
 def batch(program: Literal["ip", "tc"], commands: Sequence[str], namespace: str = "") -> None:
     """Run commands of `ip` or `tc`, in a namespace or, without one, in the current one.
 
     Raises:
-        Refused: for the first command that fails.
+        RunFailed: for the first command that fails.
     """
     inside = ["-n", namespace] if namespace else []
     done = subprocess.run(
@@ -61,4 +43,9 @@ def batch(program: Literal["ip", "tc"], commands: Sequence[str], namespace: str 
     if done.returncode != 0:
         line = re.search(r"Command failed -:(\d+)", done.stderr)
         command = commands[int(line[1]) - 1] if line else " ".join([*inside, "-batch"])
-        raise Refused(program, command, done.stderr.strip().partition("\n")[0])
+        reason = done.stderr.strip().partition("\n")[0]
+        raise RunFailed(
+            f"`{program} {command}` failed: {reason}",
+            "Check that root may create network namespaces; in a container this requires "
+            "CAP_SYS_ADMIN.",
+        )

@@ -149,7 +149,7 @@ def actions(config: Config) -> dict[str, Callable[[str], str]]:
     Each takes a node's name, and returns a message. It raises ConfigError if there is no such node,
     and RunFailed if `ip` fails.
     """
-    wiring = Wiring.of(config, testbed_name(os.getpid()))
+    wiring = Wiring(config, testbed_name(os.getpid()))
 
     def kill(node: str) -> str:
         kill_inside([_known(node, wiring.namespaces)])

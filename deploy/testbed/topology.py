@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from hierfl.config import CLOUD, Config, Link
@@ -40,74 +38,40 @@ class Wire:
     link: Link
 
 
-@dataclass(frozen=True)
 class Wiring:
-    """All namespaces, wires and addresses of a testbed.
+    """All namespaces, wires and addresses of a federation's testbed.
+
+    Args:
+        config: the federation.
+        prefix: the prefix of the names of its namespaces.
 
     Attributes:
-        prefix: the prefix of the names of its namespaces.
-        wires: the wires, in the tree's order.
+        wires: those of each parent's network, in the tree's order.
         listens: configuration key -> listening address, for every parent.
+        namespaces: node -> the name of its namespace.
+        switch: the namespace of the bridges; no node's namespace can have this name.
+        cuts: node -> the port that connects it to its parent; for the cloud, to the edges.
+
+    Raises:
+        ConfigError: if it has too many edges.
     """
 
-    prefix: str
-    wires: tuple[Wire, ...]
-    listens: dict[str, str]
-
-    @classmethod
-    def of(cls, config: Config, prefix: str) -> Wiring:
-        """Return the wiring of a federation.
-
-        Raises:
-            ConfigError: if it has too many edges.
-        """
-        places = config.addresses()
+    def __init__(self, config: Config, prefix: str) -> None:
+        tree, places = config.tree, config.addresses()
         if len(places) - 1 > MOST_EDGES:
             raise ConfigError("--testbed", f"a testbed has at most {MOST_EDGES} edges")
-        listens = {key: f"{_host(i, 1)}:{LISTENS_AT}" for i, key in enumerate(places)}
-        return cls(prefix, tuple(_wires(config)), listens)
-
-    @property
-    def switch(self) -> str:
-        """The namespace of the bridges; no node's namespace can have this name."""
-        return f"{self.prefix}.switch"
-
-    @property
-    def bridges(self) -> list[str]:
-        """The names of the bridges."""
-        return list(dict.fromkeys(wire.bridge for wire in self.wires))
-
-    @property
-    def namespaces(self) -> dict[str, str]:
-        """Node -> the name of its namespace."""
-        return {wire.node: f"{self.prefix}-{wire.node}" for wire in self.wires}
-
-    @property
-    def cuts(self) -> dict[str, str]:
-        """Node -> the port that connects it to its parent; for the cloud, to the edges."""
-        return {w.node: w.port for w in self.wires if w.interface == UPLINK or w.node == CLOUD}
-
-
-def _wires(config: Config) -> Iterator[Wire]:
-    yield Wire(CLOUD, CLUSTER, "p0", CORE, _host(0, 1), Link())
-    number, networks, hosts = 0, {CLOUD: 0}, Counter[str]()
-    for _, parent, _, edge in config.tree.inner:
-        above = networks[parent]
-        hosts[parent] += 1
-        bridge, address = f"cluster{above}" if above else CORE, _host(above, hosts[parent] + 1)
-        if edge.is_device:
-            number += 1
-            link = config.links.of("device", edge.name)
-            yield Wire(edge.name, UPLINK, f"d{number}", bridge, address, link)
-            continue
-        i = networks[edge.name] = len(networks)
-        link = config.links.of("edge", edge.name)
-        yield Wire(edge.name, UPLINK, f"e{i}", bridge, address, link)
-        yield Wire(edge.name, CLUSTER, f"p{i}", f"cluster{i}", _host(i, 1), Link())
-        for k, device in enumerate(edge.devices, start=2):
-            number += 1
-            link = config.links.of("device", device)
-            yield Wire(device, UPLINK, f"d{number}", f"cluster{i}", _host(i, k), link)
+        self.listens = {key: f"{_host(i, 1)}:{LISTENS_AT}" for i, key in enumerate(places)}
+        self.namespaces = {node: f"{prefix}-{node}" for node in tree.names}
+        self.switch = f"{prefix}.switch"
+        self.cuts = {edge: f"e{i}" for i, edge in enumerate(tree.children)} | {CLOUD: "p0"}
+        self.cuts |= {device: f"d{i}" for i, device in enumerate(tree.devices, start=1)}
+        self.wires: list[Wire] = []
+        for i, (parent, children) in enumerate(tree.children.items()):
+            bridge = f"cluster{i}" if i else CORE
+            self.wires.append(Wire(parent, CLUSTER, f"p{i}", bridge, _host(i, 1), Link()))
+            for k, child in enumerate(children, start=2):
+                link = config.links.of("edge" if child in tree.children else "device", child)
+                self.wires.append(Wire(child, UPLINK, self.cuts[child], bridge, _host(i, k), link))
 
 
 def _host(network: int, number: int) -> str:

@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from hierfl.config import load_config
-from hierfl.deploy.launcher.local import Placement, node_command, run_at
+from hierfl.deploy.launcher.local import node_command, run_local
 from hierfl.deploy.launcher.supervisor import Supervisor
 from hierfl.errors import ConfigError
 from hierfl.process.ports import Ports
@@ -175,7 +175,7 @@ def test_the_nodes_of_a_run_share_a_secret_that_ps_does_not_show(
     runs: list[Sequence[Command]] = []
     monkeypatch.setattr(Supervisor, "run", lambda self, commands: runs.append(commands))
     for _ in range(2):
-        run_at(Placement(load_config(None), []), tmp_path)
+        run_local(load_config(None), out=tmp_path)
     secrets = [{command.environment[SECRET] for command in run} for run in runs]
     assert [len(each) for each in secrets] == [1, 1] and secrets[0] != secrets[1]
     for secret, run in zip(secrets, runs, strict=True):

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import pytest
+
 from hierfl.config import load_config
 from hierfl.deploy.launcher.local import DEVICE_BYTES, shared_hosts
 
 MANY = load_config(None, ["edges=[{name: e, devices: 5}, {name: w, devices: 9, least: 1}]"])
 
 
-def test_only_a_crowd_shares_processes() -> None:
-    assert shared_hosts(MANY, 12 * DEVICE_BYTES, cores=2) == {}
-    crowd = shared_hosts(MANY, 12 * DEVICE_BYTES - 1, cores=2)
+def test_only_a_crowd_shares_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.cpu_count", lambda: 2)
+    assert shared_hosts(MANY, 12 * DEVICE_BYTES) == {}
+    crowd = shared_hosts(MANY, 12 * DEVICE_BYTES - 1)
     assert crowd == {"devices-0": ("e-0", "e-2", "e-4"), "devices-1": ("e-1", "e-3", "w-0")}
 
 

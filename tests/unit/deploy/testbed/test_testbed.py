@@ -19,7 +19,7 @@ CONFIG = load_config(None, ["links={device: {up: 1mbit, delay: 20ms}, edge: {dow
 
 
 def test_every_node_has_addresses_of_its_own_and_devices_only_their_edge_s_network() -> None:
-    wiring = Wiring.of(CONFIG, "hierfl-1")
+    wiring = Wiring(CONFIG, "hierfl-1")
     assert len({w.address for w in wiring.wires}) == len(wiring.wires) == 1 + 2 * 2 + 6
     networks: dict[str, set[str]] = {}
     for w in wiring.wires:
@@ -41,17 +41,17 @@ def test_every_node_has_addresses_of_its_own_and_devices_only_their_edge_s_netwo
 
 
 def test_many_devices_have_addresses_too() -> None:
-    wiring = Wiring.of(load_config(None, ["edges=[{name: e, devices: 600}]"]), "x")
+    wiring = Wiring(load_config(None, ["edges=[{name: e, devices: 600}]"]), "x")
     assert len({w.address for w in wiring.wires}) == 603
     assert wiring.wires[-1].address == "10.1.2.89"  # number 601 of its network
     many = ", ".join(f"{{name: e{i}, devices: 1}}" for i in range(255))
     with pytest.raises(ConfigError, match="at most 254 edges"):
-        Wiring.of(load_config(None, [f"edges=[{many}]"]), "x")
+        Wiring(load_config(None, [f"edges=[{many}]"]), "x")
 
 
 def test_a_device_of_the_cloud_has_a_device_s_link() -> None:
     edges = "edges=[{name: pi}, {name: east, devices: 1}]"
-    wiring = Wiring.of(load_config(None, ["app=mine", "links={device: {up: 1mbit}}", edges]), "x")
+    wiring = Wiring(load_config(None, ["app=mine", "links={device: {up: 1mbit}}", edges]), "x")
     wires = {(w.node, w.interface): w for w in wiring.wires}
     assert wires["pi", "uplink"].link.up == wires["east-0", "uplink"].link.up == "1mbit"
     assert wires["pi", "uplink"].port.startswith("d") and ("pi", "cluster") not in wires
