@@ -13,14 +13,9 @@ MAX_PER_PEER, MAX_TOTAL = 10, 100
 
 
 class LogThrottle:
-    """Decides whether a line about a peer is logged; remembers only peers that were logged.
+    """Decides whether a line about a peer is logged; remembers only peers that were logged."""
 
-    Args:
-        clock: returns the time in seconds.
-    """
-
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._ends = 0.0
         self._lines: Counter[str] = Counter()
         self._left_out = 0
@@ -39,7 +34,7 @@ class LogThrottle:
             peer: its name, or its address in gRPC's format; the port is ignored.
             text: the line.
         """
-        now, peer = self._clock(), peer.rpartition(":")[0] or peer
+        now, peer = time.monotonic(), peer.rpartition(":")[0] or peer
         left_out = 0
         if now >= self._ends:
             self._ends = now + WINDOW_S

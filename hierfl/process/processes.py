@@ -139,8 +139,8 @@ class Process:
 class Processes:
     """Starts processes, reports their ends, and stops them.
 
-    On Linux they are forked from a warm process, which begins at once to import what all need; if
-    it dies, the next `start` starts a new one. Elsewhere each imports for itself.
+    On Linux they are forked from a warm process, which begins at once to import what all need.
+    Elsewhere each imports for itself.
 
     Args:
         imports: what the warm process imports, as MODULE, or calls, as MODULE:FUNCTION.
@@ -152,10 +152,13 @@ class Processes:
         self, imports: Sequence[str] = IMPORTS, environment: Mapping[str, str] | None = None
     ) -> None:
         self._environment = {**ENVIRONMENT, **(environment or {})}
-        self._orders: list[Mapping[str, Any]] = []
         self._running: list[Process] = []
         self._ended: SimpleQueue[Process] = SimpleQueue()
-        self._warm = self._new_warm()
+        self._warm: Warm | None = None
+        if sys.platform == "linux":
+            from hierfl.process import warm
+
+            self._warm = warm.Warm({**os.environ, **self._environment})
         self.prepare({"import": [*imports]})
 
     def __enter__(self) -> Processes:
@@ -164,21 +167,10 @@ class Processes:
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _new_warm(self) -> Warm | None:
-        if sys.platform != "linux":
-            return None
-        from hierfl.process.warm import Warm
-
-        warm = Warm({**os.environ, **self._environment})
-        for order in self._orders:
-            warm.send(order)
-        return warm
-
     def prepare(self, order: Mapping[str, Any]) -> None:
         """Send an order to the warm process, and to each later one; see `hierfl.process.warm`."""
-        self._orders.append(order)
         if self._warm:
-            self._warm.send(order)
+            self._warm.prepare(order)
 
     @property
     def running(self) -> list[Process]:
@@ -204,9 +196,6 @@ class Processes:
 
     def _start(self, command: Command, output: tuple[int, int]) -> Program | Forked:
         environment = {**os.environ, **self._environment, **command.environment}
-        if self._warm and not self._warm.is_running:
-            self._warm.close()
-            self._warm = self._new_warm()
         if command.machine or not self._warm:
             return Program(command.arguments, environment, output, command.machine)
         order: Order = {

@@ -93,18 +93,17 @@ def _sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-def retry(function: Callable[[], T], action: str, timeout: float | None = None) -> T:
+def retry(function: Callable[[], T], action: str) -> T:
     """Call a function, and repeat the call while it raises one of `TEMPORARY_ERRORS`.
 
     Args:
         function: the function.
         action: what it does, for the log: "write FILE".
-        timeout: seconds after which the error is propagated; None: `TIMEOUT_S`.
 
     Raises:
-        OSError: any other error, or the last one after the timeout.
+        OSError: any other error, or the last one after `TIMEOUT_S`.
     """
-    deadline = time.monotonic() + (TIMEOUT_S if timeout is None else timeout)
+    deadline = time.monotonic() + TIMEOUT_S
     logged = False
     while True:
         try:

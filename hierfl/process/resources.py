@@ -6,6 +6,7 @@ import atexit
 import ctypes
 import gc
 import os
+import re
 import stat
 import sys
 from collections.abc import Iterator
@@ -38,6 +39,20 @@ EXTRA_CONNECTIONS = 256
 """Connections besides two per child, for unknown peers, which are refused after they connect."""
 
 
+def text_of(file: Path) -> str:
+    """Return the text of a file of the kernel; "" if it cannot be read."""
+    try:
+        return file.read_text("utf-8", "replace").strip()
+    except OSError:
+        return ""
+
+
+def counts(file: Path) -> dict[str, int]:
+    """Return the lines `NAME NUMBER` of a file of the kernel, with kB as bytes; see `text_of`."""
+    lines = re.findall(r"^(\w+):?[ \t]+(\d+)( kB)?$", text_of(file), re.MULTILINE)
+    return {name: int(number) * (1024 if unit else 1) for name, number, unit in lines}
+
+
 def core_count() -> int:
     """Return the number of cores that this process may use; if it is not known, all cores."""
     if sys.platform == "linux":  # a container or `taskset` may leave it only some
@@ -57,10 +72,8 @@ def peak_memory() -> int:
     if sys.platform == "win32":
         return windows_memory.peak()
     else:
-        if sys.platform == "linux":  # its getrusage begins with the peak of the parent
-            with suppress(OSError, IndexError):
-                status = Path("/proc/self/status").read_bytes()
-                return 1024 * int(status.split(b"VmHWM:")[1].split()[0])
+        if sys.platform == "linux" and (peak := counts(Path("/proc/self/status")).get("VmHWM")):
+            return peak  # its getrusage begins with the peak of the parent
         unit = 1 if sys.platform == "darwin" else 1024  # see getrusage(2) of each system
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
 
@@ -115,8 +128,7 @@ def available_memory() -> tuple[int, int]:
     """
     if sys.platform != "linux":
         return total_memory(), 0
-    lines = [line.split() for line in Path("/proc/meminfo").read_text("ascii").splitlines()]
-    told = {words[0].rstrip(":"): int(words[1]) * 1024 for words in lines}
+    told = counts(Path("/proc/meminfo"))
     ram, swap = told["MemAvailable"] + _private_memory(), told["SwapFree"]
     limits = (
         memory_left((group / limit, group / use))
@@ -129,14 +141,14 @@ def available_memory() -> tuple[int, int]:
 
 def _private_memory() -> int:
     """Return the bytes of this process's private memory."""
-    lines = Path("/proc/self/smaps_rollup").read_text("utf-8").splitlines()
-    return sum(int(line.split()[1]) * 1024 for line in lines if line.startswith("Private_"))
+    told = counts(Path("/proc/self/smaps_rollup"))
+    return sum(count for name, count in told.items() if name.startswith("Private_"))
 
 
 def control_groups(file: str, root: Path = Path("/")) -> Iterator[Path]:
     """Yield the folders of this process's control groups that have a file, such as `cpu.stat`."""
-    with suppress(OSError):  # only Linux has them
-        for line in (root / "proc/self/cgroup").read_text("utf-8", "replace").splitlines():
+    with suppress(OSError):  # a folder may not be read
+        for line in text_of(root / "proc/self/cgroup").splitlines():
             _, controllers, path = line.split(":", 2)  # version 2 names no controllers
             if not controllers or file.partition(".")[0] in controllers.split(","):
                 top = root / "sys/fs/cgroup" / controllers
@@ -149,11 +161,8 @@ def memory_left(files: tuple[Path, Path]) -> int | None:
     limit, use = (file.read_text(encoding="utf-8").strip() for file in files)
     if limit == "max" or int(limit) >= 1 << 60:
         return None
-    told = [
-        line.split()
-        for line in files[0].with_name("memory.stat").read_text(encoding="utf-8").splitlines()
-    ]
-    cached = sum(int(count) for key, count in told if key in ("inactive_file", "active_file"))
+    told = counts(files[0].with_name("memory.stat"))
+    cached = told.get("inactive_file", 0) + told.get("active_file", 0)
     return min(int(limit), max(0, int(limit) - int(use)) + cached + _private_memory())
 
 

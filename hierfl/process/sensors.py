@@ -18,9 +18,9 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from hierfl.process.resources import control_groups, core_count, peak_memory
+from hierfl.process.resources import control_groups, core_count, counts, peak_memory, text_of
 
 COMMAND_S = 5.0
 """The time limit of a command, s."""
@@ -44,26 +44,8 @@ _UNDER_VOLTAGE, _SLOWED = 0b0001, 0b1110
 """Bits of `vcgencmd get_throttled` about the present; higher ones are about the past."""
 
 
-class _Counters(NamedTuple):
-    """What only grows; None where it is unknown.
-
-    Attributes:
-        at: the monotonic clock, s.
-        own: the processor time of this process, s.
-        busy: that of all processes of the machine, s.
-        idle: the time in which its cores did nothing, s.
-        hot: how often an Intel processor was slowed down for heat.
-        limited: how often the control group has used up its processor time.
-        microjoules: RAPL's counter of each package, by its folder.
-    """
-
-    at: float
-    own: float
-    busy: float | None
-    idle: float
-    hot: float | None
-    limited: float | None
-    microjoules: dict[Path, float]
+Counters = dict[str | Path, float]
+"""What only grows, or by how much it has; what is unknown is left out. See `Sensors._count`."""
 
 
 class Sensors:
@@ -79,18 +61,17 @@ class Sensors:
         classes = root / "sys/class"
         zones, chips = _found(classes, "thermal/*"), _found(classes, "hwmon/*")
         self._thermometers = [
-            *(zone / "temp" for zone in zones if _PROCESSOR.search(_text(zone / "type"))),
-            *(chip / "temp1_input" for chip in chips if _PROCESSOR.search(_text(chip / "name"))),
+            *(zone / "temp" for zone in zones if _PROCESSOR.search(text_of(zone / "type"))),
+            *(chip / "temp1_input" for chip in chips if _PROCESSOR.search(text_of(chip / "name"))),
         ]
-        self._brakes = [
-            zone / "cur_state" for zone in zones if re.search("cpufreq|Proc", _text(zone / "type"))
-        ]
+        coolers = [zone for zone in zones if re.search("cpufreq|Proc", text_of(zone / "type"))]
+        self._brakes = [zone / "cur_state" for zone in coolers]
         self._packages = [
             zone for zone in _found(classes, "powercap/intel-rapl:*")
-            if _text(zone / "name").startswith("package")
+            if text_of(zone / "name").startswith("package")
         ]  # fmt: skip
         self._wattmeters = [
-            file for chip in chips if not _PARTS.fullmatch(_text(chip / "name"))
+            file for chip in chips if not _PARTS.fullmatch(text_of(chip / "name"))
             for file in (_found(chip, "power1_input") or _found(chip, "power1_average"))
         ]  # fmt: skip
         self._group = next(control_groups("cpu.stat", root), None)
@@ -106,55 +87,57 @@ class Sensors:
             of cores that this process has kept busy. The machine's watts are shared among its
             processes by their processor time.
         """
-        before, now = self._last, self._count()
-        self._last, seconds = now, max(now.at - before.at, 1e-9)
-        own, part, crowded = now.own - before.own, 1.0, None
-        if now.busy is not None and before.busy is not None:
-            busy, idle = now.busy - before.busy, now.idle - before.idle
+        before, self._last = self._last, self._count()
+        grown = {name: now - before[name] for name, now in self._last.items() if name in before}
+        own, seconds = grown["own"], max(grown["clock"], 1e-9)
+        part, crowded = 1.0, None
+        if (busy := grown.get("busy")) is not None:
             part = own / busy if busy > own else 1.0
-            crowded = busy > CROWDED * (busy + idle) and part < 0.5
+            crowded = busy > CROWDED * (busy + grown["idle"]) and part < 0.5
         degrees = [value / 1000 for file in self._thermometers if (value := _number(file))]
         figures = {
             "cpu": min(1.0, own / seconds / self._cores()),
-            "memory": self._memory(),
+            "memory": counts(self._root / "proc/self/status").get("VmRSS") or peak_memory(),
             "celsius": max((value for value in degrees if -100 < value < 200), default=None),
-            "throttled": self._throttled(before, now),
+            "throttled": self._throttled(grown),
             "crowded": crowded,
         }
-        if power := self._power(before, now, seconds):
+        if power := self._power(grown, seconds):
             figures |= {"source": power[0], "watts": power[1] * part}
         return {name: value for name, value in figures.items() if value is not None}, own / seconds
 
-    def _count(self) -> _Counters:
-        busy, idle = None, 0.0
-        if match := re.match(r"cpu +((?:\d+ ){6}\d+)", _text(self._root / "proc/stat")):
+    def _count(self) -> Counters:
+        """Return the counters.
+
+        `clock` is the monotonic one, `own` the processor time of this process, `busy` that of all
+        processes and `idle` the time in which cores did nothing, in seconds. `heat` counts how
+        often an Intel processor was slowed down, `quota` how often the control group has used up
+        its processor time. The folder of each package stands for RAPL's microjoules.
+        """
+        first = self._root / "sys/devices/system/cpu/cpu0"
+        found: dict[str | Path, float | None] = {
+            "clock": time.monotonic(),
+            "own": time.process_time(),
+            "heat": _number(first / "thermal_throttle/package_throttle_count"),
+            "quota": counts(self._group / "cpu.stat").get("nr_throttled") if self._group else None,
+            **{zone: _number(zone / "energy_uj") for zone in self._packages},
+        }
+        if match := re.match(r"cpu +((?:\d+ ){6}\d+)", text_of(self._root / "proc/stat")):
             ticks = [int(word) / TICKS_PER_S for word in match[1].split()]
             idle = ticks[3] + ticks[4]  # the latter waits for disks
-            busy = sum(ticks) - idle
-        first = self._root / "sys/devices/system/cpu/cpu0"
-        hot = _number(first / "thermal_throttle/package_throttle_count")
-        limited = self._group and re.search(r"nr_throttled (\d+)", _text(self._group / "cpu.stat"))
-        counted = {zone: _number(zone / "energy_uj") for zone in self._packages}
-        return _Counters(
-            time.monotonic(), time.process_time(), busy, idle, hot,
-            int(limited[1]) if limited else None,
-            {zone: value for zone, value in counted.items() if value is not None},
-        )  # fmt: skip
+            found |= {"busy": sum(ticks) - idle, "idle": idle}
+        return {name: value for name, value in found.items() if value is not None}
 
     def _cores(self) -> float:
         """Return how many cores this process may use; a container may have a part of one."""
         if self._group is not None:
             names = "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"  # version 2, or version 1
-            limit = " ".join(_text(self._group / name) for name in names).strip()
+            limit = " ".join(text_of(self._group / name) for name in names).strip()
             if match := re.fullmatch(r"([1-9]\d*) ([1-9]\d*)", limit):
                 return min(core_count(), int(match[1]) / int(match[2]))
         return core_count()
 
-    def _memory(self) -> int:
-        match = re.search(r"VmRSS:\s*(\d+) kB", _text(self._root / "proc/self/status"))
-        return int(match[1]) * 1024 if match else peak_memory()
-
-    def _throttled(self, before: _Counters, now: _Counters) -> str | None:
+    def _throttled(self, grown: Counters) -> str | None:
         """Return why the processor is slowed down; "": it is not; None: nothing tells it."""
         signs = [
             ("heat", state > 0) for file in self._brakes if (state := _number(file)) is not None
@@ -162,22 +145,19 @@ class Sensors:
         if match := re.fullmatch(r"throttled=(0x[0-9a-f]+)", self._ask_pi("get_throttled")):
             bits = int(match[1], 16)  # too low a voltage sets the other bits, too
             signs += [("voltage", bits & _UNDER_VOLTAGE > 0), ("heat", bits & _SLOWED > 0)]
-        for why, old, new in ("heat", before.hot, now.hot), ("quota", before.limited, now.limited):
-            if old is not None and new is not None:
-                signs.append((why, new > old))
+        signs += [(why, grown[why] > 0) for why in ("heat", "quota") if why in grown]
         return next((why for why, is_so in signs if is_so), "") if signs else None
 
-    def _power(self, before: _Counters, now: _Counters, seconds: float) -> tuple[str, float] | None:
+    def _power(self, grown: Counters, seconds: float) -> tuple[str, float] | None:
         """Return the sensor and the machine's watts; None if it has none."""
         rails = re.findall(r"(\w+)_([AV]) \w+\(\d+\)=(\d+\.?\d*)", self._ask_pi("pmic_read_adc"))
         amperes, volts = ({rail: float(x) for rail, unit, x in rails if unit == u} for u in "AV")
         if both := amperes.keys() & volts.keys():
             return "pmic", sum(amperes[rail] * volts[rail] for rail in both)
-        if now.microjoules and now.microjoules.keys() == before.microjoules.keys():
+        if self._packages and all(zone in grown for zone in self._packages):
             used = [  # the counters start again at 0, after minutes
-                (value - before.microjoules[zone])
-                % (_number(zone / "max_energy_range_uj") or 2**64)
-                for zone, value in now.microjoules.items()
+                grown[zone] % (_number(zone / "max_energy_range_uj") or 2**64)
+                for zone in self._packages
             ]
             watts = sum(used) / 1e6 / seconds
             return ("rapl", watts) if watts < MOST_RAPL else None
@@ -243,16 +223,8 @@ def _found(folder: Path, pattern: str) -> list[Path]:
         return []
 
 
-def _text(file: Path) -> str:
-    """Return the text of a file; "" if it cannot be read."""
-    try:
-        return file.read_text("ascii", "replace").strip()
-    except OSError:
-        return ""
-
-
 def _number(file: Path) -> float | None:
     """Return the number in a file; None if it has none."""
     with suppress(ValueError):
-        return value if math.isfinite(value := float(_text(file))) else None
+        return value if math.isfinite(value := float(text_of(file))) else None
     return None

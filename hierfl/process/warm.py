@@ -102,37 +102,44 @@ class Forked:
 
 
 class Warm:
-    """The warm process as its launcher sees it.
+    """The warm process as its launcher sees it. If it dies, the next `start` starts a new one.
 
     Args:
         environment: its environment variables.
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
+        self._environment = environment
+        self._prepared: list[Mapping[str, Any]] = []
+        self._open()
+
+    def _open(self) -> None:
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
+            command = [*python("warm"), ROOM]
             self._process = subprocess.Popen(
-                [*python("warm"), ROOM],
-                stdin=theirs.fileno(),
-                env=environment,
-                start_new_session=True,
+                command, stdin=theirs.fileno(), env=self._environment, start_new_session=True
             )
+        for order in self._prepared:
+            self._send(order)
 
-    @property
-    def is_running(self) -> bool:
-        """Whether it can fork programs."""
-        return self._process.poll() is None
+    def prepare(self, order: Mapping[str, Any]) -> None:
+        """Send an order to it and to each later one. What it is to import, it imports first."""
+        self._prepared.append(order)
+        self._send(order)
 
-    def send(self, order: Mapping[str, Any], descriptors: Sequence[int] = ()) -> None:
-        """Send an order. What it is to import, it imports before it obeys the next one."""
+    def _send(self, order: Mapping[str, Any], descriptors: Sequence[int] = ()) -> None:
         with suppress(OSError):  # it has died, which `Forked.wait` tells
             socket.send_fds(self._control, [json.dumps(order).encode()], descriptors)
 
     def start(self, order: Order, output: tuple[int, int]) -> Forked:
         """Fork a program, given the descriptors of its standard output and standard error."""
+        if self._process.poll() is not None:
+            self.close()
+            self._open()
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs, open(os.devnull, "rb") as nothing:
-            self.send(order, [theirs.fileno(), nothing.fileno(), *output])
+            self._send(order, [theirs.fileno(), nothing.fileno(), *output])
         return Forked(ours)
 
     def close(self) -> None:
@@ -345,14 +352,10 @@ def enter(namespace: str) -> None:
     Raises:
         OSError: the namespace does not exist, or the process lacks the permission.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
-    handle = os.open(NAMESPACES / namespace, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if libc.setns(handle, CLONE_NEWNET) != 0:
+    with open(NAMESPACES / namespace, "rb") as file:
+        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), CLONE_NEWNET) != 0:
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number), namespace)
-    finally:
-        os.close(handle)
 
 
 def _end_with(parent: int) -> None:

@@ -85,12 +85,13 @@ def test_other_errors_are_raised_at_once(number: int) -> None:
 
 def test_retries_end_after_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hierfl.process.replace_file.PAUSE_S", 0.01)
+    monkeypatch.setattr("hierfl.process.replace_file.TIMEOUT_S", 0.05)
 
     def write() -> None:
         raise OSError(errno.ENOSPC, "full")
 
     with pytest.raises(OSError, match="full"):
-        retry(write, "write it", 0.05)
+        retry(write, "write it")
 
 
 def test_a_parent_s_server_bounds_connections_and_their_streams(

@@ -13,33 +13,31 @@ from hierfl.process import log_throttle
 from hierfl.process.log_throttle import MAX_PER_PEER, MAX_TOTAL, WINDOW_S, LogThrottle
 
 
-class Clock:
-    now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    monkeypatch.setattr(log_throttle, "time", clock := Mock(monotonic=Mock(return_value=0.0)))
+    return clock
 
 
 def test_one_peer_cannot_fill_a_log_and_does_not_silence_the_others() -> None:
-    throttle = LogThrottle(Clock())
+    throttle = LogThrottle()
     lines = [throttle.line(f"ipv4:10.0.0.1:{port}", "no") for port in range(1000)]
     assert [line for line in lines if line] == ["no"] * MAX_PER_PEER
     assert throttle.line("ipv4:10.0.0.2:7", "no") == "no"
 
 
 def test_all_peers_together_cannot_fill_a_log() -> None:
-    throttle = LogThrottle(Clock())
+    throttle = LogThrottle()
     lines = [throttle.line(f"ipv6:[fd00::{host:x}]:1", "no") for host in range(5000)]
     assert len([line for line in lines if line]) == MAX_TOTAL
     assert len(throttle._lines) <= MAX_TOTAL
 
 
-def test_the_next_window_says_what_was_left_out() -> None:
-    clock = Clock()
-    throttle = LogThrottle(clock)
+def test_the_next_window_says_what_was_left_out(clock: Mock) -> None:
+    throttle = LogThrottle()
     for _ in range(MAX_PER_PEER + 5):
         throttle.line("a", "no")
-    clock.now = WINDOW_S
+    clock.monotonic.return_value = WINDOW_S
     assert throttle.line("a", "no") == "no (5 more lines like this were left out)"
     assert throttle.line("a", "no") == "no"
 
