@@ -65,7 +65,9 @@ def load(reference: str, what: str, folder: Path | None = None) -> Any:
         )
     _check_name(module_name, attribute, what)
     for place in places:
-        _make_importable(place, first=folder is not None)
+        if str(place) not in sys.path:
+            sys.path.insert(0 if folder else len(sys.path), str(place))
+            importlib.invalidate_caches()
     found: Any = _import(module_name, reference, what, places)
     imported.add(module_name)
     for part in attribute.split("."):
@@ -98,8 +100,10 @@ def _import(name: str, reference: str, what: str, places: list[Path]) -> ModuleT
     _check_not_hidden(name, what, places)
     try:
         return importlib.import_module(name)
-    except ModuleNotFoundError as error:
-        if error.name is not None and (name == error.name or name.startswith(error.name + ".")):
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:
+        if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
             raise ConfigError(
                 what,
                 f"there is no module named {error.name!r} (in {reference!r})",
@@ -107,16 +111,6 @@ def _import(name: str, reference: str, what: str, places: list[Path]) -> ModuleT
                 "packages.",
             ) from None
         raise _import_error(name, reference, what, error) from error
-    except KeyboardInterrupt:
-        raise
-    except BaseException as error:
-        raise _import_error(name, reference, what, error) from error
-
-
-def _make_importable(folder: Path, *, first: bool) -> None:
-    if str(folder) not in sys.path:
-        sys.path.insert(0 if first else len(sys.path), str(folder))
-        importlib.invalidate_caches()
 
 
 def _check_not_hidden(name: str, what: str, places: list[Path]) -> None:

@@ -88,12 +88,8 @@ def _node(config: Config, node: str, model: str) -> Iterator[Finding]:
         yield network.port(node, *places[node])
     shown = tls.certificate(config, node)
     yield shown
-    if shown.grade == "failure":
-        return
-    if parent is None:
-        yield tls.alone(config, node)
-        return
-    yield from tls.welcome(config, node, parent, *places[parent], model)
+    if shown.grade != "failure":
+        yield from tls.welcome(config, node, model) if parent else [tls.alone(config, node)]
 
 
 def _tree(config: Config) -> Iterator[Finding]:

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import socket
-import ssl
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import grpc
-from cryptography.x509 import Certificate, load_der_x509_certificate, load_pem_x509_certificate
+from cryptography.x509 import load_der_x509_certificate, load_pem_x509_certificate
 
 from hierfl.config import Config
-from hierfl.config.addresses import split
 from hierfl.config.digest import digest
 from hierfl.deploy.doctor.finding import Finding, failed, failure, ok, warning
 from hierfl.deploy.doctor.network import REACH_S, way
 from hierfl.errors import HierflError, LinkError, shortened
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
-from hierfl.link.caller import Caller
+from hierfl.link.caller import Caller, handshake
 from hierfl.link.frames import PROBE_METHOD
 from hierfl.link.parent_options import proxy_to
 from hierfl.tls.identity import Identity, ParentCredentials, common_name, expiring, is_issued_by
@@ -64,9 +61,7 @@ def revoked(config: Config) -> Finding | None:
     return ok(what, f"{file} excludes {', '.join(nodes[:20]) or 'single certificates'}")
 
 
-def welcome(
-    config: Config, node: str, parent: str, key: str, address: str, model: str = ""
-) -> Iterator[Finding]:
+def welcome(config: Config, node: str, model: str = "") -> Iterator[Finding]:
     """Check that a parent is up, that it would admit a node, and that the clocks agree.
 
     A parent that answers is asked over one connection, which it does not count as a fault. Further
@@ -75,12 +70,10 @@ def welcome(
     Args:
         config: the configuration; its security.certs, if set, must be valid for the node.
         node: its name.
-        parent: the parent's name.
-        key: the key of the parent's address in the topology.
-        address: the parent's address.
         model: the fingerprint of the node's model, "" if it has none.
     """
-    mine = identity(config, node)
+    mine, parent = identity(config, node), config.tree.parent_of(node)
+    key, address = f"{config.tree.key_of(parent)}.address", config.address_of(parent)
     hello = frames.hello(
         node, run="", model=model, plan=digest(config).to_text(), federation=config.name
     )
@@ -147,8 +140,9 @@ def _stranger(mine: Identity | None, address: str) -> str:
     """Return what to do if the node at an address does not answer like the parent."""
     if mine is None:
         return "Run the same hierfl at both, and set security.certs at both or at neither."
-    shown = _shown(mine, address)
-    if shown is None:
+    try:
+        shown = load_der_x509_certificate(handshake(address, REACH_S) or b"")
+    except (OSError, ValueError):  # it shows no certificate
         return "Set security.certs at both, and check that it is a hierfl node of this version."
     of = (
         "of this CA" if is_issued_by(shown, load_pem_x509_certificate(mine.ca)) else "of another CA"
@@ -159,22 +153,6 @@ def _stranger(mine: Identity | None, address: str) -> str:
         f"to {ends:%Y-%m-%d}. Correct the address, or copy all certificates from the same DIR of "
         "`hierfl certs TOPOLOGY --out DIR`."
     )
-
-
-def _shown(mine: Identity, address: str) -> Certificate | None:
-    """Return the certificate that the server at an address shows; None if it shows none."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.set_alpn_protocols(["h2"])
-    try:
-        with (
-            socket.create_connection(split(address), REACH_S) as end,
-            context.wrap_socket(end) as secured,
-        ):
-            data = secured.getpeercert(binary_form=True)
-    except OSError:
-        return None
-    return load_der_x509_certificate(data) if data else None
 
 
 # -- a hello that only asks ------------------------------------------------------------------------

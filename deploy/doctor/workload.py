@@ -63,7 +63,9 @@ def of(config: Config, nodes: Sequence[str]) -> Generator[Finding, None, str]:
         start_from(chosen, config.start_from)
     name = nodes[0] if len(nodes) == 1 else f"{len(nodes)} nodes"
     folder = Path("runs") if "cloud" in roles else Path(".hierfl") / config.name
-    yield disk(name, folder, disk_needed(config, nodes, chosen))
+    plan = make_plan(config, chosen.layout, chosen.buffer_layout.d)
+    checkpoints = sum(plan.sizes.whole + state_size(plan, known[node]) for node in nodes)
+    yield disk(name, folder, ASIDE + KEPT * checkpoints)
     yield memory(name, memory_needed(config, nodes, chosen, held), free)
     return "" if roles == {"edge"} or config.data.is_own else chosen.fingerprint()
 
@@ -89,46 +91,42 @@ def exporters(config: Config) -> Iterator[Finding]:
 
 
 def data(config: Config, nodes: Collection[str]) -> tuple[Finding, Loaded | None]:
-    """Check that the data set is on this machine and that each device has samples.
+    """Check that the data are on this machine, that they match, and that each device has samples.
 
     Args:
         config: the configuration.
-        nodes: devices, and the cloud, which needs the data set for evaluation.
+        nodes: devices, and the cloud, which needs a data set that all share for evaluation.
     """
     what = f"data {config.data_name}"
+    devices = [node for node in nodes if config.tree.roles[node] == "device"]
     try:
-        if config.data.is_own:
-            return own_data(config, nodes)
-        held = load_data(config)
-        shares = share_out(config, held)
+        text, held = (_own_data if config.data.is_own else _shared_data)(config, devices)
     except HierflError as error:
         return failed(what, error), None
-    sizes = [len(shares[node]) for node in nodes if node in shares]
-    text = f"{plural(len(held.held()), 'sample')} for training, "
-    text += f"{len(held.test or ()):,} for evaluation"
-    if len(sizes) == 1:
-        text += f"; {sizes[0]:,} for {next(node for node in nodes if node in shares)}"
-    elif sizes:
-        text += f"; at least {min(sizes):,} for each of {len(sizes)} devices"
     return ok(what, text), held
 
 
-def own_data(config: Config, nodes: Collection[str]) -> tuple[Finding, Loaded | None]:
-    """Check devices that have their own data.
+def _shared_data(config: Config, devices: Sequence[str]) -> tuple[str, Loaded | None]:
+    held = load_data(config)
+    shares = share_out(config, held)
+    sizes = {node: len(shares[node]) for node in devices if node in shares}
+    text = f"{plural(len(held.held()), 'sample')} for training, "
+    text += f"{len(held.test or ()):,} for evaluation"
+    if len(sizes) == 1:
+        text += f"; {min(sizes.values()):,} for {min(sizes)}"
+    elif sizes:
+        text += f"; at least {min(sizes.values()):,} for each of {len(sizes)} devices"
+    return text, held
 
-    Raises:
-        HierflError: if a device's data is missing, malformed, or does not match another device's.
-    """
-    devices = [node for node in nodes if config.tree.roles[node] == "device"]
+
+def _own_data(config: Config, devices: Sequence[str]) -> tuple[str, Loaded | None]:
+    if not devices:
+        return "the cloud needs none", None
     held = {node: load_data(config, node) for node in devices}
-    if held:
-        merge({node: known(one) for node, one in held.items()})
-    sizes = [len(one.held()) for one in held.values()]
-    text = "the cloud needs none"
-    if sizes:
-        where = devices[0] if len(sizes) == 1 else f"{len(sizes)} devices"
-        text = f"{plural(sum(sizes), 'sample')} of {where}"
-    return ok(f"data {config.data_name}", text), next(iter(held.values()), None)
+    merge({node: known(one) for node, one in held.items()})
+    samples = sum(len(one.held()) for one in held.values())
+    where = devices[0] if len(devices) == 1 else f"{len(devices)} devices"
+    return f"{plural(samples, 'sample')} of {where}", held[devices[0]]
 
 
 def model(config: Config, held: Loaded | None) -> FlatModel | None:
@@ -212,10 +210,3 @@ def _data_needed(
         return whole * (len(devices) + processes.count("cloud"))
     loaded = len(processes) - processes.count("edge")
     return whole * loaded + whole * len(devices) // len(config.tree.devices)
-
-
-def disk_needed(config: Config, nodes: Iterable[str], model: FlatModel) -> int:
-    """Return the bytes of the nodes' checkpoints, logs and results."""
-    plan = make_plan(config, model.layout, model.buffer_layout.d)
-    roles = config.tree.roles
-    return ASIDE + sum(KEPT * (plan.sizes.whole + state_size(plan, roles[node])) for node in nodes)

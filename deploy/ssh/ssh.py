@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.errors import RunFailed
-from hierfl.process.processes import describe
+from hierfl.process.processes import LAST_LINES, describe
 
 OPTIONS = (
     "-o", "BatchMode=yes", "-o", "ConnectTimeout=10",
@@ -32,7 +32,6 @@ PAUSES_S = (1.0, 2.0, 4.0, 8.0, 0.0)
 """Seconds to wait after each try that was turned away."""
 
 NO_SUDO = "Log in as root, or give the password that sudo wants with --ask-sudo."
-LAST_LINES = 12
 
 
 class Remote:

@@ -245,13 +245,22 @@ def waiting_line(caller: Caller, reason: str) -> str:
 def speaks_tls(address: str) -> bool:
     """Return whether a TLS server listens at "host:port", with any certificate."""
     try:
-        with socket.create_connection(split(address), HANDSHAKE_S) as end:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-            context.set_alpn_protocols(["h2"])
-            with context.wrap_socket(end):
-                return True
+        handshake(address, HANDSHAKE_S)
     except ssl.SSLError as error:  # an alert comes from a TLS server
         return "ALERT" in (error.reason or "")
     except OSError:
         return False
+    return True
+
+
+def handshake(address: str, timeout: float) -> bytes | None:
+    """Return the certificate, DER, that a server shows; it is not checked.
+
+    Raises:
+        OSError: if no TLS server answers at "host:port" within `timeout` seconds.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    with socket.create_connection(split(address), timeout) as end, context.wrap_socket(end) as tls:
+        return tls.getpeercert(binary_form=True)

@@ -90,15 +90,6 @@ class ParentCredentials:
     identity: Identity
     parent: str
 
-    def channel(self, address: str, options: list[tuple[str, Any]], api: Any) -> Any:
-        """Return a channel to the parent; see `open_channel`."""
-        import grpc
-
-        mine = self.identity
-        credentials = grpc.ssl_channel_credentials(mine.ca, mine.key, mine.certificate)
-        named = ("grpc.ssl_target_name_override", self.parent)
-        return api.secure_channel(address, credentials, [*options, named])
-
     def explain(self, details: str) -> str | None:
         """Explain a connection error that has to do with the parent's certificate, else None.
 
@@ -122,9 +113,13 @@ def open_channel(
         credentials: this node's certificate and key for the parent; None: plain text.
         api: `grpc` or `grpc.aio`.
     """
+    import grpc
+
     if credentials is None:
         return api.insecure_channel(address, options)
-    return credentials.channel(address, options, api)
+    mine, named = credentials.identity, ("grpc.ssl_target_name_override", credentials.parent)
+    shown = grpc.ssl_channel_credentials(mine.ca, mine.key, mine.certificate)
+    return api.secure_channel(address, shown, [*options, named])
 
 
 TOO_EARLY = "is not valid yet: check the clocks of both machines"

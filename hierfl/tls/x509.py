@@ -52,14 +52,7 @@ def issue_ca(
             x509.NameAttribute(NameOID.COMMON_NAME, AUTHORITY),
         ]
     )
-    own = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-    return (
-        _builder(subject, subject, key.public_key(), now, end)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(ca=True), critical=True)
-        .add_extension(own, critical=False)
-        .sign(key, hashes.SHA256())
-    )
+    return _builder(subject, None, key.public_key(), now, end).sign(key, hashes.SHA256())
 
 
 def issue(
@@ -82,11 +75,8 @@ def issue(
     authority = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer)
     return (
         _builder(subject, ca.subject, key, now, end)
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(ca=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(node.roles), critical=True)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(authority, critical=False)
         .sign(ca_key, hashes.SHA256())
     )
@@ -94,23 +84,14 @@ def issue(
 
 def _builder(
     subject: x509.Name,
-    issuer: x509.Name,
+    issuer: x509.Name | None,
     key: CertificatePublicKeyTypes,
     now: datetime,
     end: datetime,
 ) -> x509.CertificateBuilder:
-    return x509.CertificateBuilder(
-        subject_name=subject,
-        issuer_name=issuer,
-        public_key=key,
-        serial_number=x509.random_serial_number(),
-        not_valid_before=now - EARLY,
-        not_valid_after=end,
-    )
-
-
-def _usage(ca: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
+    """Return what all certificates have. One without an issuer is that of a CA."""
+    ca = issuer is None
+    usage = x509.KeyUsage(
         digital_signature=not ca,
         key_cert_sign=ca,
         crl_sign=ca,
@@ -120,6 +101,14 @@ def _usage(ca: bool) -> x509.KeyUsage:
         key_agreement=False,
         encipher_only=False,
         decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder(issuer or subject, subject, key, x509.random_serial_number())
+        .not_valid_before(now - EARLY)
+        .not_valid_after(end)
+        .add_extension(x509.BasicConstraints(ca, path_length=0 if ca else None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 

@@ -16,7 +16,7 @@ from hierfl.config.addresses import split
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import bind, serve
-from hierfl.tls.identity import ParentCredentials
+from hierfl.tls.identity import ParentCredentials, open_channel
 from tests.link.trees import LIMIT_S
 
 
@@ -28,10 +28,7 @@ class RawChild:
     ) -> None:
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
         options = [("grpc.use_local_subchannel_pool", 1)]
-        if credentials is None:
-            self._channel = grpc.insecure_channel(address, options)
-        else:
-            self._channel = credentials.channel(address, options, grpc)
+        self._channel = open_channel(address, options, credentials, grpc)
         attach = self._channel.stream_stream(frames.METHOD)
         self._call: Any = attach(iter(self._outbox.get, None), timeout=LIMIT_S)
         for data in first:

@@ -221,7 +221,7 @@ def test_somebody_else_in_the_parent_s_place(
     with LinkGrid("127.0.0.1:0", ["a"], credentials=identity, heartbeat=1.0) as grid:
         address = grid.open()
         config = tree(kinds, "good", address)
-        way, found, clock = tls.welcome(config, "a", "cloud", "cloud.address", address)
+        way, found, clock = tls.welcome(config, "a")
     assert (way.grade, clock.grade) == ("ok", "ok")
     assert found.grade == "failure"
     assert text in found.text and remedy in found.remedy
@@ -233,15 +233,15 @@ def test_what_the_parent_would_say(kinds: dict[str, Federation]) -> None:
         "127.0.0.1:0", ["a"], credentials=kinds["good"]["cloud"], plan=digest(config).to_text()
     ) as grid:
         address = grid.open()
-        at = "cloud", "cloud.address", address
-        way, word, clock = tls.welcome(config, "a", *at)
+        config = tree(kinds, "good", address)
+        way, word, clock = tls.welcome(config, "a")
         assert (way.grade, way.text) == ("ok", f"{address} answers")
         assert (word.grade, word.text) == ("ok", "a would be admitted")
         assert clock.grade == "ok" and clock.text.startswith("is 0.0 s")
-        _, word, _ = tls.welcome(config, "b", *at)
+        _, word, _ = tls.welcome(config, "b")
         assert word.grade == "failure" and "this node has no child with the name 'b'" in word.text
         another = config.model_copy(update={"seed": 2})
-        _, word, _ = tls.welcome(another, "a", *at)
+        _, word, _ = tls.welcome(another, "a")
         assert word.grade == "failure" and "another configuration" in word.text
         assert grid.faults().rejected == 0
 
