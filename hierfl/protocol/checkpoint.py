@@ -7,7 +7,6 @@ needed for the gradient meanwhile, so a `KeptVector` can stay in the file, to be
 from __future__ import annotations
 
 import json
-import os
 import re
 import zlib
 from collections.abc import Iterator, Mapping
@@ -32,7 +31,7 @@ _EARLIER = {1: "f33766a", 2: "aceb35e"}
 """The last commits that read the formats before the first release."""
 _CHECKSUM = 4  # bytes
 _BLOCK = 1 << 20  # bytes
-_KEPT_BLOCK = 1 << 18  # coordinates
+BLOCK = 1 << 18  # coordinates
 _STATE = "state."
 """How the names of the arrays of a node's state in the algorithm begin."""
 
@@ -258,8 +257,7 @@ def seek_array(file: BinaryIO, name: str) -> None:
     file.seek(len(_MAGIC) + _CHECKSUM)
     try:
         safetensors_format.read_json(file)
-        start, _ = safetensors_format.read_json(file)[name]["data_offsets"]
-        file.seek(start, os.SEEK_CUR)
+        safetensors_format.seek(file, name)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CheckpointError(f"its header is damaged: {error}") from error
 
@@ -272,7 +270,7 @@ class InMemory:
 
     def read(self) -> Iterator[tuple[slice, Vector]]:
         """Yield the places and the values of all blocks, in order."""
-        for block in blocks(self.vector.size, _KEPT_BLOCK):
+        for block in blocks(self.vector.size, BLOCK):
             yield block, self.vector[block]
 
 
@@ -302,7 +300,7 @@ class InCheckpoint:
         try:
             with self.path.open("rb") as file:
                 seek_array(file, self.name)
-                for block in blocks(self.d, _KEPT_BLOCK):
+                for block in blocks(self.d, BLOCK):
                     part = np.fromfile(file, F32, block.stop - block.start)
                     if part.size < block.stop - block.start:
                         break

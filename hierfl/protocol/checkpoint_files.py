@@ -59,11 +59,11 @@ class Checkpoints:
         self._written: list[int] | None = None  # listed once: many devices can share the folder
 
     def write(self, checkpoint: Checkpoint, needed: int | None = None) -> None:
-        """Write a checkpoint, and remove later ones and those that are not needed any more.
+        """Write a checkpoint, and remove those that are not needed any more.
 
         Args:
             checkpoint: the checkpoint.
-            needed: the first round that is kept; the last two and `kept` always are.
+            needed: see `prune`; by default the last two are kept.
 
         Raises:
             CheckpointError: if this fails; earlier checkpoints are unchanged.
@@ -79,11 +79,22 @@ class Checkpoints:
                 "is kept.",
             ) from error
         before = self.rounds() if self._written is None else self._written
-        last = checkpoint.round
-        first = min(last + 1 - MAX_FILES, last if needed is None else needed)
-        left = [one for one in before if one < last and (one >= first or one in self.kept)]
-        self._written = [*left, last]
-        self._remove(self.path(one) for one in reversed(before) if one not in self._written)
+        self._remove(self.path(round_) for round_ in before if round_ > checkpoint.round)
+        self._written = [round_ for round_ in before if round_ < checkpoint.round]
+        self._written.append(checkpoint.round)
+        self.prune(checkpoint.round if needed is None else needed)
+
+    def prune(self, needed: int) -> None:
+        """Remove the checkpoints of all rounds before `needed`, but not the last two and `kept`.
+
+        Raises:
+            CheckpointError: if this fails.
+        """
+        rounds = self.rounds() if self._written is None else self._written
+        first = min([needed, *(round_ + 1 - MAX_FILES for round_ in rounds[-1:])])
+        left = [round_ for round_ in rounds if round_ >= first or round_ in self.kept]
+        self._remove(self.path(round_) for round_ in rounds if round_ not in left)
+        self._written = left
 
     def _write(self, parts: Sequence[bytes | memoryview], path: Path) -> None:
         make_private(self._folder)

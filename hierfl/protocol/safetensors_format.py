@@ -81,6 +81,16 @@ def load(file: BinaryIO) -> dict[str, np.ndarray]:
     return found
 
 
+def seek(file: BinaryIO, name: str) -> None:
+    """Move from the start of the format to a tensor's data.
+
+    Raises:
+        OSError, ValueError, KeyError, TypeError: see `load`.
+    """
+    start, _ = read_json(file)[name]["data_offsets"]
+    file.seek(start, os.SEEK_CUR)
+
+
 def read_json(file: BinaryIO) -> Any:
     """Return a JSON text from a file's position; the first 8 bytes are its size."""
     size = _checked_size(file, int.from_bytes(file.read(8), "little"))
