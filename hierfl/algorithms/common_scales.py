@@ -220,3 +220,6 @@ VARIANTS: dict[type[Algorithm], type[Algorithm]] = {
     EFFedAvg: SummedEFFedAvg,
 }
 """The algorithms with error feedback, and what stands for them with `secure-sum`."""
+
+CommonScales = Means
+"""The name of earlier releases."""

@@ -159,3 +159,7 @@ class EFSignRound(AveragingRound):
         payload, sent = error_feedback.send(self._algorithm.codec, self._state["residual"])
         self._state["unreported"] += sent
         return payload
+
+
+ScaledSigns = EFSignRound
+"""The name of earlier releases for what has `add` and `combine`."""

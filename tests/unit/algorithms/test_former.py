@@ -154,10 +154,12 @@ def test_former_names_of_modules_and_classes() -> None:
     ("module", "name"),
     [
         ("algorithms.air_mean", "AirMean"),
+        ("algorithms.common_scales", "CommonScales"),
+        ("algorithms.ef_signsgd", "ScaledSigns"),
         ("algorithms.local_steps", "LocalSteps"),
         ("codecs.registry", "make_codec"),
         ("numerics.bit_counter", "BitCounter"),
     ],
 )
-def test_joined_modules_keep_their_names(module: str, name: str) -> None:
+def test_what_was_joined_keeps_its_name(module: str, name: str) -> None:
     assert callable(getattr(importlib.import_module(f"hierfl.{module}"), name))
