@@ -11,9 +11,9 @@ import numpy as np
 
 from hierfl.algorithms.schedule import to_bits
 from hierfl.config import load_config
-from hierfl.deploy.loadtest.devices import serve
 from hierfl.deploy.loadtest.load import plan_of
 from hierfl.deploy.loadtest.meter import StepClock
+from hierfl.deploy.loadtest.node import serve
 from hierfl.edge.cluster import Cluster
 from hierfl.link.channel_options import HEARTBEAT_S
 from hierfl.link.line import Line

@@ -15,10 +15,10 @@ from hierfl.algorithms.base import Step, WeightedReport
 from hierfl.algorithms.schedule import Schedule
 from hierfl.codecs import error_feedback
 from hierfl.config import CLOUD
-from hierfl.deploy.loadtest.devices import BALLOTS, EXAMPLES, prepared
 from hierfl.deploy.loadtest.figures import Notes
 from hierfl.deploy.loadtest.load import Kill, Load, check, plan_of, read_config, write_config
 from hierfl.deploy.loadtest.main import measure
+from hierfl.deploy.loadtest.node import BALLOTS, EXAMPLES, prepared
 from hierfl.errors import ConfigError
 from hierfl.protocol.vectors import model_hash
 

@@ -9,8 +9,7 @@ import pytest
 
 from hierfl.deploy.loadtest.figures import Figures
 from hierfl.deploy.loadtest.load import Kill, Load
-from hierfl.deploy.loadtest.main import loadtest
-from hierfl.deploy.loadtest.shown import show
+from hierfl.deploy.loadtest.main import loadtest, show
 from hierfl.errors import ConfigError
 
 FIGURES = Figures(
