@@ -6,7 +6,7 @@ import json
 import resource
 import statistics
 from bisect import bisect
-from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -21,28 +21,20 @@ AFTER_S = 0.5
 Note = dict[str, Any]
 
 
-@dataclass(frozen=True)
 class Notes:
-    """The log of one process's meter.
+    """The log of one process's meter; a truncated last line of a killed process is skipped.
 
     Attributes:
         name: the name of the process.
         lines: its entries, the oldest first.
     """
 
-    name: str
-    lines: list[Note]
-
-    @classmethod
-    def read(cls, file: Path) -> Notes:
-        """Read a meter's file; a truncated last line of a killed process is skipped."""
-        lines = []
+    def __init__(self, file: Path) -> None:
+        self.name = file.stem
+        self.lines: list[Note] = []
         for text in file.read_text(encoding="utf-8").splitlines():
-            try:
-                lines.append(json.loads(text))
-            except ValueError:
-                continue
-        return cls(file.stem, lines)
+            with suppress(ValueError):
+                self.lines.append(json.loads(text))
 
     def having(self, key: str) -> list[Note]:
         """Return the entries that have a key."""
@@ -70,10 +62,6 @@ class Notes:
             if start <= sample["at"] <= end
         ]
         return max(grown, default=0)
-
-    def most(self, key: str) -> int:
-        """Return the largest value in the samples."""
-        return max(int(line[key]) for line in self.having(key))
 
 
 def _at(life: list[Note], time: float) -> float:
@@ -140,46 +128,36 @@ class Figures:
     killed: bool
 
 
-@dataclass(frozen=True)
 class Measured:
-    """The meter logs of all processes of a load test."""
+    """The meter logs of all processes of a load test, which are in a folder.
 
-    load: Load
-    cloud: Notes
-    edges: list[Notes]
-    hosts: list[Notes]
+    Attributes:
+        everybody: the logs of all processes.
+        start, end: the start of the first step, and the end of the last.
+        step_times: when each step of each edge ended, and how long it took, s.
 
-    @classmethod
-    def read(cls, load: Load, folder: Path) -> Measured:
-        """Read the meters' files.
+    Raises:
+        RunFailed: if a log is missing or incomplete.
+    """
 
-        Raises:
-            RunFailed: if a log is missing or incomplete.
-        """
-        notes = [Notes.read(file) for file in sorted(folder.glob("*.jsonl"))]
-        hosts = [each for each in notes if each.name.startswith("devices-")]
-        edges = [each for each in notes if each.name.startswith("edge-")]
-        cloud = next((each for each in notes if each.name == "cloud"), None)
-        if cloud is None or not cloud.having("hash") or not all(map(_has_rounds, edges)):
+    def __init__(self, load: Load, folder: Path) -> None:
+        clouds, self._edges, self._hosts = (
+            [Notes(file) for file in sorted(folder.glob(f"{role}*.jsonl"))]
+            for role in ("cloud", "edge", "devices")
+        )
+        has_rounds = all(edge.having("marks") and edge.having("attached") for edge in self._edges)
+        if not (clouds and clouds[0].having("hash") and has_rounds):
             raise RunFailed(f"{folder} does not hold the logs of a complete load test")
-        return cls(load, cloud, edges, hosts)
-
-    @property
-    def everybody(self) -> list[Notes]:
-        """All processes."""
-        return [self.cloud, *self.edges, *self.hosts]
-
-    def step_times(self) -> Iterator[tuple[float, float]]:
-        """Yield when each step of each edge ended, and how long it took, s."""
-        for edge in self.edges:
-            for line in edge.having("marks"):
-                for (before, _), (after, _) in pairwise(line["marks"]):
-                    yield after, after - before
-
-    def window(self) -> tuple[float, float]:
-        """Return the start of the first step and the end of the last."""
-        marks = [line["marks"] for edge in self.edges for line in edge.having("marks")]
-        return min(each[0][0] for each in marks), max(each[-1][0] for each in marks)
+        self._load, self._cloud = load, clouds[0]
+        self.everybody = clouds + self._edges + self._hosts
+        self._rounds = [line["marks"] for edge in self._edges for line in edge.having("marks")]
+        self.start = min(marks[0][0] for marks in self._rounds)
+        self.end = max(marks[-1][0] for marks in self._rounds)
+        self.step_times = [
+            (after, after - before)
+            for marks in self._rounds
+            for (before, _), (after, _) in pairwise(marks)
+        ]
 
     def figures(self, cores: int, memory: int) -> Figures:
         """Return the figures.
@@ -188,42 +166,40 @@ class Measured:
             cores: the number of processors of this machine.
             memory: the available memory before the test, bytes.
         """
-        load, (start, end) = self.load, self.window()
-        attached = max(edge.having("attached")[0]["at"] for edge in self.edges)
-        began = min(host.having("began")[0]["at"] for host in self.hosts)
-        durations = sorted(seconds for _, seconds in self.step_times())
-        last = self.cloud.having("hash")[0]
+        load, start, end = self._load, self.start, self.end
+        cloud, edges, hosts = self._cloud, self._edges, self._hosts
+        attached = max(edge.having("attached")[0]["at"] for edge in edges)
+        began = min(host.having("began")[0]["at"] for host in hosts)
+        durations = sorted(seconds for _, seconds in self.step_times)
+        last = cloud.having("hash")[0]
         votes = load.devices * load.rounds * load.edge_steps
-        counted = sum(
-            (line["marks"][-1][1] - line["marks"][0][1])
-            for edge in self.edges
-            for line in edge.having("marks")
-        )
+        counted = sum(marks[-1][1] - marks[0][1] for marks in self._rounds)
         between = max(1, load.rounds - 1)  # the number of changes from one base to the next
-        edges_cpu = sum(edge.cpu(start, end) for edge in self.edges)
-        last_round = max(edge.having("marks")[-1]["marks"][0][0] for edge in self.edges)
+        edges_cpu = sum(edge.cpu(start, end) for edge in edges)
+        last_round = max(marks[0][0] for marks in self._rounds)
         used = self._memory()
+        voters = [sum(line["voters"].values()) for line in cloud.having("voters")]
         return Figures(
             devices=load.devices,
             edges=load.edges,
             parameters=load.parameters,
             steps=load.rounds * load.edge_steps,
             there_s=attached - began,
-            first_base_s=self.cloud.having("base")[0]["at"] - attached,
+            first_base_s=cloud.having("base")[0]["at"] - attached,
             run_s=end - start,
             step_s=statistics.median(durations),
             step_p95_s=durations[int(0.95 * len(durations))],
             edge_cpu_s=counted / votes,
             edge_round_cpu_s=(edges_cpu - counted) / (load.devices * between),
-            cloud_cpu_s=self.cloud.cpu(start, end) / (load.edges * between),
-            child_cpu_s=sum(host.cpu(start, end) for host in self.hosts) / votes,
-            edge_memory=self._growth(self.edges, last_round, end + AFTER_S),
-            child_memory=self._growth(self.hosts, last_round, end + AFTER_S),
-            edge_peak=self._growth(self.edges, 0.0, end),
-            child_peak=self._growth(self.hosts, 0.0, end),
+            cloud_cpu_s=cloud.cpu(start, end) / (load.edges * between),
+            child_cpu_s=sum(host.cpu(start, end) for host in hosts) / votes,
+            edge_memory=self._growth(edges, last_round, end + AFTER_S),
+            child_memory=self._growth(hosts, last_round, end + AFTER_S),
+            edge_peak=self._growth(edges, 0.0, end),
+            child_peak=self._growth(hosts, 0.0, end),
             memory=used,
             votes_per_s=votes / (end - start),
-            lost=sum(self._lost()),
+            lost=load.devices * len(voters) - sum(voters),
             faults=last["faults"],
             payload=last["payload"],
             hash=last["hash"],
@@ -246,30 +222,19 @@ class Measured:
         return most
 
     def _growth(self, processes: list[Notes], start: float, end: float) -> float:
-        return sum(each.growth(start, end) for each in processes) / self.load.devices
-
-    def _lost(self) -> Iterator[int]:
-        devices = {edge: len(names) for edge, names in self.load.tree().items()}
-        for line in self.cloud.having("voters"):
-            for edge, names in devices.items():
-                yield names - line["voters"].get(edge, 0)
+        return sum(each.growth(start, end) for each in processes) / self._load.devices
 
     def _shares(self, cores: int, memory: int, used: int) -> dict[str, float]:
-        start, end = self.window()
-        seconds = end - start
-        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        edge = max(self.edges, key=lambda each: each.cpu(start, end))
-        host = max(self.hosts, key=lambda each: each.cpu(start, end))
-        all_cpu = sum(each.cpu(start, end) for each in self.everybody)
+        seconds = self.end - self.start
+        busy = {each.name: each.cpu(self.start, self.end) / seconds for each in self.everybody}
+        edge = max((each.name for each in self._edges), key=busy.__getitem__)
+        host = max((each.name for each in self._hosts), key=busy.__getitem__)
+        descriptors = max(line["open"] for each in self.everybody for line in each.having("open"))
         shares = {
-            f"one core, by {edge.name}": edge.cpu(start, end) / seconds,
-            f"one core, by {host.name}": host.cpu(start, end) / seconds,
-            f"all {cores} cores of this machine": all_cpu / (cores * seconds),
-            "descriptors of a process": max(each.most("open") for each in self.everybody) / limit,
+            f"one core, by {edge}": busy[edge],
+            f"one core, by {host}": busy[host],
+            f"all {cores} cores of this machine": sum(busy.values()) / cores,
+            "descriptors of a process": descriptors / resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             "memory of this machine": used / memory,
         }
         return dict(sorted(shares.items(), key=lambda item: -item[1]))
-
-
-def _has_rounds(edge: Notes) -> bool:
-    return bool(edge.having("marks") and edge.having("attached"))

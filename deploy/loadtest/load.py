@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 import resource
@@ -15,7 +14,7 @@ from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
 from hierfl.planning.memory import model_memory
 from hierfl.planning.plan import Plan, make_plan, resolve
-from hierfl.process.resources import RESERVE, available_memory
+from hierfl.process.resources import RESERVE, available_memory, core_count
 from hierfl.units import plural, size
 
 ROUND_STEPS = 10
@@ -81,15 +80,16 @@ class Load:
         """The number of rounds."""
         return math.ceil(self.steps / self.edge_steps)
 
-    def edge_names(self) -> list[str]:
-        """Return the edges' names."""
-        return [f"edge-{q}" for q in range(self.edges)]
+    @property
+    def processes(self) -> int:
+        """The number of processes that run devices: without `hosts`, one per processor."""
+        return self.hosts or min(self.devices, core_count())
 
     def tree(self) -> dict[str, list[str]]:
         """Return edge -> its devices."""
         return {
-            edge: [f"device-{i}" for i in range(q, self.devices, self.edges)]
-            for q, edge in enumerate(self.edge_names())
+            f"edge-{q}": [f"device-{i}" for i in range(q, self.devices, self.edges)]
+            for q in range(self.edges)
         }
 
     def config(self) -> Config:
@@ -99,16 +99,6 @@ class Load:
         algorithm = {"edge_steps": self.edge_steps, "rounds": self.rounds}
         tree = {"name": "loadtest", "edges": edges, "algorithm": algorithm, "quorum": quorum}
         return resolve(make_config(tree))
-
-
-def write_config(config: Config, file: Path) -> None:
-    """Write a configuration as JSON, which is read faster than YAML."""
-    file.write_text(config.model_dump_json(), encoding="utf-8")
-
-
-def read_config(file: Path) -> Config:
-    """Undo `write_config`."""
-    return make_config(json.loads(file.read_text(encoding="utf-8")))
 
 
 def plan_of(config: Config, parameters: int) -> Plan:
@@ -126,12 +116,8 @@ PROCESS = 60_000_000
 PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
-def check(load: Load, hosts: int) -> None:
+def check(load: Load) -> None:
     """Check the parameters of a load test, and the resources of this machine.
-
-    Args:
-        load: the parameters.
-        hosts: the number of processes that run devices.
 
     Raises:
         ConfigError: if a parameter is invalid, or the machine lacks memory, descriptors or ports.
@@ -142,21 +128,21 @@ def check(load: Load, hosts: int) -> None:
             f"{plural(load.edges, 'edge')} for {plural(load.devices, 'device')}",
             "Each edge needs a device.",
         )
-    if hosts > load.devices:
+    if load.processes > load.devices:
         raise ConfigError(
             "--processes",
-            f"{hosts:,} for {plural(load.devices, 'device')}",
+            f"{load.processes:,} for {plural(load.devices, 'device')}",
             "Each process needs a device.",
         )
     if load.hosts is None:
-        _check_descriptors(load, hosts)
-    _check_memory(load, hosts)
+        _check_descriptors(load)
+    _check_memory(load)
     if load.kill is not None:
         _check_kill(load, load.kill)
 
 
 def _check_kill(load: Load, kill: Kill) -> None:
-    names, last = load.edge_names(), load.rounds * load.edge_steps
+    names, last = [*load.tree()], load.rounds * load.edge_steps
     if kill.edge not in names:
         there = names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"
         raise ConfigError("--kill", f"there is no {kill.edge}", f"Known edges: {there}.")
@@ -164,11 +150,11 @@ def _check_kill(load: Load, kill: Kill) -> None:
         raise ConfigError("--kill", f"there is no step {kill.step}", f"The last step is {last}.")
 
 
-def _check_descriptors(load: Load, hosts: int) -> None:
+def _check_descriptors(load: Load) -> None:
     """Each connection needs a descriptor at both ends, and a port at the device's end."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    at_edge = math.ceil(load.devices / load.edges)
-    for what, number in (("an edge", at_edge), ("a process", math.ceil(load.devices / hosts))):
+    for what, parts in (("an edge", load.edges), ("a process", load.processes)):
+        number = math.ceil(load.devices / parts)
         needed = number + RESERVE
         if soft != resource.RLIM_INFINITY and needed > soft:
             raise ConfigError(
@@ -176,10 +162,10 @@ def _check_descriptors(load: Load, hosts: int) -> None:
                 f"{plural(number, 'device')} of {what} need {needed:,} descriptors, and a process "
                 f"may have {soft:,}",
                 f"Raise the limit (`ulimit -Hn` shows the highest), or try {soft - RESERVE:,}"
-                f" devices{' an edge' if what == 'an edge' else ' a process'}.",
+                f" devices {what}.",
             )
     low, high = map(int, PORTS.read_text(encoding="utf-8").split())
-    if at_edge > high - low:
+    if (at_edge := math.ceil(load.devices / load.edges)) > high - low:
         raise ConfigError(
             "--devices",
             f"{plural(at_edge, 'device')} of an edge need as many ports of this machine, which has "
@@ -188,10 +174,10 @@ def _check_descriptors(load: Load, hosts: int) -> None:
         )
 
 
-def _check_memory(load: Load, hosts: int) -> None:
+def _check_memory(load: Load) -> None:
     each = EDGE_DEVICE + CHILD_DEVICE + 2 * 4 * load.parameters
     models = model_memory(plan_of(load.config(), load.parameters), "edge")
-    fixed = (1 + load.edges + hosts) * (PROCESS + models)
+    fixed = (1 + load.edges + load.processes) * (PROCESS + models)
     needed, (there, _) = fixed + load.devices * each, available_memory()
     if needed > there:
         most = max(0, there - fixed) * load.devices // (needed - fixed)

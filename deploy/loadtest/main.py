@@ -15,10 +15,11 @@ from typing import IO
 from rich.console import Console
 from rich.table import Table
 
+from hierfl.config import CLOUD
 from hierfl.config.dotted import changed
 from hierfl.deploy.launcher.supervisor import Supervisor
 from hierfl.deploy.loadtest.figures import Figures, Measured
-from hierfl.deploy.loadtest.load import Load, check, write_config
+from hierfl.deploy.loadtest.load import Load, check
 from hierfl.errors import ConfigError
 from hierfl.process.ports import Ports
 from hierfl.process.processes import Command, Processes
@@ -29,12 +30,7 @@ from hierfl.units import plural, size, timing
 IMPORTS = ("hierfl.deploy.loadtest.node",)
 """Modules that the warm process imports; torch is not among them."""
 
-FIGURES, PICTURE = "loadtest.json", "loadtest.png"
-
-
-def host_count(load: Load) -> int:
-    """Return the number of processes that run devices: without `hosts`, one per processor."""
-    return load.hosts or min(load.devices, core_count())
+WIDTH = 100
 
 
 def measure(load: Load, folder: Path) -> tuple[Measured, Figures]:
@@ -47,40 +43,24 @@ def measure(load: Load, folder: Path) -> tuple[Measured, Figures]:
     Raises:
         HierflError: if a process fails.
     """
-    hosts = host_count(load)
     ram, _ = available_memory()
     (folder / "meters").mkdir(parents=True)
     (folder / "checkpoints").mkdir()
+
+    def command(name: str) -> Command:
+        arguments = ["-m", "hierfl.deploy.loadtest", name, str(folder), json.dumps(asdict(load))]
+        role, shown = name.partition("-")[0], (2,) if name == CLOUD else ()
+        return Command(role, name, arguments, folder / "logs" / f"{name}.log", shown)
+
+    names = [CLOUD, *load.tree(), *(f"devices-{i}" for i in range(load.processes))]
     with Ports() as ports, Processes(IMPORTS) as processes:
         config = load.config()
         addresses = {key: ports.fix(key, address) for key, address in config.addresses().items()}
-        write_config(changed(config, addresses), folder / "config.json")
-        Supervisor(processes, restart=load.kill is not None).run(_commands(load, hosts, folder))
-    measured = Measured.read(load, folder / "meters")
+        text = changed(config, addresses).model_dump_json()  # which is read faster than YAML
+        (folder / "config.json").write_text(text, encoding="utf-8")
+        Supervisor(processes, restart=load.kill is not None).run([*map(command, names)])
+    measured = Measured(load, folder / "meters")
     return measured, measured.figures(core_count(), ram)
-
-
-def _commands(load: Load, hosts: int, folder: Path) -> list[Command]:
-    def command(role: str, name: str, told: int) -> Command:
-        arguments = [
-            "-m",
-            "hierfl.deploy.loadtest",
-            role,
-            name,
-            str(folder),
-            str(load.parameters),
-            str(told),
-        ]
-        shown = (2,) if role == "cloud" else ()
-        return Command(role, name, arguments, folder / "logs" / f"{name}.log", shown)
-
-    role = "devices" if load.hosts is None else "hosts"
-    killed = {load.kill.edge: load.kill.step} if load.kill else {}
-    return [
-        command("cloud", "cloud", 0),
-        *(command("edge", name, killed.get(name, 0)) for name in load.tree()),
-        *(command(role, f"devices-{i}", hosts) for i in range(hosts)),
-    ]
 
 
 @contextmanager
@@ -110,17 +90,14 @@ def loadtest(load: Load, out: Path | None, as_json: bool) -> None:
         ConfigError: if this machine lacks the resources; nothing has been started or written.
         HierflError: if a process fails.
     """
-    check(load, host_count(load))
+    check(load)
     with _folder(out) as folder:
         measured, figures = measure(load, folder.absolute())
         text = json.dumps(asdict(figures), indent=2)
         print(text) if as_json else show(figures, sys.stdout)
         if out is not None:
-            (out / FIGURES).write_text(text + "\n", encoding="utf-8")
-            print(draw(measured, out / PICTURE), file=sys.stderr)
-
-
-WIDTH = 100
+            (out / "loadtest.json").write_text(text + "\n", encoding="utf-8")
+            print(draw(measured, out / "loadtest.png"), file=sys.stderr)
 
 
 def rows(figures: Figures) -> list[tuple[str, str, str]]:
@@ -131,20 +108,12 @@ def rows(figures: Figures) -> list[tuple[str, str, str]]:
     return [
         ("all connected", timing(figures.there_s), "from the first connection attempt"),
         ("first base", timing(figures.first_base_s), "from then until all devices have it"),
-        (
-            "step, median",
-            timing(figures.step_s),
-            f"{figures.votes_per_s:,.0f} votes/s in total",
-        ),
+        ("step, median", timing(figures.step_s), f"{figures.votes_per_s:,.0f} votes/s in total"),
         ("step, 95th percentile", timing(figures.step_p95_s), ""),
         ("processor at the edge", timing(figures.edge_cpu_s), "per device and step"),
         ("", timing(figures.edge_round_cpu_s), "per device and round, outside of steps"),
         ("processor at the cloud", timing(figures.cloud_cpu_s), "per edge and round"),
-        (
-            "processor at the device",
-            timing(figures.child_cpu_s),
-            "per step, without a gradient",
-        ),
+        ("processor at the device", timing(figures.child_cpu_s), "per step, without a gradient"),
         ("memory at the edge", size(figures.edge_memory), f"per device; ballot: {size(ballot)}"),
         ("", size(figures.edge_peak), "peak"),
         ("memory at the device", size(figures.child_memory), "per device of a process"),
@@ -176,8 +145,7 @@ def show(figures: Figures, file: IO[str]) -> None:
 
 def draw(measured: Measured, file: Path) -> str:
     """Plot step times, processor and memory over time; return a line that names the file."""
-    start, _ = measured.window()
-    times = sorted(measured.step_times())
+    start, times = measured.start, sorted(measured.step_times)
     steps = [Curve("", [at - start for at, _ in times], [1000 * s for _, s in times])]
     processor, memory = [], []
     for each in measured.everybody:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
-from typing import Any, Self
 
 from hierfl.link.base_grid import StepRun
 from hierfl.link.link_grid import LinkGrid
@@ -20,6 +21,9 @@ EVERY_S, PSS_EVERY = 0.5, 10
 Mark = tuple[float, float]
 """The monotonic clock, which all processes of a machine share, and the processor time of this
 process, both in seconds."""
+
+Write = Callable[..., None]
+"""Appends an entry to a meter's log: its keywords, and the current time."""
 
 
 def now() -> Mark:
@@ -39,41 +43,26 @@ def proportional(process: int | str = "self") -> int:
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("Pss:"))
 
 
-class Meter:
-    """A context manager that logs this process's resource usage and other entries."""
+@contextmanager
+def meter(file: Path) -> Iterator[Write]:
+    """Log this process's processor time, memory and descriptors; yield what logs other entries."""
+    samples = count()
 
-    def __init__(self, file: Path) -> None:
-        self._file = file.open("a", encoding="utf-8", buffering=1)
-        self._samples = 0
-        self._sampling = Periodic(self.sample, EVERY_S, "meter")
+    def note(**facts: object) -> None:
+        log.write(json.dumps({"at": time.monotonic(), **facts}) + "\n")
 
-    def __enter__(self) -> Self:
-        self.sample()
-        self._sampling.__enter__()
-        return self
+    def sample() -> None:
+        share = {} if next(samples) % PSS_EVERY else {"pss": proportional()}  # slow to compute
+        descriptors = len(os.listdir("/proc/self/fd"))
+        note(cpu=time.process_time(), rss=resident(), open=descriptors, **share)
 
-    def __exit__(self, *error: object) -> None:
-        self._sampling.__exit__(*error)
-        self.sample()
-        self._file.close()
-
-    def note(self, **facts: Any) -> None:
-        """Append an entry with the current time."""
-        self._file.write(json.dumps({"at": time.monotonic(), **facts}) + "\n")
-
-    def sample(self) -> None:
-        """Log processor time, memory and the number of descriptors.
-
-        The proportional set size is slow to compute, and is therefore sampled less often.
-        """
-        share = {} if self._samples % PSS_EVERY else {"pss": proportional()}
-        self._samples += 1
-        self.note(
-            cpu=time.process_time(),
-            rss=resident(),
-            open=len(os.listdir("/proc/self/fd")),
-            **share,
-        )
+    with file.open("a", encoding="utf-8", buffering=1) as log:
+        sample()
+        try:
+            with Periodic(sample, EVERY_S, "meter"):
+                yield note
+        finally:
+            sample()
 
 
 class StepClock:
@@ -81,14 +70,14 @@ class StepClock:
 
     Args:
         grid: the grid; its method `steps` is wrapped.
-        on_step: called in the event loop at the end of each step, with the step's number from 1.
+        on_step: called in the event loop at the end of each step, with the marks so far.
 
     Attributes:
         marks: the start of the last round, and the end of each of its steps.
     """
 
     def __init__(
-        self, grid: LinkGrid, on_step: Callable[[StepRound, int], None] = lambda round_, step: None
+        self, grid: LinkGrid, on_step: Callable[[StepRound, list[Mark]], None] = lambda *_: None
     ) -> None:
         self.marks: list[Mark] = []
         self._steps = grid.steps
@@ -102,7 +91,7 @@ class StepClock:
         def timed_close() -> bool:
             more = close()
             self.marks.append(now())
-            self._on_step(round_, len(self.marks) - 1)
+            self._on_step(round_, self.marks)
             if not more:
                 del round_.close  # a cycle, which would keep the round's decisions in memory
             return more

@@ -3,15 +3,14 @@
 One process serves thousands of devices on one event loop. They share one copy of the base, which is
 updated once per round. They do not train, and torch is not imported.
 
-    python -m hierfl.deploy.loadtest ROLE NAME FOLDER PARAMETERS NUMBER
+    python -m hierfl.deploy.loadtest NAME FOLDER LOAD
 
-NUMBER is, for an edge, the step at whose end it kills itself (0: never); for a process of devices,
-the number of such processes; for the cloud, 0. The devices of a process have the role `devices` if
-each has a connection of its own, and `hosts` if they share one.
+NAME is cloud, edge-Q or devices-I; LOAD is the `Load` as JSON.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
@@ -26,15 +25,15 @@ from functools import lru_cache, partial
 from pathlib import Path
 
 import numpy as np
+from pydantic import TypeAdapter
 
-from hierfl.algorithms.schedule import Schedule
 from hierfl.clients.shared import SharedBase
 from hierfl.cloud.strategy import HierStrategy
-from hierfl.config import CLOUD, Config
+from hierfl.config import CLOUD, Config, make_config
 from hierfl.config.addresses import split
 from hierfl.config.digest import agreed
-from hierfl.deploy.loadtest.load import plan_of, read_config
-from hierfl.deploy.loadtest.meter import Meter, StepClock
+from hierfl.deploy.loadtest.load import Kill, Load, plan_of
+from hierfl.deploy.loadtest.meter import Mark, StepClock, Write, meter
 from hierfl.edge.main import run as run_edge
 from hierfl.edge.voting import Voting
 from hierfl.errors import HierflError, RunFailed, render
@@ -45,7 +44,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.parent_options import parent_options
 from hierfl.link.steps import StepRound
 from hierfl.numerics import signs
-from hierfl.planning.plan import Plan
+from hierfl.planning.plan import Plan, schedule_of
 from hierfl.planning.sums import total_of
 from hierfl.process.log_throttle import quiet_flower
 from hierfl.process.resources import freeze_heap, raise_limit
@@ -96,8 +95,7 @@ def serve(
     Raises:
         HierflError: see `LinkClient.serve`.
     """
-    parameters = plan.algorithm.layout.d
-    app, votes = base_app(SharedBase(plan, EXAMPLES)), prepared(parameters)
+    app, votes = base_app(SharedBase(plan, EXAMPLES)), prepared(plan.algorithm.layout.d)
 
     @lru_cache(4 * BALLOTS)  # many devices send the same one
     def ballot(round_: int, step: int, which: int) -> pb.Ballot:
@@ -135,22 +133,27 @@ def _wait_until_listening(address: str) -> None:
         time.sleep(LOOK_S)
 
 
-def run_cloud(config: Config, plan: Plan, state: Path, meter: Meter) -> None:
+def run_cloud(config: Config, plan: Plan, state: Path, note: Write) -> None:
     """Run all rounds, without evaluation; record each of them, the final hash and the faults.
 
     Raises:
         RunFailed: if edges do not connect, or fail.
     """
-    run, settings, timeout = uuid.uuid4().hex, config.algorithm, config.quorum.round_timeout
+    run, last, timeout = uuid.uuid4().hex, config.algorithm.rounds, config.quorum.round_timeout
     checkpoints = CheckpointStore(state, CLOUD, agreed(config)).join(run)
+
+    def on_round(result: RoundResult) -> None:
+        note(round=result.round, voters=result.voters)
+        line = f"round {result.round} of {last}, {plural(sum(result.voters.values()), 'device')}"
+        end = "\r" if sys.stderr.isatty() and result.round < last else "\n"  # one line on terminals
+        print(line, end=end, file=sys.stderr, flush=True)
+
     with LinkGrid(**parent_options(config, CLOUD)) as grid:
         grid.open(run=run, max_frame=plan.frame_limit)
         if missing := grid.wait_for_children(timeout):
             raise RunFailed(f"{missing[0]} did not connect")
         freeze_heap()
-        layout = plan.algorithm.layout
-        base, buffers = np.zeros(layout.d, np.float32), np.zeros(0, np.float32)
-        assert settings.lr is not None, "the configuration is resolved"
+        base, buffers = np.zeros(plan.algorithm.layout.d, np.float32), np.zeros(0, np.float32)
         rounds = Rounds(
             plan,
             grid,
@@ -159,104 +162,72 @@ def run_cloud(config: Config, plan: Plan, state: Path, meter: Meter) -> None:
             timeout,
             write_state=StateWriter(checkpoints, run).write,
         )
-        schedule = Schedule(settings.schedule, settings.lr, settings.rounds)
-
-        def on_round(result: RoundResult) -> None:
-            meter.note(round=result.round, voters=result.voters)
-            _say(result.round, settings.rounds, result.voters)
-
         strategy = HierStrategy(
-            rounds, schedule, on_round, lambda: meter.note(base=rounds.state.round)
+            rounds, schedule_of(config), on_round, lambda: note(base=rounds.state.round)
         )
         strategy.start(grid, timeout=timeout)
         traffic, faults = strategy.finish()
         checkpoints.finish()
-        meter.note(
-            hash=model_hash(rounds.state.base),
-            payload=traffic.devices.up.payload + traffic.devices.down.payload,
-            faults=asdict(faults),
-        )
+        payload = traffic.devices.up.payload + traffic.devices.down.payload
+        note(hash=model_hash(rounds.state.base), payload=payload, faults=asdict(faults))
 
 
-def _say(round_: int, rounds: int, voters: Mapping[str, int]) -> None:
-    """Print the progress to standard error; a terminal shows it in one line."""
-    end = "\r" if sys.stderr.isatty() and round_ < rounds else "\n"
-    line = f"round {round_} of {rounds}, {plural(sum(voters.values()), 'device')}"
-    print(line, end=end, file=sys.stderr, flush=True)
-
-
-def run_watched_edge(config: Config, name: str, folder: Path, meter: Meter, kill: int) -> None:
+def run_watched_edge(load: Load, config: Config, name: str, state: Path, note: Write) -> None:
     """Run an edge; log when all its devices are connected, and the duration of each step.
 
-    Args:
-        config: the configuration.
-        name: the edge's name.
-        folder: the folder of the load test.
-        meter: the log.
-        kill: the step at whose end the edge kills itself, the first time; 0: never.
+    At the end of the step that `load.kill` names, it kills itself, the first time.
     """
-    steps, killed = config.algorithm.edge_steps, folder / "checkpoints" / f"{name}.killed"
+    killed = state / f"{name}.killed"
 
     def wait(grid: LinkGrid) -> None:
         with suppress(HierflError):  # the run has failed
             grid.wait_for_children()
-            meter.note(attached=len(grid.names))
+            note(attached=len(grid.names))
 
-    def on_grid(grid: LinkGrid) -> None:
-        clock = StepClock(grid, lambda round_, step: on_step(clock, round_, step))
-        threading.Thread(target=wait, args=(grid,), daemon=True).start()
-
-    def on_step(clock: StepClock, round_: StepRound, step: int) -> None:
+    def on_step(round_: StepRound, marks: list[Mark]) -> None:
         assert isinstance(round_, Voting)
-        number = round_.journal.round
-        if step == steps:
-            meter.note(round=number, marks=clock.marks)
-        if (number - 1) * steps + step == kill and not killed.exists():
+        number, step = round_.journal.round, len(marks) - 1
+        if step == load.edge_steps:
+            note(round=number, marks=marks)
+        if load.kill == Kill(name, (number - 1) * load.edge_steps + step) and not killed.exists():
             killed.touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
-    run_edge(config, name, folder / "checkpoints", on_grid=on_grid)
+    def on_grid(grid: LinkGrid) -> None:
+        StepClock(grid, on_step)
+        threading.Thread(target=wait, args=(grid,), daemon=True).start()
+
+    run_edge(config, name, state, on_grid=on_grid)
 
 
-def run_devices(
-    config: Config, plan: Plan, index: int, processes: int, line: Line, meter: Meter
-) -> None:
-    """Run the devices whose position modulo `processes` is `index`."""
-    names = config.tree.devices
-    positions = {name: i for i, name in enumerate(names)}
-    mine = {
-        edge.address: [
-            (positions[name], name) for name in edge.devices if positions[name] % processes == index
-        ]
-        for edge in config.edges
-    }
-    heartbeat = config.quorum.heartbeat
-    serve(mine, plan, heartbeat, line, lambda: meter.note(began=True))
+def run_devices(load: Load, config: Config, plan: Plan, index: int, note: Write) -> None:
+    """Run the devices whose position modulo the number of their processes is `index`."""
+    tree = config.tree
+    addresses = {edge.name: edge.address for edge in config.edges}
+    mine: dict[str, list[tuple[int, str]]] = {address: [] for address in addresses.values()}
+    for position, name in [*enumerate(tree.devices)][index :: load.processes]:
+        mine[addresses[tree.parent_of(name)]].append((position, name))
+    line = Line(load.hosts is not None, total_of(config, plan.algorithm))
+    serve(mine, plan, config.quorum.heartbeat, line, lambda: note(began=True))
 
 
-def main(arguments: Sequence[str]) -> int:
+def main(name: str, where: str, parameters: str) -> int:
     """Run one process; return its exit code."""
+    load, folder = TypeAdapter(Load).validate_json(parameters), Path(where)
+    raise_limit()
+    quiet_flower()
     try:
-        _run(*arguments)
+        with meter(folder / "meters" / f"{name}.jsonl") as note:
+            config = make_config(json.loads((folder / "config.json").read_bytes()))
+            plan, state = plan_of(config, load.parameters), folder / "checkpoints"
+            role, _, index = name.partition("-")
+            if role == "cloud":
+                run_cloud(config, plan, state, note)
+            elif role == "edge":
+                run_watched_edge(load, config, name, state, note)
+            else:
+                run_devices(load, config, plan, int(index), note)
     except HierflError as failed:
         print(render(failed), file=sys.stderr, flush=True)
         return failed.exit_code
     return 0
-
-
-def _run(role: str, name: str, where: str, parameters: str, told: str) -> None:
-    folder = Path(where)
-    raise_limit()
-    quiet_flower()
-    with Meter(folder / "meters" / f"{name}.jsonl") as meter:
-        config = read_config(folder / "config.json")
-        plan = plan_of(config, int(parameters))
-        match role:
-            case "cloud":
-                run_cloud(config, plan, folder / "checkpoints", meter)
-            case "edge":
-                run_watched_edge(config, name, folder, meter, int(told))
-            case _:
-                line = Line(role == "hosts", total_of(config, plan.algorithm))
-                index = int(name.rpartition("-")[2])
-                run_devices(config, plan, index, int(told), line, meter)

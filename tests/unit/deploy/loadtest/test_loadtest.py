@@ -16,7 +16,7 @@ from hierfl.algorithms.schedule import Schedule
 from hierfl.codecs import error_feedback
 from hierfl.config import CLOUD
 from hierfl.deploy.loadtest.figures import Notes
-from hierfl.deploy.loadtest.load import Kill, Load, check, plan_of, read_config, write_config
+from hierfl.deploy.loadtest.load import Kill, Load, check, plan_of
 from hierfl.deploy.loadtest.main import measure
 from hierfl.deploy.loadtest.node import BALLOTS, EXAMPLES, prepared
 from hierfl.errors import ConfigError
@@ -78,12 +78,6 @@ def test_devices_are_spread_evenly() -> None:
     assert sorted(sizes) == [3, 4, 4]
 
 
-def test_a_configuration_survives_its_file(tmp_path: Path) -> None:
-    config = Load(7, 2).config()
-    write_config(config, tmp_path / "config.json")
-    assert read_config(tmp_path / "config.json") == config
-
-
 @pytest.mark.parametrize(
     ("load", "said"),
     [
@@ -96,7 +90,7 @@ def test_a_configuration_survives_its_file(tmp_path: Path) -> None:
 )
 def test_what_is_no_load_test_is_refused(load: Load, said: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(said)):
-        check(load, load.hosts or 2)
+        check(load)
 
 
 @pytest.mark.parametrize("text", ["edge-1", "edge-1@", "@3", "edge-1@x", "edge-1@-1"])
@@ -107,11 +101,12 @@ def test_what_says_no_kill_is_refused(text: str) -> None:
 
 def test_more_devices_than_descriptors_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda which: (1024, 4096))
-    check(Load(700, 1), 1)
+    monkeypatch.setattr("hierfl.deploy.loadtest.load.core_count", lambda: 1)
+    check(Load(700, 1))
     with pytest.raises(ConfigError, match="800 devices of an edge need 1,056 descriptors"):
-        check(Load(800, 1), 1)
+        check(Load(800, 1))
     with pytest.raises(ConfigError, match="800 devices of a process need 1,056 descriptors"):
-        check(Load(800, 4), 1)
+        check(Load(800, 4))
 
 
 def test_the_notes_of_a_killed_process_are_those_of_two(tmp_path: Path) -> None:
@@ -119,7 +114,7 @@ def test_the_notes_of_a_killed_process_are_those_of_two(tmp_path: Path) -> None:
     file = tmp_path / "edge-0.jsonl"
     lines = [json.dumps({"at": at, "cpu": cpu, "rss": rss}) for at, cpu, rss in samples]
     file.write_text("\n".join([*lines[:2], '{"at": 12, "cp', *lines[2:]]))
-    notes = Notes.read(file)
+    notes = Notes(file)
     assert [len(life) for life in notes.lives()] == [2, 2]
     assert notes.cpu(5, 25) == pytest.approx(2 + 1)
     assert notes.growth(0, 40) == 20
