@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping, Set
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from hierfl.algorithms import algorithm_class
 from hierfl.algorithms.common_scales import VARIANTS
 from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, View
-from hierfl.config import CLOUD, Config, Tree
+from hierfl.config import CLOUD, Config
 from hierfl.deploy.launcher.in_process import run_loaded
 from hierfl.deploy.replay.grid import ReplayGrid, ReplayTopGrid, took_part
 from hierfl.errors import ConfigError, HierflError, RunFailed
@@ -62,25 +62,28 @@ def replay(config: Config, folder: Path) -> None:
     saved = load_model(folder)
     lines, _ = read_metrics(folder / "metrics.jsonl")
     reported = {line["round"]: line["quorum"] for line in lines if line.get("quorum")}
-    joined = set().union(*reported.values()) if reported else {*config.tree.children[CLOUD]}
-    comparison = _Comparison(config.algorithm.rounds, _recorded(config, folder), joined)
-    for edge in () if config.is_simulated else comparison.unrecorded(config.tree):
+    tree, recorded = config.tree, _recorded(config, folder)
+    never_joined = {*tree.children[CLOUD]}.difference(*reported.values()) if reported else set()
+    unrecorded = tree.clusters.keys() - recorded.keys() - never_joined
+    for edge in () if config.is_simulated else unrecorded:
         if config.algorithm.round_time:
             raise ConfigError(
                 "algorithm.round_time", f"{folder} has no record of how many steps {edge} took",
                 f"Copy its {edge}{SUFFIX} there: see Replay in `hierfl docs reliability`.",
             )  # fmt: skip
         print(f"{edge} has no record here: all its devices are taken to have voted on each step")
+    devices = {name for edge in unrecorded for name in tree.clusters[edge]}
+    devices.update(*(took_part(rounds.values()) for rounds in recorded.values()))
 
     def grid_of(parent: str, children: Mapping[str, Responder]) -> ReplayGrid | ReplayTopGrid:
-        if parent in config.tree.clusters:
-            return ReplayGrid(children, comparison.recorded.get(parent, {}))
-        return ReplayTopGrid(children, comparison.recorded, reported if parent == CLOUD else {})
+        if parent in tree.clusters:
+            return ReplayGrid(children, recorded.get(parent, {}))
+        return ReplayTopGrid(children, recorded, reported if parent == CLOUD else {})
 
+    comparison = _Comparison(config.algorithm.rounds, recorded)
     with tempfile.TemporaryDirectory(prefix="hierfl-replay-") as out:
         try:
-            tree = config.tree
-            held = load_each(config, {*tree.devices} if config.speeds else comparison.devices(tree))
+            held = load_each(config, {*tree.devices} if config.speeds else devices)
             run_loaded(config, Path(out), comparison, held, saved.facts, grid_of, comparison.take)
         except RunFailed as error:
             raise comparison.difference or error from None
@@ -104,27 +107,15 @@ class _Comparison(View):
     Attributes:
         rounds: how many the run has.
         recorded: the edges' records, by edge and round.
-        joined: the cloud's children that took part in the run.
         difference: the first that was found.
         model: the hash of the last model.
     """
 
     rounds: int
     recorded: Mapping[str, Mapping[int, RoundRecord]]
-    joined: Set[str]
     difference: RunFailed | None = None
     model: str = ""
     _compared: set[str] = field(default_factory=set)
-
-    def devices(self, tree: Tree) -> set[str]:
-        """Return the devices that took part in the run: some may never have joined."""
-        recorded = (took_part(rounds.values()) for rounds in self.recorded.values())
-        return set().union(*recorded, *(tree.clusters[edge] for edge in self.unrecorded(tree)))
-
-    def unrecorded(self, tree: Tree) -> set[str]:
-        """Return the edges without a record, but for those that never joined."""
-        never = {*tree.children[CLOUD]} - self.joined
-        return tree.clusters.keys() - self.recorded.keys() - never
 
     def take(self, edge: str, made: RoundRecord) -> None:
         """Compare a round of an edge."""
