@@ -46,32 +46,15 @@ def read_scenario(
         seconds = _seconds(gradient)
     except ValueError as error:
         raise ConfigError("--gradient", f"{gradient}: {error}") from None
+    speed = {"up": bits_per_second, "down": bits_per_second, "rtt": _seconds}
     return Scenario(
         number,
         edges,
-        read_speed(link, "--link") if link else LinkSpeed(),
-        read_speed(edge_link, "--edge-link") if edge_link else LinkSpeed(),
+        LinkSpeed(**_pairs(link, "--link", **speed)),
+        LinkSpeed(**_pairs(edge_link, "--edge-link", **speed)),
         seconds,
-        read_prices(price, "--price") if price else None,
+        Prices(**_pairs(price, "--price", core=_price, gb=_price)) if price else None,
     )
-
-
-def read_speed(text: str, option: str) -> LinkSpeed:
-    """Return a link's speed from `up=RATE,down=RATE,rtt=DELAY`; all keys are optional.
-
-    Raises:
-        ConfigError: if the text is invalid.
-    """
-    return LinkSpeed(**_pairs(text, option, up=bits_per_second, down=bits_per_second, rtt=_seconds))
-
-
-def read_prices(text: str, option: str) -> Prices:
-    """Return prices from `core=PRICE,gb=PRICE`; both keys are optional.
-
-    Raises:
-        ConfigError: if the text is invalid.
-    """
-    return Prices(**_pairs(text, option, core=_price, gb=_price))
 
 
 def _seconds(delay: str) -> float:
@@ -85,14 +68,14 @@ def _price(text: str) -> float:
     raise ValueError("should be a number of at least 0, as in core=0.04,gb=0.08")
 
 
-def _pairs(text: str, option: str, **known: Callable[[str], float]) -> dict[str, float]:
+def _pairs(text: str | None, option: str, **known: Callable[[str], float]) -> dict[str, float]:
     """Return `key=value,...` as a mapping; `known` has the function that reads each key's value.
 
     Raises:
         ConfigError: if the text is invalid, or if a key is unknown or given twice.
     """
     given: dict[str, float] = {}
-    for part in text.split(","):
+    for part in text.split(",") if text else ():
         key, sign, value = (word.strip() for word in part.partition("="))
         if not sign or key not in known or key in given:
             keys = ", ".join(f"{key}=..." for key in known)

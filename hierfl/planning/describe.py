@@ -19,7 +19,7 @@ from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.setup import facts_for, model_for
 from hierfl.learning.trainer import Trainer
 from hierfl.learning.trial import loss_rises
-from hierfl.planning.forecast import Forecast, Item, forecast, times, too_slow
+from hierfl.planning.forecast import Forecast, forecast, times, too_slow
 from hierfl.planning.plan import check_runtime, make_plan, notes, schedule_of
 from hierfl.planning.privacy import Spending
 from hierfl.protocol.names import lookalikes, misspelled
@@ -117,36 +117,26 @@ def table_of(expected: Forecast, width: int = FULL) -> RenderableType:
         left = column in ("link", "payload", "per")
         table.add_column(column, justify="left" if left else "right", no_wrap=True)
 
-    def add(row: Sequence[str]) -> None:
-        table.add_row(*(cell for column, cell in zip(COLUMNS, row, strict=True) if column in shown))
+    def add(link: str, *cells: str) -> None:
+        row = zip(COLUMNS, (_name(link), *cells), strict=True)
+        table.add_row(*(cell for column, cell in row if column in shown))
+
+    def sizes(sent: int, full: int) -> tuple[str, str, str]:
+        return size(sent), size(full), times(full, sent)
 
     for item in expected.items:
-        add(_row(item))
+        whole = sizes(item.size * item.times, item.float32 * item.times)
+        add(item.link, item.what, item.per, f"{item.size:,}", f"{item.times:,}", *whole)
     table.add_row()
     payload, full = expected.payload(), expected.float32()
-    rows = [(_name(link), payload[link], full[link]) for link in payload]
-    rows.append(("total", sum(payload.values()), sum(full.values())))
-    for name, sent, full_size in rows:
-        ratio = times(full_size, sent)
-        add((name, "total", "", "", "", size(sent), size(full_size), ratio))
+    for link in payload:
+        add(link, "total", "", "", "", *sizes(payload[link], full[link]))
+    add("total", "total", "", "", "", *sizes(sum(payload.values()), sum(full.values())))
     return table
 
 
 def _name(link: str) -> str:
     return link.replace("_", " ")
-
-
-def _row(item: Item) -> tuple[str, ...]:
-    return (
-        _name(item.link),
-        item.what,
-        item.per,
-        f"{item.size:,}",
-        f"{item.times:,}",
-        size(item.size * item.times),
-        size(item.float32 * item.times),
-        times(item.float32, item.size),
-    )
 
 
 def _lower_rate(config: Config, trainer: Trainer, lr: float) -> str:

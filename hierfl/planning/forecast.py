@@ -16,17 +16,14 @@ from hierfl.numerics.client_sampling import sample_size
 from hierfl.planning.plan import Plan
 from hierfl.planning.sums import ballot_size
 
-LINKS = ("device_up", "device_down", "edge_up", "edge_down", "region_up", "region_down")
-"""The names of the links in the run folder's files: one per tier and direction, summed over all
-nodes. The last two exist only with regions."""
-
 
 @dataclass(frozen=True)
 class Item:
     """One kind of payload on one link.
 
     Attributes:
-        link: one of `LINKS`.
+        link: its name in the run folder's files, for a tier and a direction: device_up,
+            device_down, edge_up, edge_down and, with regions, region_up and region_down.
         what: the kind of payload.
         per: the period in which a node sends or receives one of them.
         size: its length in bytes.
@@ -48,7 +45,7 @@ class Forecast:
 
     Attributes:
         d: the number of the model's parameters.
-        items: the payloads, in the order of `LINKS`; empty for a Flower app.
+        items: the payloads, link by link from the devices up; empty for a Flower app.
         is_paced: whether devices may take more steps than these are for (`round_time`).
     """
 
@@ -65,12 +62,10 @@ class Forecast:
         return self._sum(lambda item: item.float32)
 
     def _sum(self, length: Callable[[Item], int]) -> dict[str, int]:
-        links = {item.link for item in self.items}
-        return {
-            link: sum(length(item) * item.times for item in self.items if item.link == link)
-            for link in LINKS
-            if link in links
-        }
+        sums = Counter[str]()
+        for item in self.items:
+            sums[item.link] += length(item) * item.times
+        return dict(sums)
 
     def float32_of(self, sent: Mapping[str, int]) -> dict[str, int]:
         """Return the bytes that float32 would have taken in a run that has `sent`, by link.

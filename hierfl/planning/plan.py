@@ -114,9 +114,9 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> Plan:
     share = config.algorithm.participation
     ballots = max(sample_size(share, len(each)) for each in config.tree.clusters.values())
     algorithm = _make_algorithm(config, layout, ballots)
-    downlink = make_contraction(config.downlink, "downlink", layout)
+    downlink = _make_contraction(config.downlink, "downlink", layout)
     uplinks = {
-        region.name: make_contraction(region.uplink, f"{key}.uplink", layout)
+        region.name: _make_contraction(region.uplink, f"{key}.uplink", layout)
         for key, _, _, region in config.tree.inner
         if region.edges
     }
@@ -163,7 +163,7 @@ def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:
         zeros=config.algorithm.zeros,
         largest_only=config.algorithm.largest_only,
         options=config.algorithm.options,
-        uplink=make_uplink(config.uplink, config.algorithm.name, chosen, layout),
+        uplink=_make_uplink(config, chosen, layout),
         air=RadioChannel(**config.channel.model_dump(exclude_none=True))
         if config.channel
         else None,
@@ -379,52 +379,38 @@ def _check_channel(config: Config, chosen: type[Algorithm]) -> None:
         )
 
 
-def make_uplink(
-    hop: Hop, algorithm: str, chosen: type[Algorithm], layout: Layout
-) -> AnyCodec | None:
+def _make_uplink(config: Config, chosen: type[Algorithm], layout: Layout) -> AnyCodec | None:
     """Return the codec of an algorithm's reports, or None for the algorithm's default.
 
     Raises:
         ConfigError: if the codec or a parameter does not exist, or if the algorithm cannot use it
             for reports.
     """
+    hop, kind = config.uplink, chosen.uplink_kind
     parameters = [*_parameters(hop)]
     if hop.codec == chosen.uplink and not parameters:
         return None
-    assert hop.codec is not None, "the configuration is not resolved"
     if hop.codec == TALLY == chosen.uplink:
         raise ConfigError(f"uplink.{parameters[0]}", "a tally has no such parameter")
     if hop.codec == TALLY:
         why = "its reports are not counts of votes, which a tally needs"
-        raise _unsuitable(algorithm, chosen, hop, why)
-    if ":" not in hop.codec and hop.codec not in CODECS:
-        raise _unsuitable(algorithm, chosen, hop, "there is no such codec")
-    if chosen.uplink_kind == TALLY:
+    elif ":" not in str(hop.codec) and hop.codec not in CODECS:
+        why = "there is no such codec"
+    elif kind == TALLY:
         why = "its reports are counts of votes, which only a tally encodes exactly"
-        raise _unsuitable(algorithm, chosen, hop, why)
-    if chosen.uplink_kind == "contraction":
-        return make_contraction(hop, "uplink", layout)
-    codec = _make(hop, "uplink", layout)
-    if not codec.unbiased:
+    elif kind == "contraction":
+        return _make_contraction(hop, "uplink", layout)
+    elif (codec := _make(hop, "uplink", layout)).unbiased:
+        return codec
+    else:
         why = "its edges keep no residual, and this codec is biased"
-        raise _unsuitable(algorithm, chosen, hop, why)
-    return codec
+    names = ", ".join(name for name, one in CODECS.items() if kind == "contraction" or one.unbiased)
+    suitable = TALLY if kind == TALLY else f"{names}, or your own codec with the same property"
+    problem = f"{config.algorithm.name} cannot report with {hop.codec!r}: {why}"
+    raise ConfigError("uplink.codec", problem, f"Suitable: {suitable}.")
 
 
-def _unsuitable(algorithm: str, chosen: type[Algorithm], hop: Hop, why: str) -> ConfigError:
-    suitable: str = TALLY
-    if chosen.uplink_kind != TALLY:
-        any_codec = chosen.uplink_kind == "contraction"
-        names = [name for name, codec in CODECS.items() if any_codec or codec.unbiased]
-        suitable = f"{', '.join(names)}, or your own codec with the same property"
-    return ConfigError(
-        "uplink.codec",
-        f"{algorithm} cannot report with {hop.codec!r}: {why}",
-        f"Suitable: {suitable}.",
-    )
-
-
-def make_contraction(hop: Hop, section: str, layout: Layout) -> AnyCodec:
+def _make_contraction(hop: Hop, section: str, layout: Layout) -> AnyCodec:
     """Return the codec of a link whose sender keeps a residual, such as the cloud or a region.
 
     Args:

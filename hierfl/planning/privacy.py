@@ -8,8 +8,7 @@ with the same probability, and an observer does not know which samples are in it
 
 from __future__ import annotations
 
-from types import ModuleType
-from typing import cast
+from bisect import bisect_left
 
 from hierfl.algorithms import BUILT_IN
 from hierfl.algorithms.base import Algorithm
@@ -61,16 +60,11 @@ def noise_multiplier(privacy: Privacy, steps: int) -> float:
     Raises:
         ConfigError: if dp-accounting is not installed, or if it is not below 10,000.
     """
-    low, high = 0, 10_000_000  # in units of STEP
-    if spent(privacy, high * STEP, steps) > privacy.epsilon:
+    tried, budget = range(1, 10_000_001), privacy.epsilon  # multiples of STEP
+    first = bisect_left(tried, True, key=lambda n: spent(privacy, n * STEP, steps) <= budget)
+    if first == len(tried):
         raise ConfigError("privacy.epsilon", f"no noise is sufficient for {steps:,} steps")
-    while high - low > 1:
-        middle = (low + high) // 2
-        if spent(privacy, middle * STEP, steps) <= privacy.epsilon:
-            high = middle
-        else:
-            low = middle
-    return round(high * STEP, 3)
+    return round(tried[first] * STEP, 3)
 
 
 def spent(privacy: Privacy, noise: float, steps: int) -> float:
@@ -79,17 +73,8 @@ def spent(privacy: Privacy, noise: float, steps: int) -> float:
     Raises:
         ConfigError: if dp-accounting is not installed.
     """
-    events = _library()
-    accountant = events.rdp.RdpAccountant(ORDERS)  # for data sets that differ by one sample
-    step = events.PoissonSampledDpEvent(privacy.rate, events.GaussianDpEvent(noise))
-    accountant.compose(step, steps)
-    return float(accountant.get_epsilon(privacy.delta))
-
-
-def _library() -> ModuleType:
     try:
-        import dp_accounting
-        import dp_accounting.rdp
+        from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, rdp
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "dp_accounting":
             raise
@@ -99,7 +84,9 @@ def _library() -> ModuleType:
             "Edges and devices do not need it if their configuration has the noise_multiplier\n"
             "that `hierfl validate` prints.",
         ) from None  # fmt: skip
-    return cast(ModuleType, dp_accounting)
+    accountant = rdp.RdpAccountant(ORDERS)  # for data sets that differ by one sample
+    accountant.compose(PoissonSampledDpEvent(privacy.rate, GaussianDpEvent(noise)), steps)
+    return float(accountant.get_epsilon(privacy.delta))
 
 
 class Spending:

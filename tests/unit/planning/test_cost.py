@@ -22,7 +22,7 @@ from hierfl.planning.cost import (
     best_edges,
     cost,
 )
-from hierfl.planning.cost_command import read_prices, read_scenario, read_speed, show
+from hierfl.planning.cost_command import read_scenario, show
 from hierfl.planning.forecast import forecast
 from hierfl.planning.memory import EDGE, model_memory
 from hierfl.planning.plan import Plan, make_plan, resolve
@@ -109,22 +109,26 @@ def test_no_other_number_of_edges_makes_a_round_shorter(devices: int) -> None:
     assert cost(config, plan, Scenario(devices), MEASURED).tiers[1].nodes == best
 
 
+def read(link: str | None = None, price: str | None = None) -> Scenario:
+    return read_scenario(load_config(None), None, None, link, None, "0ms", price)
+
+
 def test_a_link_without_limits_takes_no_time() -> None:
     assert LinkSpeed().seconds(1e12, 1e12) == 0
-    assert read_speed("rtt=40ms", "--link") == LinkSpeed(math.inf, math.inf, 0.04)
-    assert read_speed("up=1mbit, down=2mbit", "--link") == LinkSpeed(1e6, 2e6)
+    assert read("rtt=40ms").device == LinkSpeed(math.inf, math.inf, 0.04)
+    assert read("up=1mbit, down=2mbit").device == LinkSpeed(1e6, 2e6)
 
 
-@pytest.mark.parametrize("text", ["", "up", "up=1", "up=1mbit,up=2mbit", "speed=1mbit", "rtt=5"])
+@pytest.mark.parametrize("text", [",", "up", "up=1", "up=1mbit,up=2mbit", "speed=1mbit", "rtt=5"])
 def test_what_is_no_link_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="--link"):
-        read_speed(text, "--link")
+        read(link=text)
 
 
 @pytest.mark.parametrize("text", ["core=-1", "core=x", "gb=nan", "core=inf", "cpu=1"])
 def test_what_is_no_price_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="--price"):
-        read_prices(text, "--price")
+        read(price=text)
 
 
 def test_options_become_a_question() -> None:
