@@ -16,11 +16,12 @@ from hierfl.cli.parts import (
     claimed,
     configuration,
     listening,
+    one_process_per_run,
+    repeated,
     shown,
     shown_pause,
     watched,
 )
-from hierfl.cli.repeating import one_process_per_run, repeated
 from hierfl.errors import ConfigError
 from hierfl.learning.torch_settings import configure_torch
 from hierfl.process.log_throttle import quiet_flower

@@ -18,17 +18,7 @@ import click
 import typer
 from typer.core import TyperGroup
 
-from hierfl.cli import (
-    catalog,
-    experiments,
-    federation,
-    flower,
-    machines,
-    models,
-    project,
-    results,
-    roles,
-)
+from hierfl.cli import experiments, federation, flower, machines, project, results, roles
 from hierfl.cli.options import present, with_page
 from hierfl.cli.parts import discard_output
 from hierfl.encoding import path_text, shell
@@ -74,10 +64,10 @@ START, RESULTS, NODES = "Start here", "Results", "Nodes"
 EXPERIMENTS, MACHINES, FLOWER = "Experiments", "Machines", "Flower"
 COMMANDS: dict[Callable[..., None], str] = {
     project.init: START, federation.run: START, federation.validate: START,
-    catalog.list_: START, catalog.schema: START, catalog.docs: START,
+    project.list_: START, project.schema: START, project.docs: START,
     results.status: RESULTS, results.report: RESULTS, results.plot: RESULTS,
     results.replay: RESULTS,
-    models.predict: RESULTS, models.evaluate: RESULTS, models.export: RESULTS,
+    results.predict: RESULTS, results.evaluate: RESULTS, results.export: RESULTS,
     roles.cloud: NODES, roles.edge: NODES, roles.device: NODES, roles.join: NODES,
     experiments.compare: EXPERIMENTS, experiments.tune: EXPERIMENTS,
     experiments.sweep: EXPERIMENTS, experiments.assign: EXPERIMENTS,

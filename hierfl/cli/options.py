@@ -49,28 +49,11 @@ AcceptLoss = Annotated[
     bool,
     typer.Option("--accept-loss", help="Continue even if some of the run's state is lost."),
 ]
-Stay = Annotated[
-    bool,
-    typer.Option("--stay", help="After the run, stay and tell nodes that connect later."),
-]
-State = Annotated[
-    Path | None,
-    typer.Option(help="The folder of the node's checkpoints. Default: .hierfl/FEDERATION."),
-]
 Page = Annotated[
     str | None,
     typer.Option(
         metavar="[HOST:PORT]",
         help="Serve a live web page of the run at this address. Default: a free port on localhost.",
-    ),
-]
-Name = Annotated[str, typer.Option(help="The node's name in the topology.")]
-Names = Annotated[
-    list[str],
-    typer.Option(
-        "--name",
-        metavar="NAME",
-        help="The name of a device or a host in the topology. May be repeated.",
     ),
 ]
 

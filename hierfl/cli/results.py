@@ -1,8 +1,9 @@
-"""The commands `hierfl report`, `status`, `replay` and `plot`, which read run folders."""
+"""The commands that read what runs leave behind: their folders, and their models."""
 
 from __future__ import annotations
 
 import sys
+from itertools import chain, islice
 from pathlib import Path
 from typing import Annotated
 
@@ -10,10 +11,11 @@ import typer
 
 from hierfl.cli.options import Sets, out_option
 from hierfl.cli.parts import configuration
-from hierfl.errors import ConfigError
+from hierfl.errors import ConfigError, escaped
 from hierfl.learning.torch_settings import configure_torch
 from hierfl.process.log_throttle import quiet_flower
 
+Run = Annotated[Path, typer.Argument(metavar="RUN", help="The folder of a finished run.")]
 Runs = Annotated[list[Path], typer.Argument(metavar="RUN...", help="Run folders.")]
 
 
@@ -114,3 +116,117 @@ def plot(
             print(f"warning: {run.label}: {line}", file=sys.stderr)
     save(results, x, y or results[0].main_metric, out)
     print(f"figure: {out}")
+
+
+def predict(
+    model: Annotated[
+        Path, typer.Argument(metavar="MODEL", help="The folder of a finished run, or of a model.")
+    ],
+    files: Annotated[
+        list[Path],
+        typer.Argument(metavar="FILE...", help="Files or folders; - is a table on standard input."),
+    ],
+    out: Annotated[
+        Path | None, out_option("A file; NAME.xlsx is for Excel. Default: standard output.")
+    ] = None,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Write a line of JSON for each sample, instead of CSV.")
+    ] = False,
+    follow: Annotated[
+        bool,
+        typer.Option("--follow", "-f", help="Wait for rows that are appended, and for new files."),
+    ] = False,
+) -> None:
+    """Say what a model thinks of new samples: their class, their value, or how unusual they are.
+
+    Example: hierfl predict runs/garden new.csv
+
+    Example: hierfl predict runs/garden readings.csv --follow
+    """
+    from hierfl.learning import onnx_model
+    from hierfl.learning.predict_tables import Tables, are_tables, check_exist
+    from hierfl.learning.scores_file import check_not_read, scores_file
+
+    check_exist(files)
+    check_not_read(out, files)
+    if onnx_model.is_there(model) and are_tables(files):
+        quick = onnx_model.OnnxModel(model)
+        found = Tables(quick, quick.keys).scores(files, follow)
+    else:
+        configure_torch()
+        from hierfl.learning.predict_files import scores_of
+        from hierfl.learning.saved import load_model
+
+        found = scores_of(load_model(model, best=True), files, follow)
+    # The samples may be wrong, so some are read before `out` is replaced.
+    first = [] if follow else [*islice(found, 1)]
+    with scores_file(out, as_json, files=len(files) > 1 or files[0].is_dir()) as write:
+        for file, scores in chain(first, found):
+            write(scores, file)
+
+
+def evaluate(
+    run: Run,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="A file or a folder in the format of the run's data. Default: the cloud's data.",
+        ),
+    ] = None,
+    out: Annotated[
+        Path | None, out_option("A .csv or .xlsx file for the model's output for each sample.")
+    ] = None,
+) -> None:
+    """Evaluate the model of a run on data, and write its output for each sample.
+
+    Example: hierfl evaluate runs/garden --data new.csv --out scores.csv
+    """
+    configure_torch()
+    from hierfl.learning.saved import load_model
+    from hierfl.learning.scoring import score
+
+    figures = score(load_model(run), data, out)
+    for name, value in figures.items():
+        print(f"{escaped(name)} {value:.6g}")
+    if out is not None:
+        print(f"scores: {out}")
+    elif not figures:
+        print("the samples have no targets; --out FILE writes the model's output for each")
+
+
+def export(
+    run: Run,
+    out: Annotated[
+        Path,
+        out_option(
+            "A new folder, for `hierfl predict`; or model.pt (a state_dict), or model.onnx.",
+            "PLACE",
+        ),
+    ],
+    standardize: Annotated[
+        bool,
+        typer.Option(
+            "--standardize", help="model.onnx takes inputs as in the data, and standardizes them."
+        ),
+    ] = False,
+    with_encoder: Annotated[
+        bool,
+        typer.Option(
+            "--with-encoder", help="The folder has data.encoder, for machines without internet."
+        ),
+    ] = False,
+) -> None:
+    """Write the model of a run in a format for other programs.
+
+    Example: hierfl export runs/garden --out garden.onnx
+    """
+    configure_torch()
+    from hierfl.learning.export import export, inputs_of, is_folder
+    from hierfl.learning.saved import load_model
+
+    model = load_model(run, best=is_folder(out))
+    export(model, out, standardize, with_encoder)
+    print(f"model: {out}")
+    if not is_folder(out) and (not standardize or model.facts.encoding):
+        print(inputs_of(model, out))

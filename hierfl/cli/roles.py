@@ -8,32 +8,47 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TextIO
 
 import typer
 
-from hierfl.cli.options import (
-    AcceptLoss,
-    Name,
-    Names,
-    Out,
-    Page,
-    Required,
-    Sets,
-    State,
-    Stay,
-    checked_address,
+from hierfl.cli.options import AcceptLoss, Out, Page, Required, Sets, checked_address
+from hierfl.cli.parts import (
+    claimed,
+    configuration,
+    listening,
+    one_process_per_run,
+    repeated,
+    run_again,
+    shown_pause,
+    watched,
 )
-from hierfl.cli.parts import be_node, claimed, configuration, listening, shown_pause, watched
-from hierfl.cli.repeating import one_process_per_run, repeated, run_again
 from hierfl.errors import ConfigError, NoParent, RunIsOver
 from hierfl.learning.torch_settings import configure_torch
+from hierfl.process.log_throttle import quiet_flower
 
 if TYPE_CHECKING:
     from hierfl.config import Config
 
 log = logging.getLogger(__name__)
 
+Stay = Annotated[
+    bool,
+    typer.Option("--stay", help="After the run, stay and tell nodes that connect later."),
+]
+State = Annotated[
+    Path | None,
+    typer.Option(help="The folder of the node's checkpoints. Default: .hierfl/FEDERATION."),
+]
+Name = Annotated[str, typer.Option(help="The node's name in the topology.")]
+Names = Annotated[
+    list[str],
+    typer.Option(
+        "--name",
+        metavar="NAME",
+        help="The name of a device or a host in the topology. May be repeated.",
+    ),
+]
 Launched = Annotated[
     bool, typer.Option("--launched", hidden=True, help="`hierfl run` has the run folder.")
 ]
@@ -350,3 +365,32 @@ def until_over(config: Config, names: Sequence[str], state: Path) -> Iterator[No
 def state_folder(config: Config, state: Path | None) -> Path:
     """Return the folder of a node's checkpoints."""
     return state or Path(".hierfl") / config.name
+
+
+def be_node() -> None:
+    """Set up logging in the process of a node.
+
+    The root logger gets no handler, so that `logging.basicConfig` works in the user's code.
+    """
+    quiet_flower()
+    root, own = logging.getLogger(), logging.getLogger("hierfl")
+    if root.handlers:
+        return
+    handler = Stderr()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    own.handlers, own.propagate = [handler], False
+    logging.lastResort = handler  # for all that the user's code does not configure
+    root.setLevel(logging.INFO)
+
+
+class Stderr(logging.StreamHandler[TextIO]):
+    """Logs to the current `sys.stderr`, which a live view can replace."""
+
+    @property
+    def stream(self) -> TextIO:
+        """The current `sys.stderr`."""
+        return sys.stderr
+
+    @stream.setter
+    def stream(self, stream: TextIO) -> None:
+        """Ignore the stream that the constructor sets."""
