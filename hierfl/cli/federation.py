@@ -5,9 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
-from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -35,12 +34,6 @@ if TYPE_CHECKING:
 CONTINUE = "interrupted; to continue this run: hierfl run --resume --out {out}"
 
 
-class Testbed(StrEnum):
-    """The kinds of testbeds."""
-
-    NETNS = "netns"
-
-
 def run(
     topology: Topology = None,
     sets: Sets = [],  # noqa: B006  (typer copies it)
@@ -48,7 +41,7 @@ def run(
     resume: Annotated[bool, typer.Option("--resume", help="Continue the run in --out.")] = False,
     accept_loss: AcceptLoss = False,
     testbed: Annotated[
-        Testbed | None,
+        Literal["netns"] | None,
         typer.Option(
             help="Run every node in its own network namespace, with the topology's `links`."
         ),
@@ -122,7 +115,7 @@ def _launch(
     folder: Path,
     processes: Processes,
     endpoint: Endpoint | None,
-    testbed: Testbed | None,
+    testbed: str | None,
     controls: bool,
 ) -> None:
     """Run the nodes as processes until the cloud has finished; the arguments are those of `run`."""

@@ -7,9 +7,8 @@ import json
 import re
 import sys
 from collections.abc import Mapping
-from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import click
 import typer
@@ -22,6 +21,10 @@ data_sets = typer.Typer(help="Download data sets.", no_args_is_help=True)
 DATA = ("own", "digits", "fashion-mnist", "mnist", "cifar10")
 TASKS = ("classification", "regression", "reconstruction", "segmentation", "next-token")
 MACHINES = ("one", "hosts")
+
+FORMER_PAGES = {"accuracy": "results"}
+
+Kind = Literal["algorithms", "codecs", "datasets", "models", "tasks"]
 
 
 def init(
@@ -115,23 +118,9 @@ def data_get(
     print(f"{found}{held}")
 
 
-Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-
-FORMER_PAGES = {"accuracy": "results"}
-
-
-class Kind(StrEnum):
-    """What can be listed."""
-
-    ALGORITHMS = "algorithms"
-    CODECS = "codecs"
-    DATASETS = "datasets"
-    MODELS = "models"
-    TASKS = "tasks"
-
-
 def list_(
-    kind: Annotated[Kind, typer.Argument(help="What to list.")], as_json: Json = False
+    kind: Annotated[Kind, typer.Argument(help="What to list.")],
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """List the built-in algorithms, codecs, datasets, models or tasks.
 
@@ -184,35 +173,31 @@ def docs(
 def _built_in(kind: Kind) -> Mapping[str, object]:
     """Return objects with a docstring, or descriptions, by name."""
     match kind:
-        case Kind.ALGORITHMS:
+        case "algorithms":
             from hierfl.algorithms import BUILT_IN as ALGORITHMS
 
             return ALGORITHMS
-        case Kind.CODECS:
+        case "codecs":
             from hierfl.codecs import CODECS
 
             return CODECS
-        case Kind.DATASETS:
-            return _datasets()
-        case Kind.MODELS:
+        case "datasets":
+            from hierfl.config.data_section import Csv, Images, Npz, TextFiles
+            from hierfl.learning.sources import FORMS
+
+            sets = {
+                name: f"inputs {' x '.join(map(str, form.shape or ()))}, {len(form.labels)} classes"
+                for name, form in FORMS.items()
+            }
+            return {**sets, "csv": Csv, "npz": Npz, "images": Images, "text": TextFiles}
+        case "models":
             from hierfl.learning.zoo import ZOO
 
             return ZOO
-        case Kind.TASKS:
+        case "tasks":
             from hierfl.learning.tasks import BUILT_IN as TASKS
 
             return TASKS
-
-
-def _datasets() -> Mapping[str, object]:
-    from hierfl.config.data_section import Csv, Images, Npz, TextFiles
-    from hierfl.learning.sources import FORMS
-
-    sets = {
-        name: f"inputs {' x '.join(map(str, facts.shape or ()))}, {len(facts.labels)} classes"
-        for name, facts in FORMS.items()
-    }
-    return {**sets, "csv": Csv, "npz": Npz, "images": Images, "text": TextFiles}
 
 
 def _first_line(what: object) -> str:

@@ -6,7 +6,7 @@ import logging
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TextIO
 
@@ -154,11 +154,9 @@ def edge(
         from hierfl.config.folder import MODEL
         from hierfl.edge.main import run, wait
         from hierfl.protocol.farewell import DEVICES_S, say_goodbye
-        from hierfl.tls.policy import wait_until_valid
 
         coming = wait(config, name, folder) if waits else None
-        with _owned(config, state, name), logged(config, name), until_over(config, [name], folder):
-            wait_until_valid(config, name)
+        with _as_nodes(config, [name], state):
             if config.app is not None:
                 from hierfl.deploy.stock_app.edge import run_edge
 
@@ -283,14 +281,6 @@ def _repeated(config: Config, names: Sequence[str], state: Path, launched: bool)
         yield waits
 
 
-def _owned(config: Config, state: Path | None, name: str) -> AbstractContextManager[None]:
-    """Claim a node's state. Runs at different addresses can share the default folder."""
-    from hierfl.runs.folder import owned
-
-    parent = config.address_of(config.tree.parent_of(name))
-    return owned(state_folder(config, state), name, "" if state else parent)
-
-
 def _serve(
     config: Config,
     devices: Sequence[str],
@@ -299,16 +289,7 @@ def _serve(
     keep: bool = False,
 ) -> None:
     """Run devices until the end of the run; see `hierfl.clients.main.run`."""
-    from hierfl.tls.policy import wait_until_valid
-
-    folder = state_folder(config, state)
-    with ExitStack() as stack:
-        for name in devices:
-            stack.enter_context(_owned(config, state, name))
-            stack.enter_context(logged(config, name))
-        stack.enter_context(until_over(config, devices, folder))
-        for name in devices:
-            wait_until_valid(config, own_name or name)
+    with _as_nodes(config, devices, state, own_name):
         if config.app is not None:
             from hierfl.deploy.stock_app.client import run_device
 
@@ -317,33 +298,47 @@ def _serve(
             configure_torch()
             from hierfl.clients.main import run
 
-            run(config, devices, folder, own_name=own_name, keep=keep)
+            run(config, devices, state_folder(config, state), own_name=own_name, keep=keep)
 
 
 @contextmanager
-def logged(config: Config, name: str) -> Iterator[None]:
-    """Log the start and the end of a node; errors are reported by the command line.
+def _as_nodes(
+    config: Config, names: Sequence[str], state: Path | None, own_name: str | None = None
+) -> Iterator[None]:
+    """Claim the state of edges or devices, wait for their certificates, and log start and end.
 
     Raises:
         ConfigError: if the topology has no such node, or no port for its parent.
     """
     from hierfl.config.addresses import split
+    from hierfl.runs.folder import owned
+    from hierfl.tls.policy import wait_until_valid
 
-    role, parent = config.tree.roles.get(name), config.tree.parent_of(name)
-    address = config.address_of(parent)
-    if split(address)[1] == 0:
-        raise ConfigError(
-            f"{config.tree.key_of(parent)}.address",
-            f"{name} cannot find {parent} at {address}, because port 0 means any free port",
-            'Choose a port, as in "127.0.0.1:4701", or start all nodes with `hierfl run`.',
-        )
-    log.info("%s: %s of %s, waiting for %s at %s", name, role, config.name, parent, address)
-    try:
-        yield
-    except KeyboardInterrupt:
-        log.info("%s: interrupted; the same command continues", name)
-        raise
-    log.info("%s: the run is over", name)
+    tree, folder = config.tree, state_folder(config, state)
+    with ExitStack() as stack:
+        for name in names:
+            parent, role = tree.parent_of(name), tree.roles[name]
+            address = config.address_of(parent)
+            # Runs at different addresses can share the default folder.
+            stack.enter_context(owned(folder, name, "" if state else address))
+            if split(address)[1] == 0:
+                raise ConfigError(
+                    f"{tree.key_of(parent)}.address",
+                    f"{name} cannot find {parent} at {address}, because port 0 means any free port",
+                    'Choose a port, as in "127.0.0.1:4701", or start all nodes with `hierfl run`.',
+                )
+            log.info("%s: %s of %s, waiting for %s at %s", name, role, config.name, parent, address)
+        try:
+            for name in names:
+                wait_until_valid(config, own_name or name)
+            with until_over(config, names, folder):
+                yield
+        except KeyboardInterrupt:
+            for name in names:
+                log.info("%s: interrupted; the same command continues", name)
+            raise
+        for name in names:
+            log.info("%s: the run is over", name)
 
 
 @contextmanager
