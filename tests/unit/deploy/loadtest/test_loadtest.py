@@ -64,6 +64,7 @@ def test_a_killed_edge_loses_no_vote(tmp_path: Path, hosts: int | None) -> None:
     assert figures.edge_cpu_s > 0
     assert figures.child_cpu_s >= 0
     assert figures.memory > 1e7
+    assert figures.edge_peak >= figures.edge_memory and figures.child_peak >= figures.child_memory
     assert max(figures.shares.values()) == next(iter(figures.shares.values()))
     assert not list((tmp_path / "checkpoints").rglob("*.ckpt"))
 
