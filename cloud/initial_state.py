@@ -18,7 +18,7 @@ from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.loaded import Loaded, known, load_data
 from hierfl.learning.samples import Samples
 from hierfl.learning.setup import common_of, evaluation_samples, first_model
-from hierfl.learning.task import Task
+from hierfl.learning.tasks import Task
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.door import Door

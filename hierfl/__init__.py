@@ -57,13 +57,13 @@ if TYPE_CHECKING:
     from hierfl.experiments.comparison import Comparison, compare
     from hierfl.learning.data import Data, Node
     from hierfl.learning.saved import load_model
-    from hierfl.learning.task import Task
     from hierfl.learning.tasks import (
         Classification,
         NextToken,
         Reconstruction,
         Regression,
         Segmentation,
+        Task,
     )
     from hierfl.link.client import LinkClient
     from hierfl.link.link_grid import LinkGrid
@@ -143,7 +143,7 @@ _MODULES = {
     "Regression": "hierfl.learning.tasks",
     "RoundOpening": "hierfl.algorithms.opening",
     "Segmentation": "hierfl.learning.tasks",
-    "Task": "hierfl.learning.task",
+    "Task": "hierfl.learning.tasks",
     "Comparison": "hierfl.experiments.comparison",
     "Run": "hierfl.api.run",
     "Topology": "hierfl.api.topology",

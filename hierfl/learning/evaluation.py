@@ -14,7 +14,7 @@ from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.models import evaluating
 from hierfl.learning.processor import keyed, moved
 from hierfl.learning.samples import Samples, drawing
-from hierfl.learning.task import Sums, Task
+from hierfl.learning.tasks import Sums, Task
 from hierfl.learning.user_code import guard
 from hierfl.protocol.evaluated import Evaluated
 

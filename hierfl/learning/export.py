@@ -22,7 +22,7 @@ from hierfl.learning.pretrained import files_in, folder_of
 from hierfl.learning.samples import Batch
 from hierfl.learning.saved import SavedModel
 from hierfl.learning.scoring import threshold_of
-from hierfl.learning.task import as_in_training
+from hierfl.learning.tasks import as_in_training
 from hierfl.learning.user_code import is_own
 from hierfl.runs.repeated import BEST
 from hierfl.runs.results import read_summary

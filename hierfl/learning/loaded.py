@@ -33,8 +33,7 @@ from hierfl.learning.samples import (
 )
 from hierfl.learning.sources import FORMS
 from hierfl.learning.survey import class_counts, labels_of, number_by, parts_of, survey
-from hierfl.learning.task import Task
-from hierfl.learning.tasks import make_task
+from hierfl.learning.tasks import Task, make_task
 from hierfl.learning.transforms import transformed
 from hierfl.learning.user_code import UserCodeError, guard, is_own
 from hierfl.learning.vectors import encoded

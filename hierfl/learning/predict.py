@@ -17,7 +17,7 @@ from hierfl.learning.readers.images import Pictures
 from hierfl.learning.samples import Batch, Read, Samples, Table, Texts, as_samples, drawing
 from hierfl.learning.table_model import Scores, TableModel
 from hierfl.learning.tables import Array, Columns
-from hierfl.learning.task import Task, as_in_training
+from hierfl.learning.tasks import Task, as_in_training
 from hierfl.learning.user_code import guard
 from hierfl.learning.vectors import encoded
 from hierfl.protocol.facts import Facts

@@ -14,7 +14,7 @@ from hierfl.errors import CheckpointError, ConfigError
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.processor import keyed, most_precise, moved
 from hierfl.learning.samples import Samples, drawing
-from hierfl.learning.task import Task
+from hierfl.learning.tasks import Task
 from hierfl.learning.trainer import Trainer
 from hierfl.learning.user_code import guard
 from hierfl.numerics.secret_noise import SECRET, SecretNoise

@@ -25,8 +25,7 @@ from hierfl.learning.prepare import Standard, Standardizing
 from hierfl.learning.setup import model_for
 from hierfl.learning.table_model import Scores
 from hierfl.learning.tables import Array
-from hierfl.learning.task import Task
-from hierfl.learning.tasks import Reconstruction, make_task
+from hierfl.learning.tasks import Reconstruction, Task, make_task
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.facts import Facts
 from hierfl.runs.repeated import BEST, last_model

@@ -42,8 +42,7 @@ from hierfl.learning.scores_file import check_not_read, scores_file
 from hierfl.learning.setup import evaluation_samples
 from hierfl.learning.sources import FORMS, SOURCES, find
 from hierfl.learning.survey import survey
-from hierfl.learning.task import Task
-from hierfl.learning.tasks import Reconstruction
+from hierfl.learning.tasks import Reconstruction, Task
 from hierfl.learning.user_code import guard, load_own, takes_any
 from hierfl.protocol.names import ABSENT
 

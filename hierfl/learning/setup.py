@@ -39,8 +39,7 @@ from hierfl.learning.processor import processor
 from hierfl.learning.samples import Samples, drawing
 from hierfl.learning.sources import FORMS
 from hierfl.learning.survey import IGNORED, labels_of, number_by
-from hierfl.learning.task import Task
-from hierfl.learning.tasks import Classification, Segmentation, make_task
+from hierfl.learning.tasks import Classification, Segmentation, Task, make_task
 from hierfl.learning.trainer import Trainer
 from hierfl.learning.transforms import transformed
 from hierfl.learning.user_code import guard, is_own, reporting_once

@@ -25,7 +25,7 @@ from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.models import ONE_TENSOR, dtype_hint, reason_of
 from hierfl.learning.processor import keyed, moved
 from hierfl.learning.samples import Batch, Samples, drawing, random_state
-from hierfl.learning.task import Task
+from hierfl.learning.tasks import Task
 from hierfl.learning.user_code import guard, place_of
 from hierfl.numerics.accelerator import clip_norm
 from hierfl.protocol.evaluated import Evaluated

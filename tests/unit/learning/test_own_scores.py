@@ -11,7 +11,7 @@ from torch import nn
 from hierfl.config import load_config
 from hierfl.errors import ConfigError
 from hierfl.learning.predict import Predictor
-from hierfl.learning.task import Task
+from hierfl.learning.tasks import Task
 from hierfl.protocol.facts import Facts
 
 CONFIG = load_config(None, ["data.standardize=none"])

@@ -5,7 +5,7 @@ from torch.utils.data import TensorDataset
 
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.samples import as_samples
-from hierfl.learning.task import Task
+from hierfl.learning.tasks import Task
 from hierfl.learning.trainer import Trainer
 from hierfl.learning.trial import loss_rises
 
