@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -12,11 +13,17 @@ import numpy.typing as npt
 import torch
 
 from hierfl.config import Config
+from hierfl.config.data_section import Csv, Images, Npz
+from hierfl.config.data_section import Data as Section
 from hierfl.errors import DataError, pip_install
 from hierfl.learning.data import Data, Node, Targets
 from hierfl.learning.idx import read_idx
 from hierfl.learning.prepare import Standard
-from hierfl.learning.readers import read
+from hierfl.learning.readers.files import emptiness, files_of, remark_on
+from hierfl.learning.readers.images import read_images
+from hierfl.learning.readers.npz import damage, read_npz
+from hierfl.learning.readers.table import read_csv
+from hierfl.learning.readers.text import read_lines, read_text
 from hierfl.learning.sources import SOURCES, Source, find
 from hierfl.learning.torch_compat import import_torchvision
 from hierfl.learning.user_code import call_own, is_own, not_built_in
@@ -45,12 +52,30 @@ def load_named(config: Config, node: Node, targets: Targets) -> Data:
     dataset = config.data.dataset
     root = None if config.data.root is None else node.root
     if dataset.name is None:
-        return read(config.data, node, targets)
+        return _read_files(config.data, node, targets)
     if is_own(dataset.name):
         return _own(dataset.name, node, root)
     if root is not None and not root.is_dir():
         raise DataError(f"{root}: there is no such folder", "It is data.root.")
     return load_dataset(dataset.name, root)
+
+
+def _read_files(section: Section, node: Node, targets: Targets) -> Data:
+    """Load the files in a node's folder with the reader of the section `data`."""
+    keys, root, most = section.dataset.reader[1], node.root, section.damaged
+    if isinstance(keys, Images):
+        return read_images(keys, root)
+    if isinstance(keys, Csv):
+        own = keys.of_device(node.name) if section.is_own and node.role == "device" else keys
+        return read_csv(own, root, targets, section.window, most, section.encoder is not None)
+    why, files = damage if isinstance(keys, Npz) else emptiness, files_of(root, keys.files)
+    unread = {str(file): reason for file in files if (reason := why(file))}
+    told = remark_on(unread, len(files), most)
+    if isinstance(keys, Npz):
+        data = read_npz(keys, root)
+    else:
+        data = read_text(keys, root) if section.encoder is None else read_lines(keys, root, targets)
+    return replace(data, remarks=(told,)) if told else data
 
 
 def load_dataset(name: str, root: Path | None = None) -> Data:

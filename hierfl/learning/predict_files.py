@@ -25,7 +25,7 @@ from hierfl.learning.predict_tables import (
 )
 from hierfl.learning.readers.files import files_below
 from hierfl.learning.readers.images import Pictures
-from hierfl.learning.readers.lines import filled, lines_in
+from hierfl.learning.readers.text import filled, lines_in
 from hierfl.learning.saved import SavedModel
 from hierfl.learning.scoring import is_built_in, threshold_of, user_data
 
