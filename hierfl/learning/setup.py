@@ -17,7 +17,6 @@ from hierfl.config.common import Common, Half
 from hierfl.config.own_code import code_of
 from hierfl.config.types import name_of
 from hierfl.errors import ConfigError, DataError
-from hierfl.learning.adversaries import ADVERSARIES
 from hierfl.learning.copies import half_of
 from hierfl.learning.first import one_goes_first
 from hierfl.learning.flat_model import FlatModel
@@ -40,7 +39,7 @@ from hierfl.learning.samples import Samples, drawing
 from hierfl.learning.sources import FORMS
 from hierfl.learning.survey import IGNORED, labels_of, number_by
 from hierfl.learning.tasks import Classification, Segmentation, Task, make_task
-from hierfl.learning.trainer import Trainer
+from hierfl.learning.trainer import ADVERSARIES, Trainer
 from hierfl.learning.transforms import transformed
 from hierfl.learning.user_code import guard, is_own, reporting_once
 from hierfl.protocol.facts import Facts, merge

@@ -1,4 +1,4 @@
-"""Computes gradients on minibatches of a device's samples."""
+"""Computes gradients on minibatches of a device's samples; with `faults`, wrong ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from hierfl.learning.processor import keyed, moved
 from hierfl.learning.samples import Batch, Samples, drawing, random_state
 from hierfl.learning.tasks import Task
 from hierfl.learning.user_code import guard, place_of
-from hierfl.numerics.accelerator import clip_norm
+from hierfl.numerics.accelerator import clip_norm, move_beside
 from hierfl.protocol.evaluated import Evaluated
 
 
@@ -253,3 +253,39 @@ def _explained(
     if isinstance(error, IndexError):
         hint = "Tokens and classes must be at least 0, and below the model's number of them."
     return ConfigError("model", f"{what} fails: {reason}" + (f"\n{place}" if place else ""), hint)
+
+
+class SignFlip(Trainer):
+    """Returns negated gradients; so everything that the algorithm computes from them is negated."""
+
+    factor = -1
+
+    def gradient(self, generator: np.random.Generator) -> float:
+        loss = super().gradient(generator)
+        self.model.gradient *= np.float32(self.factor)
+        return loss
+
+
+class Shout(SignFlip):
+    """Returns negated gradients, multiplied by ten; so the scales of scaled signs are, too."""
+
+    factor = -10
+
+
+class RandomVote(Trainer):
+    """Returns Gaussian noise instead of gradients."""
+
+    def gradient(self, generator: np.random.Generator) -> float:
+        loss = super().gradient(generator)
+        gradient = self.model.gradient
+        noise = generator.standard_normal(len(gradient), np.float32)
+        gradient[:] = move_beside(gradient, noise)
+        return loss
+
+
+ADVERSARIES: dict[str, type[Trainer]] = {
+    "sign_flip": SignFlip,
+    "random_vote": RandomVote,
+    "shout": Shout,
+}
+"""The trainer of each kind of `faults`."""

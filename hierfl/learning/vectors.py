@@ -25,8 +25,7 @@ from hierfl.config.own_code import code_of
 from hierfl.errors import DataError
 from hierfl.learning.encoder import Encoder, load_encoder
 from hierfl.learning.first import one_goes_first
-from hierfl.learning.flat_model import bytes_of, dtype_name
-from hierfl.learning.model_options import options_of
+from hierfl.learning.flat_model import bytes_of, dtype_name, options_of
 from hierfl.learning.pretrained import KEY
 from hierfl.learning.readers.images import Folder
 from hierfl.learning.samples import Read, Samples, Table, Texts, drawing

@@ -14,11 +14,10 @@ from rich.tree import Tree
 
 from hierfl.algorithms import algorithm_class
 from hierfl.config import Config, Edge
-from hierfl.learning.dry_run import Holding, dry_run
+from hierfl.learning.dry_run import Holding, dry_run, loss_rises
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.setup import facts_for, model_for
 from hierfl.learning.trainer import Trainer
-from hierfl.learning.trial import loss_rises
 from hierfl.planning.forecast import Forecast, forecast, times, too_slow
 from hierfl.planning.plan import check_runtime, make_plan, notes, schedule_of
 from hierfl.planning.privacy import Spending

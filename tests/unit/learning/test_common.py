@@ -12,8 +12,8 @@ from torch import nn
 from hierfl.config import make_config
 from hierfl.config.common import Common
 from hierfl.learning.data import Data
+from hierfl.learning.flat_model import options_of
 from hierfl.learning.loaded import load_all, load_data, remarks_on
-from hierfl.learning.model_options import options_of
 from hierfl.learning.setup import common_of
 
 CONFIG = make_config({"data": {"dataset": "digits"}, "edges": [{"name": "a", "devices": 2}]})

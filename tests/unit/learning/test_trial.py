@@ -3,11 +3,11 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from hierfl.learning.dry_run import loss_rises
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.samples import as_samples
 from hierfl.learning.tasks import Task
 from hierfl.learning.trainer import Trainer
-from hierfl.learning.trial import loss_rises
 
 INPUTS = 1000
 
