@@ -25,7 +25,7 @@ from hierfl.learning.readers.npz import damage, read_npz
 from hierfl.learning.readers.table import read_csv
 from hierfl.learning.readers.text import read_lines, read_text
 from hierfl.learning.sources import SOURCES, Source, find
-from hierfl.learning.torch_compat import import_torchvision
+from hierfl.learning.torch_settings import import_torchvision
 from hierfl.learning.user_code import call_own, is_own, not_built_in
 
 _KEY = "data.dataset"

@@ -17,7 +17,7 @@ from pathlib import Path
 from hierfl.errors import DataError
 from hierfl.learning.datasets import known_source, load_dataset
 from hierfl.learning.sources import Source, cache, find
-from hierfl.learning.torch_compat import import_torchvision
+from hierfl.learning.torch_settings import import_torchvision
 
 Report = Callable[[str], None]
 

@@ -17,12 +17,11 @@ from torch.utils.data import default_collate
 
 from hierfl.config.digest import LENGTH
 from hierfl.errors import ConfigError, DataError
-from hierfl.learning.first import one_goes_first
 from hierfl.learning.flat_model import bytes_of
 from hierfl.learning.pretrained import KEY, Network, folder_of, hash_of, load_network, local
 from hierfl.learning.samples import drawing
-from hierfl.learning.torch_compat import declare_operators
-from hierfl.learning.user_code import call_own, guard, is_own, load_own
+from hierfl.learning.torch_settings import declare_operators
+from hierfl.learning.user_code import call_own, guard, is_own, load_own, one_goes_first
 from hierfl.protocol.facts import Facts
 
 

@@ -17,7 +17,6 @@ from hierfl.errors import ConfigError, DataError, HierflError
 from hierfl.learning.copies import digest_of
 from hierfl.learning.data import PAIR, Data, Node
 from hierfl.learning.encoder import load_encoder
-from hierfl.learning.first import one_goes_first
 from hierfl.learning.frames import with_columns
 from hierfl.learning.partition import Indices, partition
 from hierfl.learning.pictures import are_last
@@ -35,7 +34,7 @@ from hierfl.learning.sources import FORMS
 from hierfl.learning.survey import class_counts, labels_of, number_by, parts_of, survey
 from hierfl.learning.tasks import Task, make_task
 from hierfl.learning.transforms import transformed
-from hierfl.learning.user_code import UserCodeError, guard, is_own
+from hierfl.learning.user_code import UserCodeError, guard, is_own, one_goes_first
 from hierfl.learning.vectors import encoded
 from hierfl.learning.zoo import TAKES
 from hierfl.numerics.rng import generator

@@ -18,7 +18,6 @@ from hierfl.config.own_code import code_of
 from hierfl.config.types import name_of
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.copies import half_of
-from hierfl.learning.first import one_goes_first
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.loaded import (
     Loaded,
@@ -41,7 +40,7 @@ from hierfl.learning.survey import IGNORED, labels_of, number_by
 from hierfl.learning.tasks import Classification, Segmentation, Task, make_task
 from hierfl.learning.trainer import ADVERSARIES, Trainer
 from hierfl.learning.transforms import transformed
-from hierfl.learning.user_code import guard, is_own, reporting_once
+from hierfl.learning.user_code import guard, is_own, one_goes_first, reporting_once
 from hierfl.protocol.facts import Facts, merge
 from hierfl.secure import fewest_ballots
 

@@ -15,7 +15,7 @@ from hierfl.config.types import Spec, name_of, options_of
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.samples import Read, Samples, with_parts
 from hierfl.learning.survey import known_targets
-from hierfl.learning.torch_compat import import_torchvision
+from hierfl.learning.torch_settings import import_torchvision
 
 Transform = Callable[[Any], Any]
 """Maps an image, or an image and its mask, to transformed ones."""

@@ -24,13 +24,12 @@ from hierfl.config import Config
 from hierfl.config.own_code import code_of
 from hierfl.errors import DataError
 from hierfl.learning.encoder import Encoder, load_encoder
-from hierfl.learning.first import one_goes_first
 from hierfl.learning.flat_model import bytes_of, dtype_name, options_of
 from hierfl.learning.pretrained import KEY
 from hierfl.learning.readers.images import Folder
 from hierfl.learning.samples import Read, Samples, Table, Texts, drawing
 from hierfl.learning.sources import writable_cache
-from hierfl.learning.user_code import is_own
+from hierfl.learning.user_code import is_own, one_goes_first
 from hierfl.protocol.facts import Encoding, Facts
 from hierfl.units import duration
 

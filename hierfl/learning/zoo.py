@@ -11,7 +11,7 @@ from torch import nn
 
 from hierfl.learning.data import Form
 from hierfl.learning.pictures import are_last
-from hierfl.learning.torch_compat import import_torchvision
+from hierfl.learning.torch_settings import import_torchvision
 from hierfl.protocol.facts import InputKind
 
 

@@ -199,7 +199,7 @@ def test_partitioning_does_not_import_torch(run_python: Callable[..., str]) -> N
 def test_cifar10_is_read_by_torchvision(
     nothing_installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from hierfl.learning.torch_compat import import_torchvision
+    from hierfl.learning.torch_settings import import_torchvision
 
     folder = tmp_path / "cifar10" / "cifar-10-batches-py"
     folder.mkdir(parents=True)

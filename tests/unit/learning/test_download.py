@@ -16,7 +16,7 @@ from hierfl.errors import ConfigError, DataError
 from hierfl.learning.datasets import load_dataset
 from hierfl.learning.download import obtain
 from hierfl.learning.sources import IDX_STEMS
-from hierfl.learning.torch_compat import import_torchvision
+from hierfl.learning.torch_settings import import_torchvision
 from tests.unit.learning.conftest import WriteSet
 
 FILES = sorted(f"{stem}.gz" for stem in IDX_STEMS)

@@ -12,7 +12,7 @@ from hierfl.errors import ConfigError, DataError
 from hierfl.learning.partition import Kind, partition
 from hierfl.learning.samples import Read
 from hierfl.learning.survey import labels_of
-from hierfl.learning.torch_compat import import_torchvision
+from hierfl.learning.torch_settings import import_torchvision
 
 trees = st.lists(st.integers(1, 4), min_size=1, max_size=4).map(
     lambda counts: {f"edge{e}": [f"edge{e}-{k}" for k in range(n)] for e, n in enumerate(counts)}

@@ -18,7 +18,7 @@ from hierfl import Data, load_model, run
 from hierfl.errors import DataError, HierflError
 from hierfl.learning.encoder import load_encoder
 from hierfl.learning.pretrained import folder_of
-from hierfl.learning.torch_compat import declare_operators
+from hierfl.learning.torch_settings import declare_operators
 from tests.unit.conftest import Run
 from tests.unit.learning.test_encoder import CLASSES, TEXTS, config_of
 

@@ -24,7 +24,7 @@ def test_a_torch_that_cannot_be_imported_is_one_error(monkeypatch: pytest.Monkey
 @pytest.mark.slow
 def test_torchvision_works_wherever_it_is_installed(run_python: RunPython) -> None:
     shape = run_python("""
-from hierfl.learning.torch_compat import import_torchvision
+from hierfl.learning.torch_settings import import_torchvision
 torchvision = import_torchvision()
 assert import_torchvision() is torchvision
 import torch
@@ -45,7 +45,7 @@ except RuntimeError as error:
     print("nms does not exist" in str(error))
 """)
     declares = run_python("""
-from hierfl.learning.torch_compat import declare_operators
+from hierfl.learning.torch_settings import declare_operators
 print(declare_operators() is not None)
 """)
     assert declares == fails
@@ -56,7 +56,7 @@ def test_operators_that_exist_are_not_declared_again(run_python: RunPython) -> N
     nothing = run_python("""
 from importlib.util import find_spec
 import torch
-from hierfl.learning.torch_compat import _binary_loads, declare_operators
+from hierfl.learning.torch_settings import _binary_loads, declare_operators
 if not _binary_loads(find_spec("torchvision").submodule_search_locations):
     library = torch.library.Library("torchvision", "FRAGMENT")
     library.define("nms(Tensor dets, Tensor scores, float iou_threshold) -> Tensor")
@@ -119,8 +119,8 @@ print("torchvision" in sys.modules)
 
 def test_torchvision_absent_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     from hierfl.errors import HierflError
-    from hierfl.learning import torch_compat
+    from hierfl.learning import torch_settings
 
-    monkeypatch.setattr(torch_compat, "find_spec", lambda name: None)
+    monkeypatch.setattr(torch_settings, "find_spec", lambda name: None)
     with pytest.raises(HierflError, match="torchvision is not installed"):
-        torch_compat.import_torchvision()
+        torch_settings.import_torchvision()
