@@ -28,9 +28,9 @@ from hierfl.learning.loaded import (
     share_out,
 )
 from hierfl.learning.model_file import start_from
-from hierfl.learning.samples import Samples
+from hierfl.learning.samples import Samples, known_targets
 from hierfl.learning.setup import evaluation_samples, facts_for, make_trainer, model_for
-from hierfl.learning.survey import known_targets, labels_of
+from hierfl.learning.survey import labels_of
 from hierfl.learning.trainer import Trainer
 from hierfl.numerics.rng import generator
 from hierfl.protocol.facts import Facts, merge

@@ -20,7 +20,7 @@ from hierfl.learning.encoder import load_encoder
 from hierfl.learning.frames import with_columns
 from hierfl.learning.partition import Indices, partition
 from hierfl.learning.pictures import are_last
-from hierfl.learning.prepare import Prepared, Standard
+from hierfl.learning.prepare import Prepared, Standard, transformed
 from hierfl.learning.readers.images import Folder
 from hierfl.learning.samples import (
     Samples,
@@ -33,7 +33,6 @@ from hierfl.learning.samples import (
 from hierfl.learning.sources import FORMS
 from hierfl.learning.survey import class_counts, labels_of, number_by, parts_of, survey
 from hierfl.learning.tasks import Task, make_task
-from hierfl.learning.transforms import transformed
 from hierfl.learning.user_code import UserCodeError, guard, is_own, one_goes_first
 from hierfl.learning.vectors import encoded
 from hierfl.learning.zoo import TAKES

@@ -306,6 +306,29 @@ class Read(Samples):
         return f"sample {int(self.indices[index])}"
 
 
+def known_targets(samples: Samples) -> torch.Tensor | None:
+    """Return the targets that a Dataset of torchvision or hierfl has as an attribute, or None.
+
+    Those of its samples are others with a `target_transform`, and may be others if a subclass
+    defines `__getitem__`.
+    """
+    if not isinstance(samples, Read) or getattr(samples.dataset, "target_transform", None):
+        return None
+    reader = getattr(type(samples.dataset).__getitem__, "__module__", None) or ""
+    if reader.partition(".")[0] not in ("torchvision", "hierfl"):
+        return None
+    targets = getattr(samples.dataset, "targets", None)
+    if not isinstance(targets, torch.Tensor | np.ndarray | list):
+        return None
+    try:
+        known = torch.as_tensor(targets)
+    except (TypeError, ValueError, RuntimeError):
+        return None
+    if known.ndim != 1 or len(known) != len(samples.dataset):
+        return None
+    return known[samples.indices]
+
+
 def _collated(items: list[Any]) -> Batch:
     """Return samples as one batch.
 

@@ -31,7 +31,7 @@ from hierfl.learning.loaded import (
 from hierfl.learning.model_file import start_from
 from hierfl.learning.models import to_train
 from hierfl.learning.partition import Indices
-from hierfl.learning.prepare import Prepared
+from hierfl.learning.prepare import Prepared, transformed
 from hierfl.learning.private import Mechanism, PrivateTrainer
 from hierfl.learning.processor import processor
 from hierfl.learning.samples import Samples, drawing
@@ -39,7 +39,6 @@ from hierfl.learning.sources import FORMS
 from hierfl.learning.survey import IGNORED, labels_of, number_by
 from hierfl.learning.tasks import Classification, Segmentation, Task, make_task
 from hierfl.learning.trainer import ADVERSARIES, Trainer
-from hierfl.learning.transforms import transformed
 from hierfl.learning.user_code import guard, is_own, one_goes_first, reporting_once
 from hierfl.protocol.facts import Facts, merge
 from hierfl.secure import fewest_ballots

@@ -14,7 +14,7 @@ import torch
 from hierfl.errors import DataError
 from hierfl.learning.data import PAIR, Data, Targets
 from hierfl.learning.prepare import features
-from hierfl.learning.samples import CHUNK, Batch, Read, Samples, drawing
+from hierfl.learning.samples import CHUNK, Batch, Samples, drawing, known_targets
 from hierfl.learning.tables import check_targets
 from hierfl.protocol.facts import MAX_LABELS, MAX_NAME_CHARS, Encoding, Facts, Moments
 from hierfl.protocol.names import ABSENT, class_key
@@ -289,29 +289,6 @@ def _labels(batch: Batch) -> torch.Tensor | None:
         return parts_of(batch)[1]
     targets = batch.get("labels", batch.get("label"))
     return targets if isinstance(targets, torch.Tensor) else None
-
-
-def known_targets(samples: Samples) -> torch.Tensor | None:
-    """Return the targets that a Dataset of torchvision or hierfl has as an attribute, or None.
-
-    Those of its samples are others with a `target_transform`, and may be others if a subclass
-    defines `__getitem__`.
-    """
-    if not isinstance(samples, Read) or getattr(samples.dataset, "target_transform", None):
-        return None
-    reader = getattr(type(samples.dataset).__getitem__, "__module__", None) or ""
-    if reader.partition(".")[0] not in ("torchvision", "hierfl"):
-        return None
-    targets = getattr(samples.dataset, "targets", None)
-    if not isinstance(targets, torch.Tensor | np.ndarray | list):
-        return None
-    try:
-        known = torch.as_tensor(targets)
-    except (TypeError, ValueError, RuntimeError):
-        return None
-    if known.ndim != 1 or len(known) != len(samples.dataset):
-        return None
-    return known[samples.indices]
 
 
 def _classes(targets: torch.Tensor, samples: Samples | None = None, start: int = 0) -> torch.Tensor:

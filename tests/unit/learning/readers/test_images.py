@@ -13,11 +13,11 @@ import torch
 from hierfl.errors import DataError, HierflError
 from hierfl.learning.loaded import known, load_all, load_data
 from hierfl.learning.pictures import _tell_of_range, pixels, read_picture
+from hierfl.learning.prepare import transformed
 from hierfl.learning.readers.files import TooManyDamaged
 from hierfl.learning.readers.images import Folder
 from hierfl.learning.samples import as_samples
 from hierfl.learning.setup import make_trainer
-from hierfl.learning.transforms import transformed
 from tests.unit.learning.readers.conftest import Make, batch, load_all_of
 
 
