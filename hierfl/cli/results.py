@@ -154,8 +154,8 @@ def predict(
         found = Tables(quick, quick.keys).scores(files, follow)
     else:
         configure_torch()
-        from hierfl.learning.predict_files import scores_of
         from hierfl.learning.saved import load_model
+        from hierfl.learning.scoring import scores_of
 
         found = scores_of(load_model(model, best=True), files, follow)
     # The samples may be wrong, so some are read before `out` is replaced.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from math import isfinite, nan
 from typing import Any
 
 import torch
@@ -14,7 +15,7 @@ from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.models import evaluating
 from hierfl.learning.processor import keyed, moved
 from hierfl.learning.samples import Samples, drawing
-from hierfl.learning.tasks import Sums, Task
+from hierfl.learning.tasks import Reconstruction, Sums, Task
 from hierfl.learning.user_code import guard
 from hierfl.protocol.evaluated import Evaluated
 
@@ -26,6 +27,9 @@ LEAST = 64
 
 MOST_CHECKED = 64
 """The most samples with which metrics are checked before a run."""
+
+TRIED = 5000
+"""The most samples of a device that decide which errors are unusual."""
 
 
 def evaluation_size(batch_size: int) -> int:
@@ -159,6 +163,25 @@ def figures_of(task: Task, sums: Sums) -> dict[str, float]:
 def figures_at_devices(task: Task, found: Evaluated) -> dict[str, float]:
     """Return the metrics from the devices' sums; see `figures_of`."""
     return figures_of(task, {name: torch.from_numpy(v) for name, v in found.sums.items()})
+
+
+def threshold(task: Task, model: FlatModel, parts: Sequence[Samples]) -> float | None:
+    """Return the error that one in a hundred samples exceeds; None: no rows are reconstructed.
+
+    Args:
+        task: the task.
+        model: its model.
+        parts: the training samples of some devices, prepared for the model.
+    """
+    if not parts or not isinstance(task, Reconstruction) or not task.facts.columns:
+        return None
+    model.enter()
+    with evaluating(model.module), torch.no_grad(), drawing(0, user_code=False), guard("scores"):
+        batches = (part.batch(torch.arange(0, len(part), 1 + len(part) // TRIED)) for part in parts)
+        scores = [task.scores(model.module, moved(batch, model.device)) for batch in batches]
+    errors = [one["mse"].float().cpu() for one in scores if "mse" in one]
+    found = float(torch.cat(errors).quantile(0.99)) if errors else nan
+    return found if isfinite(found) else None
 
 
 def evaluates_at_devices(config: Config, test: Samples | None) -> bool:

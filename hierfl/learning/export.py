@@ -20,8 +20,7 @@ from hierfl.learning.model_folder import of_run, write_model
 from hierfl.learning.onnx_model import FILE
 from hierfl.learning.pretrained import files_in, folder_of
 from hierfl.learning.samples import Batch
-from hierfl.learning.saved import SavedModel
-from hierfl.learning.scoring import threshold_of
+from hierfl.learning.saved import SavedModel, threshold_of
 from hierfl.learning.tasks import as_in_training
 from hierfl.learning.user_code import is_own
 from hierfl.runs.repeated import BEST

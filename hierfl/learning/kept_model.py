@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 
 from hierfl.config import Config
+from hierfl.learning.evaluation import threshold
 from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.model_file import to_safetensors
 from hierfl.learning.model_folder import write_model
 from hierfl.learning.predict_tables import remembered
 from hierfl.learning.prepare import Prepared, Standard
-from hierfl.learning.scoring import threshold
 from hierfl.learning.setup import facts_for, model_for
 from hierfl.learning.tasks import make_task
 from hierfl.learning.trainer import Trainer

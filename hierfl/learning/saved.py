@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -9,23 +10,29 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from torch import nn
 
 from hierfl.config import Config, load_config
 from hierfl.config.folder import DESCRIPTION, MODEL
 from hierfl.encoding import shell_path
-from hierfl.errors import ConfigError, PayloadError
+from hierfl.errors import ConfigError, DataError, HierflError, PayloadError
+from hierfl.learning.data import Data
 from hierfl.learning.encoder import WithEncoder, load_encoder
+from hierfl.learning.evaluation import threshold
 from hierfl.learning.flat_model import FlatModel
-from hierfl.learning.loaded import known, load_data
+from hierfl.learning.loaded import Loaded, devices_here, known, load_data, prepared, with_samples
 from hierfl.learning.model_file import start_from
-from hierfl.learning.model_folder import read_model
-from hierfl.learning.predict import Predictor
+from hierfl.learning.model_folder import of_run, read_model
 from hierfl.learning.prepare import Standard, Standardizing
+from hierfl.learning.readers.images import Pictures
+from hierfl.learning.samples import Batch, Read, Samples, Table, Texts, as_samples, drawing
 from hierfl.learning.setup import model_for
-from hierfl.learning.table_model import Scores
-from hierfl.learning.tables import Array
-from hierfl.learning.tasks import Reconstruction, Task, make_task
+from hierfl.learning.table_model import Scores, TableModel
+from hierfl.learning.tables import Array, Columns
+from hierfl.learning.tasks import Reconstruction, Task, as_in_training, make_task
+from hierfl.learning.user_code import guard
+from hierfl.learning.vectors import encoded
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.facts import Facts
 from hierfl.runs.repeated import BEST, last_model
@@ -33,6 +40,9 @@ from hierfl.runs.results import no_run
 
 FACTS = "facts.json"
 """A file of the run folder: the facts about all nodes' data."""
+
+
+BATCH = 64
 
 
 @dataclass(frozen=True, repr=False)
@@ -169,6 +179,20 @@ def load_model(folder: Path | str, best: bool = False) -> SavedModel:
     return SavedModel(folder, config, make_task(config, facts), facts, file)
 
 
+def threshold_of(run: SavedModel) -> float | None:
+    """Return the stored `threshold` of a model, or that of its run's tables on this machine."""
+    config, parts = run.config, []
+    if not (run.folder / "config.yaml").exists():
+        return of_run(run.folder).get("threshold")
+    if isinstance(run.task, Reconstruction) and config.data.dataset.csv:
+        for name in devices_here(config)[: 10 if config.data.is_own else 1]:
+            with suppress(HierflError):
+                loaded = load_data(config, name)
+                if not run.facts.difference(known(loaded), "the run", name):
+                    parts.append(prepared(config, loaded, loaded.held(), run.facts))
+    return threshold(run.task, run.flat(), parts) if parts else None
+
+
 def _no_model(run: Path, config: Config) -> ConfigError:
     """Return the error for a run without a model; it says why there is none."""
     if config.app is not None:
@@ -194,3 +218,126 @@ def _facts_again(config: Config, folder: Path) -> Facts:
     with suppress(OSError):  # others may only read the folder
         replace_file(folder / FACTS, facts.to_bytes() + b"\n")
     return facts
+
+
+class Predictor(TableModel):
+    """A model of PyTorch that is ready to be applied.
+
+    Args:
+        module: the model, in evaluation mode.
+        task: its task.
+        config: the configuration of its run, or what it needs of it.
+        facts: the facts about the data that it has learnt from.
+    """
+
+    def __init__(self, module: nn.Module, task: Task, config: Config, facts: Facts) -> None:
+        super().__init__(facts, config.data.dataset.csv)
+        self._module = module
+        self._task = task
+        self._config = config
+
+    @property
+    def mode(self) -> str:
+        """PIL's name of the channels of pictures for the model."""
+        shape = (self.facts.encoding or self.facts).shape
+        return {1: "L", 4: "RGBA"}.get((shape or (3,))[0], "RGB")
+
+    def scores(self, data: Any) -> Scores:
+        """Return the scores of samples in memory; a model of texts takes a text, or a list."""
+        facts = self.facts
+        if facts.input_kind == "texts" and isinstance(data, str):
+            data = [data]
+        is_only_column = len(facts.sources) == len(facts.texts) == 1
+        if is_only_column and isinstance(data, list) and all(isinstance(one, str) for one in data):
+            data = {facts.texts[0]: data}
+        return super().scores(data)
+
+    def with_vectors(self, rows: Array) -> tuple[Columns, Array]:
+        columns, rows, texts = self.columns.without_texts(rows)
+        if not texts or (encoding := self.facts.encoding) is None:
+            return columns, rows
+        names = [name for column in texts for name in encoding.names(column)]
+        samples, vectors = Texts([*texts.values()]), np.zeros((0, len(names)))
+        if len(samples):
+            vectors = encoded(self._config, samples, samples, self.facts).tensors[0].numpy()
+        return Columns([*columns.names, *names], columns.words), np.hstack([rows, vectors])
+
+    def apply(self, inputs: Array) -> Scores:
+        rows = Table(torch.from_numpy(inputs.copy()), None, [None])
+        return self._of_samples(rows, Data(None, columns=self.facts.columns))
+
+    def of_inputs(self, inputs: Any) -> Scores:
+        images = inputs if isinstance(inputs, list) else [inputs]
+        if not images:
+            raise DataError("there are no samples")
+        if all(hasattr(image, "getbands") for image in images):  # PIL's
+            inputs = Pictures(images, self.mode)
+        elif self.facts.encoding and images is inputs and hasattr(images[0], "shape"):
+            inputs = Read(inputs)  # type: ignore[arg-type]  # they may differ in size
+        given = as_samples(inputs)
+        samples = with_samples(self._config, Data(given), self.facts).train
+        if not len(samples):
+            raise DataError("there are no samples")
+        if isinstance(first := samples.batch(slice(0, 1)), torch.Tensor):
+            self.check_shape(tuple(first.shape[1:]))
+            self._check_unit(given if self.facts.encoding else samples)
+        return self._of_samples(samples, Data(None))
+
+    def _check_unit(self, samples: Samples) -> None:
+        """Refuse pictures from 0 to 1 if the model has learnt from bytes, from 0 to 255."""
+        facts = self.facts
+        if facts.input_kind != "pixels" or (facts.encoding or facts).dtype != "uint8":
+            return
+        if not samples.batch(slice(0, 1)).is_floating_point():
+            return
+        some = (samples.batch(slice(i, i + 1)).flatten() for i in range(min(BATCH, len(samples))))
+        values = torch.cat([*some])
+        of_masks = facts.mean is None or facts.mean.max() <= 1  # bytes of 0 and 1
+        if 0 < values.amax() <= 1 and not (of_masks and values.frac().eq(0).all()):
+            raise DataError(
+                "the inputs are from 0 to 1, but the model has learnt from bytes, from 0 to 255",
+                "Give the bytes, or multiply by 255.",
+            )
+
+    def of_prepared(self, samples: Samples) -> Iterator[Scores]:
+        """Yield the scores of samples that are prepared for the model, in batches.
+
+        Raises:
+            ConfigError: if the task has no scores.
+        """
+        for start in range(0, len(samples), BATCH):
+            end = min(start + BATCH, len(samples))
+            with torch.inference_mode(), drawing(0, user_code=samples.reads), guard("scores"):
+                found = self._of_batch(samples.batch(slice(start, end)), end - start)
+            yield self.named({name: _array(values) for name, values in found.items()})
+
+    def _of_batch(self, batch: Batch, size: int) -> dict[str, torch.Tensor]:
+        try:
+            found = self._task.scores(self._module, as_in_training(batch, self.facts))
+        except NotImplementedError:
+            raise ConfigError(
+                "task", f"{type(self._task).__name__} has no output for single samples",
+                "Implement scores(model, batch), which returns {name: tensor [k]}.",
+            ) from None  # fmt: skip
+        for name, values in found.items():
+            if (shape := tuple(values.shape))[:1] != (size,):
+                raise ConfigError(
+                    "task",
+                    f"scores has returned {name} with the shape {shape} for a batch of {size}",
+                    "Return a value for each sample. A batch is (inputs, targets), or the inputs\n"
+                    "alone if the samples of the training have no targets.",
+                )
+        return found
+
+    def _of_samples(self, samples: Samples, data: Data) -> Scores:
+        loaded = Loaded(self._task, samples, None, self.facts, data)
+        parts = [*self.of_prepared(prepared(self._config, loaded, samples, self.facts))]
+        if not parts:
+            raise DataError("there are no samples with all that the model needs")
+        return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+
+
+def _array(values: torch.Tensor) -> Array:
+    """Return values on the host, as float32 if they are shorter: NumPy has no bfloat16."""
+    is_short = values.is_floating_point() and values.element_size() < 4
+    return (values.float() if is_short else values).cpu().numpy()

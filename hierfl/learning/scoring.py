@@ -1,53 +1,61 @@
-"""Evaluates the model of a finished run, and writes its output for each sample."""
+"""Applies a trained model to files: tables, pictures, arrays and texts, also while they grow.
+
+`score` is for `hierfl evaluate`, and `scores_of` for `hierfl predict`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+import io
+import logging
+import sys
+import time
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from glob import escape
 from inspect import signature
-from math import isfinite, nan
 from pathlib import Path
-
-import torch
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import Csv, Dataset, Npz
-from hierfl.errors import ConfigError, DataError, HierflError
+from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data import Data, Targets
 from hierfl.learning.evaluation import evaluate, evaluation_size
-from hierfl.learning.flat_model import FlatModel
 from hierfl.learning.loaded import (
     Loaded,
     devices_here,
-    known,
     load_data,
     node_of,
     prepared,
     with_samples,
 )
-from hierfl.learning.model_folder import of_run
-from hierfl.learning.models import evaluating
-from hierfl.learning.predict import Predictor
+from hierfl.learning.pictures import readable
+from hierfl.learning.predict_tables import (
+    PIPE,
+    POLL_S,
+    Found,
+    Tables,
+    are_tables,
+    check_exist,
+    remembered,
+)
 from hierfl.learning.prepare import Prepared
-from hierfl.learning.processor import moved
 from hierfl.learning.readers.dialect import places_of
-from hierfl.learning.readers.files import halves
+from hierfl.learning.readers.files import files_below, halves
+from hierfl.learning.readers.images import Pictures
 from hierfl.learning.readers.npz import arrays_in
 from hierfl.learning.readers.records import CsvFile
-from hierfl.learning.samples import Samples, drawing
-from hierfl.learning.saved import SavedModel
+from hierfl.learning.readers.text import filled, lines_in
+from hierfl.learning.samples import Samples
+from hierfl.learning.saved import Predictor, SavedModel, threshold_of
 from hierfl.learning.scores_file import check_not_read, scores_file
 from hierfl.learning.setup import evaluation_samples
 from hierfl.learning.sources import FORMS, SOURCES, find
 from hierfl.learning.survey import survey
-from hierfl.learning.tasks import Reconstruction, Task
+from hierfl.learning.tasks import Task
 from hierfl.learning.user_code import guard, load_own, takes_any
 from hierfl.protocol.names import ABSENT
 
-TRIED = 5000
-"""The most samples of a device that decide which errors are unusual."""
+log = logging.getLogger(__name__)
 
 
 def score(run: SavedModel, data: Path | None, out: Path | None) -> dict[str, float]:
@@ -75,39 +83,6 @@ def score(run: SavedModel, data: Path | None, out: Path | None) -> dict[str, flo
     if not targets:
         return {}
     return evaluate(run.task, model, samples, evaluation_size(run.config.algorithm.batch_size))
-
-
-def threshold(task: Task, model: FlatModel, parts: Sequence[Samples]) -> float | None:
-    """Return the error that one in a hundred samples exceeds; None: no rows are reconstructed.
-
-    Args:
-        task: the task.
-        model: its model.
-        parts: the training samples of some devices, prepared for the model.
-    """
-    if not parts or not isinstance(task, Reconstruction) or not task.facts.columns:
-        return None
-    model.enter()
-    with evaluating(model.module), torch.no_grad(), drawing(0, user_code=False), guard("scores"):
-        batches = (part.batch(torch.arange(0, len(part), 1 + len(part) // TRIED)) for part in parts)
-        scores = [task.scores(model.module, moved(batch, model.device)) for batch in batches]
-    errors = [one["mse"].float().cpu() for one in scores if "mse" in one]
-    found = float(torch.cat(errors).quantile(0.99)) if errors else nan
-    return found if isfinite(found) else None
-
-
-def threshold_of(run: SavedModel) -> float | None:
-    """Return the stored `threshold` of a model, or that of its run's tables on this machine."""
-    config, parts = run.config, []
-    if not (run.folder / "config.yaml").exists():
-        return of_run(run.folder).get("threshold")
-    if isinstance(run.task, Reconstruction) and config.data.dataset.csv:
-        for name in devices_here(config)[: 10 if config.data.is_own else 1]:
-            with suppress(HierflError):
-                loaded = load_data(config, name)
-                if not run.facts.difference(known(loaded), "the run", name):
-                    parts.append(prepared(config, loaded, loaded.held(), run.facts))
-    return threshold(run.task, run.flat(), parts) if parts else None
 
 
 def _cloud_data(run: SavedModel) -> tuple[Samples, bool]:
@@ -217,3 +192,93 @@ def _with_path(run: SavedModel, path: Path, targets: bool) -> tuple[Config, bool
         update["dataset"] = Dataset(**{key: keys.model_copy(update=changed)})
     data = config.data.model_copy(update=update)
     return config.model_copy(update={"data": data}), targets
+
+
+def scores_of(run: SavedModel, paths: Sequence[Path], follow: bool = False) -> Found:
+    """Yield the scores of the samples in files and folders.
+
+    Args:
+        run: the model.
+        paths: files or folders of the kind that the run has learnt from, or `PIPE`.
+        follow: whether to wait for more: rows that are appended, and new files in folders.
+
+    Raises:
+        ConfigError: if there is no such file.
+        DataError: if the model has not learnt from samples like these.
+    """
+    check_exist(paths)
+    dataset = run.config.data.dataset
+    if dataset.images is None and run.facts.columns and (dataset.csv or are_tables(paths)):
+        here = remembered(run.config, devices_here(run.config)[0], run.facts)
+        keys = here.data.dataset.csv or Csv()
+        run.predictor.threshold = threshold_of(run)
+        yield from Tables(run.predictor, keys).scores(paths, follow)
+    elif run.facts.input_kind == "texts":
+        yield from _of_lines(run.predictor, paths, follow)
+    elif PIPE in paths:
+        raise ConfigError("FILE", f"only tables can be on standard input, not data of {dataset}")
+    elif dataset.images or _are_pictures(run, paths):
+        yield from _of_files(run.predictor, paths, follow)
+    elif follow:
+        raise ConfigError(
+            "FILE", f"only tables and pictures can be followed, not data of {dataset}"
+        )
+    else:
+        for path in paths:
+            samples, _ = user_data(run, path, targets=False)
+            yield from ((str(path), scores) for scores in run.predictor.of_prepared(samples))
+
+
+def _are_pictures(run: SavedModel, paths: Sequence[Path]) -> bool:
+    """Return whether files are pictures for a model that has not learnt from such files."""
+    if run.facts.encoding and run.facts.input_kind == "pixels":
+        files = [file for path in paths for file in _files_in(path)]
+        return not files or any(Path(file).suffix.lower() in readable() for file in files)
+    return is_built_in(run) and all(path.suffix != ".npz" for path in paths)
+
+
+def _of_lines(predictor: Predictor, paths: Sequence[Path], follow: bool) -> Found:
+    """Yield the scores of the lines in text files, or on standard input."""
+    if PIPE in paths:
+        lines = io.TextIOWrapper(sys.stdin.buffer, "utf-8-sig", "replace")
+        yield from ((str(PIPE), predictor.scores(line)) for line in filled(lines))
+    elif follow and not all(path.is_dir() for path in paths):
+        raise ConfigError("--follow", "needs folders of texts", "For a file: tail -f FILE | ... -")
+    else:
+        yield from _of_files(predictor, paths, follow)
+
+
+def _of_files(predictor: Predictor, paths: Sequence[Path], follow: bool) -> Found:
+    """Yield the scores of whole pictures or text files; a new one is read when its size is stable.
+
+    One in a folder that is damaged is left out with a warning.
+    """
+    of_texts = predictor.facts.input_kind == "texts"
+    suffixes, what = ({".txt"}, ".txt files") if of_texts else (readable(), "pictures")
+    sizes: dict[str, int] = {}
+    done: set[str] = set()
+    while True:
+        for file in (file for path in paths for file in _files_in(path) if file not in done):
+            if Path(file).suffix.lower() not in suffixes and Path(file) not in paths:
+                continue
+            size = Path(file).stat().st_size
+            if follow and sizes.get(file) != size:
+                sizes[file] = size
+                continue
+            done.add(file)
+            try:
+                samples = lines_in(Path(file)) if of_texts else Pictures([file], predictor.mode)
+                yield file, predictor.scores(samples)
+            except DataError as error:
+                if Path(file) in paths and not follow:
+                    raise
+                log.warning("%s", error.message)
+        if not follow:
+            if not done:
+                raise DataError(f"{paths[0]}: there are no {what}")
+            return
+        time.sleep(POLL_S)
+
+
+def _files_in(path: Path) -> Iterable[str]:
+    return files_below(path) if path.is_dir() else [str(path)]

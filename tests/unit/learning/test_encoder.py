@@ -25,8 +25,8 @@ from hierfl.config.digest import digest
 from hierfl.errors import DataError, HierflError
 from hierfl.learning.encoder import load_encoder
 from hierfl.learning.loaded import known, load_all, load_data
-from hierfl.learning.predict_files import scores_of
 from hierfl.learning.readers import images
+from hierfl.learning.scoring import scores_of
 from hierfl.learning.setup import common_of
 from hierfl.protocol.facts import Facts, merge
 from tests.unit.conftest import Run

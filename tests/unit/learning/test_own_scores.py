@@ -10,7 +10,7 @@ from torch import nn
 
 from hierfl.config import load_config
 from hierfl.errors import ConfigError
-from hierfl.learning.predict import Predictor
+from hierfl.learning.saved import Predictor
 from hierfl.learning.tasks import Task
 from hierfl.protocol.facts import Facts
 

@@ -23,10 +23,10 @@ import hierfl as api
 from hierfl.config import load_config
 from hierfl.errors import ConfigError
 from hierfl.learning.datasets import load_dataset
-from hierfl.learning.predict import Predictor
-from hierfl.learning.predict_files import scores_of
 from hierfl.learning.predict_tables import PIPE
+from hierfl.learning.saved import Predictor
 from hierfl.learning.scores_file import scores_file
+from hierfl.learning.scoring import scores_of
 from hierfl.learning.sources import FORMS
 from hierfl.learning.tasks import make_task
 
