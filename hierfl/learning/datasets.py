@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
+import gzip
+import hashlib
+import os
+import zlib
 from collections.abc import Iterator
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import IO, Any, cast
 
 import numpy as np
 import numpy.typing as npt
 import torch
+from filelock import lock_descriptor
 
 from hierfl.config import Config
 from hierfl.config.data_section import Csv, Images, Npz
 from hierfl.config.data_section import Data as Section
 from hierfl.errors import DataError, pip_install
 from hierfl.learning.data import Data, Node, Targets
-from hierfl.learning.idx import read_idx
 from hierfl.learning.prepare import Standard
 from hierfl.learning.readers.files import emptiness, files_of, remark_on
 from hierfl.learning.readers.images import read_images
 from hierfl.learning.readers.npz import damage, read_npz
 from hierfl.learning.readers.table import read_csv
 from hierfl.learning.readers.text import read_lines, read_text
-from hierfl.learning.sources import SOURCES, Source, find
+from hierfl.learning.sources import SOURCES, Source, cache, find
 from hierfl.learning.torch_settings import import_torchvision
 from hierfl.learning.user_code import call_own, is_own, not_built_in
+from hierfl.process.replace_file import move
 
 _KEY = "data.dataset"
 
@@ -34,6 +39,14 @@ _DIGITS = Path("datasets", "data", "digits.csv.gz")
 
 Arrays = tuple[npt.NDArray[np.uint8], npt.NDArray[np.integer]]
 """Images [n, channels, height, width] and their classes, for training or for tests."""
+
+
+_AGAIN = "remove it, then run `hierfl data get`"
+
+_CHUNK = 1 << 20
+
+_LARGE = 1 << 20
+"""The size in bytes from which an uncompressed copy of a compressed file is kept."""
 
 
 def load_named(config: Config, node: Node, targets: Targets) -> Data:
@@ -176,3 +189,75 @@ def _own(name: str, node: Node, root: Path | None) -> Data:
             "Each of them is (inputs, targets) or a map-style Dataset.",
         )
     return Data(*loaded)
+
+
+def read_idx(path: Path) -> npt.NDArray[np.uint8]:
+    """Return the values of an IDX file of unsigned bytes, as of MNIST, plain or with gzip.
+
+    torchvision's reader does not support compressed files, and importing torchvision takes more
+    memory than a device's share of the data.
+
+    Format: two zero bytes, the type (8: unsigned byte), the number of dimensions, each dimension
+    as a big-endian uint32, then the values.
+
+    Raises:
+        DataError: if the file is missing, incomplete or in another format.
+    """
+    try:
+        if path.suffix == ".gz" and path.stat().st_size >= _LARGE:
+            return _mapped(path)
+        return _read(path)
+    except (OSError, EOFError, zlib.error) as error:
+        raise DataError(f"{path}: {error}", _AGAIN) from error
+
+
+def _mapped(path: Path) -> npt.NDArray[np.uint8]:
+    """Return the values of a compressed file, mapped from an uncompressed copy in the cache.
+
+    Decompressing Fashion-MNIST takes half a second and 50 MB in each process; the copy is made only
+    once per machine. If it cannot be written, the compressed file is read.
+    """
+    facts = path.stat()
+    named = f"{path.resolve()} {facts.st_size} {facts.st_mtime_ns}"
+    copy = cache() / "unpacked" / f"{hashlib.sha256(named.encode()).hexdigest()[:16]}.npy"
+    try:
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        with copy.with_suffix(".lock").open("ab") as lock:
+            lock_descriptor(lock.fileno())  # only one process makes the copy
+            if not copy.exists():
+                part = copy.with_suffix(".part")
+                with part.open("wb") as file:
+                    np.save(file, _read(path))
+                    file.flush()
+                    os.fsync(file.fileno())  # a power failure cannot leave an incomplete copy
+                move(part, copy)
+        mapped: npt.NDArray[np.uint8] = np.load(copy, mmap_mode="c", allow_pickle=False)
+    except (OSError, ValueError, EOFError):  # no cache, or a damaged copy
+        return _read(path)
+    return mapped
+
+
+def _read(path: Path) -> npt.NDArray[np.uint8]:
+    with gzip.open(path) if path.suffix == ".gz" else open(path, "rb") as file:
+        return _parse(cast(IO[bytes], file), path)
+
+
+def _parse(file: IO[bytes], path: Path) -> npt.NDArray[np.uint8]:
+    magic = file.read(4)
+    if len(magic) < 4 or magic[:3] != b"\0\0\x08" or magic[3] not in (1, 2, 3, 4):
+        raise DataError(f"{path}: not an IDX file of bytes (it begins with {magic.hex() or '-'})")
+    shape = np.frombuffer(file.read(4 * magic[3]), ">u4")
+    if shape.size < magic[3]:
+        raise DataError(f"{path}: incomplete header", _AGAIN)
+    size = int(shape.prod(dtype=np.uint64))
+    if size > 1 << 32:
+        raise DataError(f"{path}: its header states a size of {size} bytes")
+    values = np.empty(size, np.uint8)
+    filled = 0
+    while block := file.read(min(_CHUNK, size - filled)):
+        values[filled : filled + len(block)] = np.frombuffer(block, np.uint8)
+        filled += len(block)
+    if filled < size or file.read(1):
+        found = f"{filled} bytes" if filled < size else "more"
+        raise DataError(f"{path}: {size} bytes expected, {found} found", _AGAIN)
+    return values.reshape(tuple(int(n) for n in shape))

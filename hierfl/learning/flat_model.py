@@ -39,7 +39,6 @@ MAX_INTEGER = 1 << 24
 _taken: WeakValueDictionary[int, torch.Tensor | nn.Module] = WeakValueDictionary()
 """What only one model can have, by `id`, of all models in this process; see `_take`."""
 
-
 LONGEST = 40
 """Characters of an option's values; of longer ones there is a hash."""
 

@@ -41,7 +41,6 @@ from hierfl.runs.results import no_run
 FACTS = "facts.json"
 """A file of the run folder: the facts about all nodes' data."""
 
-
 BATCH = 64
 
 

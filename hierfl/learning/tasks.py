@@ -27,12 +27,10 @@ from hierfl.protocol.facts import Facts
 
 Sums = Mapping[str, torch.Tensor]
 
-
 KEY = "task"
 
 MAX_TOKEN = 1 << 24
 """The largest token: the model has an output for each token."""
-
 
 _ROUNDED = 1e-13
 """The relative size of a variation that is a rounding error."""

@@ -30,7 +30,6 @@ _NOT_THE_USERS = sys.stdlib_module_names | {
     "safetensors", "sklearn",
 }  # fmt: skip
 
-
 POLL_S, TOLD_AFTER = 0.1, 100
 """Seconds between two looks at a lock, and the looks until it is said for what a process waits."""
 

@@ -12,11 +12,10 @@ import numpy as np
 import pytest
 import torch
 
-import hierfl.learning.idx
+import hierfl.learning.datasets
 from hierfl.config import load_config
 from hierfl.errors import ConfigError, DataError
-from hierfl.learning.datasets import load_dataset
-from hierfl.learning.idx import read_idx
+from hierfl.learning.datasets import load_dataset, read_idx
 from hierfl.learning.loaded import Loaded, known, load_data, prepared
 from hierfl.learning.samples import Batch
 from hierfl.learning.sources import IDX_STEMS
@@ -132,13 +131,13 @@ def test_a_large_compressed_file_is_unpacked_once(
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     file, parsed = tmp_path / "images.gz", []
     written = pixels(file, 1)
-    parse = hierfl.learning.idx._parse
+    parse = hierfl.learning.datasets._parse
 
     def counted(data: IO[bytes], name: Path) -> np.ndarray:
         parsed.append(name)
         return parse(data, name)
 
-    monkeypatch.setattr(hierfl.learning.idx, "_parse", counted)
+    monkeypatch.setattr(hierfl.learning.datasets, "_parse", counted)
     first = read_idx(file)
     assert np.array_equal(first, written)
     first[:] = 0  # the copy is shared: what one process writes stays its own
@@ -182,7 +181,7 @@ def test_idx_sets_do_not_import_torchvision(
     code = """
 import sys
 from pathlib import Path
-import hierfl.learning.idx
+import hierfl.learning.datasets
 from hierfl.config import load_config
 from hierfl.learning.datasets import load_dataset
 load_dataset("mnist", Path(sys.argv[1]))
