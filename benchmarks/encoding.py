@@ -38,7 +38,7 @@ def main() -> None:
 
     report("loading", lambda: load_encoder(sys.argv[1]), 1)
     encoder = load_encoder(sys.argv[1])
-    if encoder.network.takes == "texts":
+    if encoder.takes == "texts":
         report("a text of 30 words", lambda: encoder("the pump is loud again today " * 5), 20)
         return
     spec = find_spec("sklearn")

@@ -1,6 +1,6 @@
 """The network of `data.encoder`, which turns a sample into a vector, and is not trained.
 
-`vectors` applies it to data; `pretrained` loads those that others have published.
+`vectors` applies it to data; `pretrained` has its class, and loads those of others.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -16,72 +16,13 @@ from torch import nn
 from torch.utils.data import default_collate
 
 from hierfl.config.digest import LENGTH
-from hierfl.errors import ConfigError, DataError
+from hierfl.errors import ConfigError
 from hierfl.learning.flat_model import bytes_of
-from hierfl.learning.pretrained import KEY, Network, folder_of, hash_of, load_network, local
+from hierfl.learning.pretrained import KEY, Encoder, folder_of, hash_of, load_network, local, unit
 from hierfl.learning.samples import drawing
 from hierfl.learning.torch_settings import declare_operators
-from hierfl.learning.user_code import call_own, guard, is_own, load_own, one_goes_first
+from hierfl.learning.user_code import call_own, is_own, load_own, one_goes_first
 from hierfl.protocol.facts import Facts
-
-
-@dataclass(frozen=True)
-class Encoder:
-    """A network that is ready to be applied.
-
-    Attributes:
-        name: the value of `data.encoder`.
-        network: the network, in evaluation mode.
-        weights: a hash of its files; of the user's own, of its parameters and buffers.
-    """
-
-    name: str
-    network: Network
-    weights: str
-
-    def __call__(self, one: torch.Tensor | str) -> torch.Tensor:
-        """Return the vector of an input, float32 [f], with the length 1.
-
-        Each is encoded alone: its bits then do not depend on the others of a batch, and only one
-        photo is in memory.
-
-        Raises:
-            UserCodeError: if the user's own encoder fails.
-            DataError: if the input is of another kind than the network takes, or has no vector.
-        """
-        takes, is_text = self.network.takes, isinstance(one, str)
-        if takes is not None and is_text != (takes == "texts"):
-            raise DataError(
-                f"{KEY}: {self.name} is for {'pictures, not texts' if is_text else 'texts'}",
-                "For texts there is sentence-transformers/all-MiniLM-L6-v2, for pictures "
-                "timm/resnet18.a1_in1k.",
-            )
-        with torch.no_grad(), guard(KEY):
-            vectors = self.network.module(self.network.prepare(one))
-        if not isinstance(vectors, torch.Tensor) or vectors.ndim < 2 or len(vectors) != 1:
-            what = getattr(vectors, "shape", type(vectors).__name__)
-            raise DataError(f"{KEY}: {self.name} must return [1, f] for a batch of one, not {what}")
-        return unit(vectors)[0]
-
-    def check(self, facts: Facts) -> Encoder:
-        """Return the encoder, if a model with these facts has learnt from its vectors.
-
-        Raises:
-            ConfigError: if not.
-        """
-        if facts.encoding is not None and facts.encoding.weights != self.weights:
-            raise ConfigError(
-                KEY,
-                f"{self.name} has the weights {self.weights} here, but the model has learnt from "
-                f"{facts.encoding.weights}",
-                "Where it was trained, `hierfl export --with-encoder` writes a folder with both.",
-            )
-        return self
-
-
-def unit(vectors: torch.Tensor) -> torch.Tensor:
-    """Return the outputs of a network [k, ...] as vectors with the length 1, float32 [k, f]."""
-    return nn.functional.normalize(vectors.flatten(1).float(), dim=1)
 
 
 def load_encoder(name: str) -> Encoder:
@@ -109,13 +50,13 @@ def _load(name: str, meant: object) -> Encoder:
             network = load_network(folder := folder_of(name))
             weights = hash_of(folder)
     network.module.requires_grad_(False).eval()
-    return Encoder(name, network, weights[:LENGTH])
+    return replace(network, name=name, weights=weights[:LENGTH])
 
 
-def _own(name: str) -> Network:
+def _own(name: str) -> Encoder:
     match call_own(name, KEY):
         case nn.Module() as module, prepare if callable(prepare):
-            return Network(module, lambda one: default_collate([prepare(one)]))
+            return Encoder(module, lambda one: default_collate([prepare(one)]))
     raise ConfigError(KEY, f"{name} must return a module and what prepares a sample for it")
 
 
@@ -155,19 +96,19 @@ class WithEncoder(nn.Module):
     def __init__(self, encoder: Encoder, module: nn.Module, facts: Facts) -> None:
         super().__init__()
         assert facts.encoding is not None
-        network = encoder.check(facts).network
-        self.encoder, self.module = network.module, module
+        encoder.check(facts)
+        self.encoder, self.module = encoder.module, module
         self.framing: nn.Module = nn.Identity()
         batch: Any
-        if network.framing is not None and (picture := _framed_alike(network)) is not None:
-            self.framing, batch, axes = network.framing, picture[None], {2: "height", 3: "width"}
+        if encoder.framing is not None and (picture := _framed_alike(encoder)) is not None:
+            self.framing, batch, axes = encoder.framing, picture[None], {2: "height", 3: "width"}
             what = "pictures of any size, bytes [n, 3, height, width]"
         elif facts.input_kind == "texts":
-            batch, axes = network.prepare("a few words"), {1: "tokens"} if network.takes else {}
+            batch, axes = encoder.prepare("a few words"), {1: "tokens"} if encoder.takes else {}
             what = f"texts as the tokenizer of {encoder.name} prepares them"
         else:
             dtype = getattr(torch, facts.encoding.dtype)
-            batch, axes = network.prepare(torch.zeros(facts.encoding.shape, dtype=dtype)), {}
+            batch, axes = encoder.prepare(torch.zeros(facts.encoding.shape, dtype=dtype)), {}
             what = f"samples as {encoder.name} prepares them"
         self._keys: list[str] = [*batch] if isinstance(batch, Mapping) else []
         parts = batch if self._keys else {"input": batch}
@@ -196,15 +137,15 @@ class WithEncoder(nn.Module):
         return self.module(joined[:, self._order] if self._order else joined)
 
 
-def _framed_alike(network: Network) -> torch.Tensor | None:
+def _framed_alike(encoder: Encoder) -> torch.Tensor | None:
     """Return a picture if `framing` does to it what `prepare` does; some networks do more."""
-    assert network.framing is not None
+    assert encoder.framing is not None
     rows, columns = torch.arange(300.0)[:, None], torch.arange(420.0)
     waves = [(rows / (20 + 5 * i)).sin() * (columns / (30 - 5 * i)).cos() for i in range(3)]
     picture = (torch.stack(waves) * 120 + 128).byte()
-    expected = network.prepare(picture)
+    expected = encoder.prepare(picture)
     try:
-        found = network.framing(picture[None])
+        found = encoder.framing(picture[None])
     except (RuntimeError, ValueError, IndexError):  # such as another interpolation
         return None
     is_alike = found.shape == expected.shape and (found - expected).std() < expected.std() / 50

@@ -331,7 +331,7 @@ def _takes(config: Config) -> InputKind | None:
     It is None for the user's own encoders, models and tasks, which get what the data have.
     """
     if config.data.encoder is not None:
-        return load_encoder(config.data.encoder).network.takes
+        return load_encoder(config.data.encoder).takes
     if is_own(config.task) or is_own(name := name_of(config.model)):
         return None
     return "tokens" if config.task == "next-token" else TAKES.get(name)

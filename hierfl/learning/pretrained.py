@@ -22,9 +22,9 @@ from torch import nn
 from hierfl.errors import ConfigError, DataError, pip_install
 from hierfl.learning.pictures import pixels
 from hierfl.learning.sources import writable_cache
-from hierfl.learning.user_code import without_reports
+from hierfl.learning.user_code import guard, without_reports
 from hierfl.loader import folders
-from hierfl.protocol.facts import InputKind
+from hierfl.protocol.facts import Facts, InputKind
 
 KEY = "data.encoder"
 
@@ -36,7 +36,7 @@ OF_OTHERS = [".*", "coreml/*", "onnx/*", "openvino/*"]
 
 
 @dataclass(frozen=True)
-class Network:
+class Encoder:
     """A network that makes vectors.
 
     Attributes:
@@ -44,12 +44,60 @@ class Network:
         prepare: converts one input, as the data have it, to a batch of one.
         takes: the kind of the inputs; None: any.
         framing: does to a batch of pictures what `prepare` does, as a module; None: there is none.
+        name: the value of `data.encoder`.
+        weights: a hash of its files; of the user's own, of its parameters and buffers.
     """
 
     module: nn.Module
     prepare: Callable[[Any], Any]
     takes: InputKind | None = None
     framing: nn.Module | None = None
+    name: str = ""
+    weights: str = ""
+
+    def __call__(self, one: torch.Tensor | str) -> torch.Tensor:
+        """Return the vector of an input, float32 [f], with the length 1.
+
+        Each is encoded alone: its bits then do not depend on the others of a batch, and only one
+        photo is in memory.
+
+        Raises:
+            UserCodeError: if the user's own encoder fails.
+            DataError: if the input is of another kind than the network takes, or has no vector.
+        """
+        takes, is_text = self.takes, isinstance(one, str)
+        if takes is not None and is_text != (takes == "texts"):
+            raise DataError(
+                f"{KEY}: {self.name} is for {'pictures, not texts' if is_text else 'texts'}",
+                "For texts there is sentence-transformers/all-MiniLM-L6-v2, for pictures "
+                "timm/resnet18.a1_in1k.",
+            )
+        with torch.no_grad(), guard(KEY):
+            vectors = self.module(self.prepare(one))
+        if not isinstance(vectors, torch.Tensor) or vectors.ndim < 2 or len(vectors) != 1:
+            what = getattr(vectors, "shape", type(vectors).__name__)
+            raise DataError(f"{KEY}: {self.name} must return [1, f] for a batch of one, not {what}")
+        return unit(vectors)[0]
+
+    def check(self, facts: Facts) -> Encoder:
+        """Return the encoder, if a model with these facts has learnt from its vectors.
+
+        Raises:
+            ConfigError: if not.
+        """
+        if facts.encoding is not None and facts.encoding.weights != self.weights:
+            raise ConfigError(
+                KEY,
+                f"{self.name} has the weights {self.weights} here, but the model has learnt from "
+                f"{facts.encoding.weights}",
+                "Where it was trained, `hierfl export --with-encoder` writes a folder with both.",
+            )
+        return self
+
+
+def unit(vectors: torch.Tensor) -> torch.Tensor:
+    """Return the outputs of a network [k, ...] as vectors with the length 1, float32 [k, f]."""
+    return nn.functional.normalize(vectors.flatten(1).float(), dim=1)
 
 
 def local(name: str) -> Path | None:
@@ -107,7 +155,7 @@ def hash_of(folder: Path) -> str:
     return found.hexdigest()
 
 
-def load_network(folder: Path) -> Network:
+def load_network(folder: Path) -> Encoder:
     """Load the network in a folder.
 
     Raises:
@@ -153,7 +201,7 @@ class _Sentences(nn.Module):
         return vectors
 
 
-def _of_texts(folder: Path) -> Network:
+def _of_texts(folder: Path) -> Encoder:
     from sentence_transformers import SentenceTransformer
 
     with without_reports():
@@ -165,7 +213,7 @@ def _of_texts(folder: Path) -> Network:
         return {key: tokens[key] for key in ("input_ids", "attention_mask")}
 
     prepare("")  # networks of other things fail here
-    return Network(_Sentences(model), prepare, "texts")
+    return Encoder(_Sentences(model), prepare, "texts")
 
 
 # -- pictures --------------------------------------------------------------------------------------
@@ -210,7 +258,7 @@ class Framing(nn.Module):
         return (values.round().clamp(0, 255) - self.mean) / self.std
 
 
-def _of_timm(folder: Path) -> Network:
+def _of_timm(folder: Path) -> Encoder:
     import timm
 
     module = timm.create_model(f"local-dir:{folder}", pretrained=True, num_classes=0)
@@ -221,7 +269,7 @@ def _of_timm(folder: Path) -> Network:
     resized = size if keys["crop_mode"] == "squash" else size[0]
     framing = Framing(resized, crop, keys["interpolation"], keys["mean"], keys["std"], to_even=True)
     mode = "L" if channels == 1 else "RGB"
-    return Network(module, lambda one: transform(_image(one, mode))[None], "pixels", framing)
+    return Encoder(module, lambda one: transform(_image(one, mode))[None], "pixels", framing)
 
 
 class _Pooled(nn.Module):
@@ -237,7 +285,7 @@ class _Pooled(nn.Module):
         return found["last_hidden_state"][:, 0] if pooled is None else pooled
 
 
-def _of_pictures(folder: Path) -> Network:
+def _of_pictures(folder: Path) -> Encoder:
     from transformers import AutoImageProcessor, AutoModel
 
     with without_reports():
@@ -258,7 +306,7 @@ def _of_pictures(folder: Path) -> Network:
         size = int(size / (keys.get("crop_pct") or 1))
     mode = "bicubic" if keys["resample"] == 3 else "bilinear"  # PIL's number
     framing = Framing(size, crop, mode, keys["image_mean"], keys["image_std"])
-    return Network(module, prepare, "pixels", framing)
+    return Encoder(module, prepare, "pixels", framing)
 
 
 def _image(inputs: torch.Tensor, mode: str) -> Any:

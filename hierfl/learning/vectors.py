@@ -23,9 +23,9 @@ from rich.progress import track
 from hierfl.config import Config
 from hierfl.config.own_code import code_of
 from hierfl.errors import DataError
-from hierfl.learning.encoder import Encoder, load_encoder
+from hierfl.learning.encoder import load_encoder
 from hierfl.learning.flat_model import bytes_of, dtype_name, options_of
-from hierfl.learning.pretrained import KEY
+from hierfl.learning.pretrained import KEY, Encoder
 from hierfl.learning.readers.images import Folder
 from hierfl.learning.samples import Read, Samples, Table, Texts, drawing
 from hierfl.learning.sources import writable_cache
@@ -148,7 +148,7 @@ def _file(config: Config, encoder: Encoder) -> Path | None:
         return None  # the code of a notebook is in no file
     about: list[Any] = [encoder.weights]
     if is_own(encoder.name):
-        about += [encoder.name, code_of(config, key=KEY), options_of(encoder.network.module)]
+        about += [encoder.name, code_of(config, key=KEY), options_of(encoder.module)]
     return cache / "vectors" / f"{_hash(repr(about)).hex()[:16]}.sqlite"
 
 
