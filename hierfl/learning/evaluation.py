@@ -72,8 +72,7 @@ def metric_sums(
         keyed(0, model.device),
         guard("the metrics"),
     ):
-        for start in range(0, len(samples), size):
-            batch = samples.batch(slice(start, min(start + size, len(samples))))
+        for batch in samples.chunks(size):
             for name, value in _batch_sums(task, model, moved(batch, model.device)).items():
                 part = _summand(name, value)
                 if name in total and total[name].shape != part.shape:

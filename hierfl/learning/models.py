@@ -52,7 +52,7 @@ def build_model(spec: Spec, form: Form, facts: Facts, seed: int) -> nn.Module:
     with drawing(seed % 2**63, user_code=True):
         if is_own(name):
             offered = {"shape": form.shape, "classes": form.classes, "outputs": form.outputs}
-            module = _own(name, options, {**offered, "facts": facts, "seed": seed})
+            module = _own(name, options, {**offered, "facts": facts, "seed": seed}, seed)
         else:
             module = _built_in(name, options, form)
         if not isinstance(module, nn.Module):
@@ -110,33 +110,22 @@ def evaluating(module: nn.Module) -> Iterator[None]:
                 part.train(mode)
 
 
-def _own(name: str, options: dict[str, Any], offered: dict[str, Any]) -> Any:
+def _own(name: str, options: dict[str, Any], offered: dict[str, Any], seed: int) -> Any:
     """Call the user's function with its options and what is offered to all.
 
     One with `**kwargs`, as in many packages of models, may pass them on to others that take fewer.
     It is called again without each one that is unexpected there.
     """
-    given = {**offered, **options}
     try:
-        return call_own(name, KEY, **given)
+        return call_own(name, KEY, **(offered | options))
     except HierflError as error:
-        failed = error
-    while (surplus := _unexpected(failed)) in offered.keys() - options.keys() and surplus in given:
-        if not takes_any(load_own(name, KEY)):
-            break
-        del given[surplus]
-        try:
-            with drawing(offered["seed"] % 2**63, user_code=True):
-                return call_own(name, KEY, **given)
-        except HierflError as error:
-            failed = error
-    raise failed
-
-
-def _unexpected(error: HierflError) -> str | None:
-    """Return the name of the argument that a function did not expect, if this was the error."""
-    found = re.search(r"unexpected keyword argument '(\w+)'", str(error.__cause__))
-    return found[1] if found and isinstance(error.__cause__, TypeError) else None
+        found = re.search(r"unexpected keyword argument '(\w+)'", str(error.__cause__))
+        surplus = found[1] if found and isinstance(error.__cause__, TypeError) else None
+        if surplus not in offered or surplus in options or not takes_any(load_own(name, KEY)):
+            raise
+    fewer = {key: value for key, value in offered.items() if key != surplus}
+    with drawing(seed % 2**63, user_code=True):
+        return _own(name, options, fewer, seed)
 
 
 def _built_in(name: str, options: dict[str, Any], form: Form) -> nn.Module:

@@ -16,10 +16,10 @@ import torch
 from torch.utils import _pytree as pytree
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
-from hierfl.errors import DataError, HierflError
+from hierfl.errors import DataError
 from hierfl.learning.pictures import without_images
 from hierfl.learning.tables import spread
-from hierfl.learning.user_code import failure, guard
+from hierfl.learning.user_code import guard
 from hierfl.protocol.facts import Encoding
 
 Batch = Any
@@ -60,10 +60,10 @@ class Samples(ABC):
         """Return the name of a sample in error messages."""
         return f"sample {index}"
 
-    def chunks(self) -> Iterator[Batch]:
-        """Yield all samples in order, in batches of `CHUNK`."""
-        for start in range(0, len(self), CHUNK):
-            yield self.batch(slice(start, min(start + CHUNK, len(self))))
+    def chunks(self, size: int = CHUNK) -> Iterator[Batch]:
+        """Yield all samples in order, in batches of a size."""
+        for start in range(0, len(self), size):
+            yield self.batch(slice(start, min(start + size, len(self))))
 
 
 class Tensors(Samples):
@@ -292,10 +292,9 @@ class Read(Samples):
             try:
                 for number in numbers:
                     items.append(self.dataset[number])
-            except (HierflError, KeyboardInterrupt):
-                raise
-            except BaseException as error:
-                raise failure(error, f"sample {number} of {self.name}") or error from None
+            except BaseException:  # a guard for each sample would slow down every step
+                with guard(f"sample {number} of {self.name}"):
+                    raise
         return pytree.tree_map_only(torch.Tensor, narrow, _collated(items))
 
     def take(self, indices: torch.Tensor) -> Read:

@@ -65,9 +65,8 @@ def facts_for(config: Config) -> tuple[Task, Facts]:
     task = make_task(config)
     if is_built_in(config):
         return task, FORMS[str(config.data.dataset)]
-    if not config.data.is_own:
-        return task, known(load_data(config))
-    return task, merge({name: known(load_data(config, name)) for name in devices_here(config)})
+    names = devices_here(config) if config.data.is_own else [CLOUD]
+    return task, merge({name: known(load_data(config, name)) for name in names})
 
 
 def model_for(config: Config, task: Task, facts: Facts) -> FlatModel:

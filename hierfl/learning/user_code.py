@@ -127,10 +127,10 @@ def guard(what: str) -> Iterator[None]:
     except (HierflError, KeyboardInterrupt, GeneratorExit):
         raise
     except BaseException as error:  # also SystemExit, which would end a node without a message
-        failed = failure(error, what)
-        if failed is None:
+        if (place := place_of(error)) is None:
             raise
-        raise failed from error
+        message = "".join(traceback.format_exception_only(error)).strip()
+        raise UserCodeError(f"{what} failed:\n{place}\n  {message}") from error
 
 
 @contextmanager
@@ -160,15 +160,6 @@ def without_reports() -> Iterator[None]:
         logging.set_verbosity(level)
         if has_bars:
             logging.enable_progress_bar()
-
-
-def failure(error: BaseException, what: str) -> UserCodeError | None:
-    """Return the error for an exception of the user's code; None if it did not pass through it."""
-    place = place_of(error)
-    if place is None:
-        return None
-    message = "".join(traceback.format_exception_only(error)).strip()
-    return UserCodeError(f"{what} failed:\n{place}\n  {message}")
 
 
 def place_of(error: BaseException) -> str | None:
