@@ -20,9 +20,7 @@ import secrets
 import shutil
 import tempfile
 import time
-import tomllib
 from collections.abc import Mapping
-from contextlib import ExitStack
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any, Self
@@ -36,8 +34,8 @@ from hierfl.config import CLOUD
 from hierfl.deploy.flower.app import FAILED, errors_printed
 from hierfl.deploy.flower.invitation import Node
 from hierfl.deploy.flower.node_dispatcher import gather
-from hierfl.deploy.flower.polling.relay import Relay, RunMonitor, ask, is_open, place
-from hierfl.deploy.flower.submission import own_superlink, project, start_run
+from hierfl.deploy.flower.polling.relay import RunMonitor, ask, is_open, listening, place
+from hierfl.deploy.flower.submission import own_superlink, project, read_project, start_run
 from hierfl.deploy.stock_app.app import load_part, modules
 from hierfl.deploy.stock_app.edge_app import EdgeApp
 from hierfl.deploy.stock_app.strategies import cluster_strategy, refuse_named
@@ -91,13 +89,12 @@ class Tier:
 
     def write(self, folder: Path, cluster: Cluster) -> None:
         """Change a copy of the app into the app that an edge submits to its own SuperLink."""
-        file = folder / "pyproject.toml"
-        project = tomllib.loads(file.read_text(encoding="utf-8"))
+        project = read_project(folder)
         clientapp = CLIENT if cluster.is_region else self.clientapp
         components = {"serverapp": SERVER, "clientapp": clientapp}
         project["tool"]["flwr"]["app"]["components"] = components
         project["tool"]["hierfl"]["edge"] = asdict(cluster)
-        file.write_text(tomli_w.dumps(project), encoding="utf-8")
+        (folder / "pyproject.toml").write_text(tomli_w.dumps(project), encoding="utf-8")
 
 
 @dataclass(frozen=True)
@@ -129,8 +126,7 @@ class Cluster:
 
 
 def _table(folder: Path) -> Mapping[str, Any]:
-    project = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
-    table = project.get("tool", {}).get("hierfl")
+    table = read_project(folder).get("tool", {}).get("hierfl")
     if not isinstance(table, dict):
         raise ConfigError(
             str(folder / "pyproject.toml"),
@@ -192,7 +188,7 @@ def _pass_on(message: Message, context: Context, folder: Path, tier: Tier) -> Me
         run = _start(node, context, folder, tier, token)
         context.state[STATE] = ConfigRecord({"token": token})
         _await(place(token, node.name), own_superlink(node), run)
-    reply = message_from_bytes(ask(place(token, node.name), message_to_bytes(message), 0.0))
+    reply = message_from_bytes(ask(place(token, node.name), message_to_bytes(message)))
     if reply.has_error():
         return Message(Error(reply.error.code, reply.error.reason), reply_to=message)
     return Message(reply.content, reply_to=message)
@@ -226,31 +222,25 @@ def _await(socket: Path, superlink: str, run: int) -> None:
         RunFailed: if it has ended, or does not answer in time.
     """
     status, deadline = run_status(superlink, run), time.monotonic() + WAIT_S
-    asks = time.monotonic() + ASK_S
-    while not is_open(socket):
-        now = time.monotonic()
-        if now > asks:
-            asks, found = now + ASK_S, status()
-            if found is not None and found.status == "finished":
-                raise RunFailed(
-                    f"run {run} at the SuperLink {superlink} has {found.sub_status}: "
-                    f"{shortened(found.details)}",
-                    f"On the edge's machine, `flwr log {run} {superlink}` shows its log.",
-                )
-        if now > deadline:
-            raise RunFailed(f"run {run} at the SuperLink {superlink} does not answer after "
-                            f"{WAIT_S:.0f} s")  # fmt: skip
-        time.sleep(LOOK_S)
+    which = f"run {run} at the SuperLink {superlink}"
+    while not is_open(socket, ASK_S):
+        if (found := status()) is not None and found.status == "finished":
+            raise RunFailed(
+                f"{which} has {found.sub_status}: {shortened(found.details)}",
+                f"On the edge's machine, `flwr log {run} {superlink}` shows its log.",
+            )
+        if time.monotonic() > deadline:
+            raise RunFailed(f"{which} does not answer after {WAIT_S:.0f} s")
 
 
 @server.main()
 def main(grid: Grid, context: Context) -> None:
     """Run an edge's strategy on its devices for each message of the cloud."""
-    with errors_printed(), ExitStack() as stack:
+    with errors_printed():
         folder = project()
         tier, cluster = Tier.read(folder), Cluster.read(folder)
         above = RunMonitor(int(cluster.upstream), cluster.parent)
-        gather(grid, cluster.children, WAIT_S, "children", above.over)
+        gather(grid, cluster.node, cluster.children, WAIT_S, above.over)
         app = EdgeApp(
             cluster.node,
             grid,
@@ -262,11 +252,10 @@ def main(grid: Grid, context: Context) -> None:
         )
         responder = Responder(app, Context(RUN_ID, 0, {}, RecordDict(), {}))
 
+        @above.heard_of()
         def answer(data: bytes) -> bytes:
-            with above.heard_of():
-                reply = responder.answer_message(message_from_bytes(data))
-                return message_to_bytes(to_message(reply))
+            return message_to_bytes(to_message(responder.answer_message(message_from_bytes(data))))
 
-        stack.enter_context(Relay(place(cluster.token, cluster.node), answer))
-        while not above.over():
-            time.sleep(LOOK_S)
+        with listening(place(cluster.token, cluster.node), answer):
+            while not above.over():
+                time.sleep(LOOK_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -134,16 +135,7 @@ def write_app(home: Path) -> Path:
     folder = home / "app"
     folder.mkdir(exist_ok=True)
     ours = (SOURCE / "pyproject.toml").read_text(encoding="utf-8")
-    text = PROJECT + "".join(_sections(ours))
+    sections = re.split(r"^(?=\[)", ours, flags=re.MULTILINE)  # as texts, with their comments
+    text = PROJECT + "".join(one for one in sections if one.startswith("[tool.flwr."))
     (folder / "pyproject.toml").write_text(text, encoding="utf-8")
     return folder
-
-
-def _sections(project: str) -> Iterator[str]:
-    """Yield the lines of the sections that belong to Flower."""
-    is_flower = False
-    for line in project.splitlines(keepends=True):
-        if line.startswith("["):
-            is_flower = line.startswith("[tool.flwr.")
-        if is_flower:
-            yield line

@@ -92,16 +92,15 @@ class NodeDispatcher:
         Raises:
             RunFailed: if nodes are missing or fail.
         """
-        wait = self.invitation.wait
-        what = "edges" if self.invitation.parent == CLOUD else "children"
-        attached = gather(self._grid, least, wait, what)
+        parent, wait = self.invitation.parent, self.invitation.wait
+        attached = len(gather(self._grid, parent, least, wait))
         rendezvous = Rendezvous(address, self.invitation.token, attached, identity)
         self._rendezvous = rendezvous.__enter__()
         self.invite(rendezvous.address)
         if (entries := rendezvous.wait(lambda: self.awaited(least), wait)) is None:
             here = rendezvous.names()
             raise RunFailed(
-                f"{len(here)} of {self.awaited(least)} {what} joined within {wait:g} s: "
+                f"{len(here)} of {self.awaited(least)} {_kind(parent)} joined within {wait:g} s: "
                 f"{', '.join(here) or 'none'}",
                 "The logs of their SuperNodes say what they are waiting for; an edge may wait for "
                 "its own SuperLink, its devices, or its parent's link-address.",
@@ -179,18 +178,16 @@ class NodeDispatcher:
         for (node_id, since), reply in self._asked.replies():
             if time.monotonic() - since > AT_ONCE_S:
                 self._failures.pop(node_id, None)
-            if isinstance(reply, str):
-                self._again(node_id, reply)
-
-    def _again(self, node_id: int, reason: str) -> None:
-        self._failures[node_id] += 1
-        log.warning("node %d has failed: %s", node_id, reason)
-        if self._failures[node_id] < MOST_FAILURES:
-            return
-        if self._is_open:
-            self._dropped.add(node_id)
-        else:
-            self._give_up(reason)
+            if not isinstance(reply, str):
+                continue
+            self._failures[node_id] += 1
+            log.warning("node %d has failed: %s", node_id, reply)
+            if self._failures[node_id] < MOST_FAILURES:
+                continue
+            if self._is_open:
+                self._dropped.add(node_id)
+            else:
+                self._give_up(reply)
 
     def _give_up(self, reason: str) -> None:
         log.error("%s", reason)
@@ -253,22 +250,27 @@ def nodes(grid: Grid) -> dict[int, str]:
 
 
 def gather(
-    grid: Grid, number: int, timeout: float, what: str, look: Callable[[], object] = bool
-) -> int:
-    """Wait until `number` nodes are attached; return how many are.
+    grid: Grid, parent: str, number: int, timeout: float, look: Callable[[], object] = bool
+) -> dict[int, str]:
+    """Wait until `number` nodes are attached to a parent's SuperLink; return its `nodes`.
 
     `look` is called repeatedly while waiting; its exceptions are propagated.
 
     Raises:
         RunFailed: after `timeout` seconds.
     """
-    deadline = time.monotonic() + timeout
-    while (here := len(nodes(grid))) < number:
+    deadline, what = time.monotonic() + timeout, _kind(parent)
+    while len(here := nodes(grid)) < number:
         look()
         if time.monotonic() > deadline:
             raise RunFailed(
-                f"{here} of {number} {what} are attached to this SuperLink after {timeout:g} s",
+                f"{len(here)} of {number} {what} are attached to this SuperLink after "
+                f"{timeout:g} s",
                 f"Check that the SuperNodes of all {what} are running and use this SuperLink.",
             )
         time.sleep(EVERY_S)
     return here
+
+
+def _kind(parent: str) -> str:
+    return "edges" if parent == CLOUD else "children"

@@ -63,15 +63,16 @@ def project() -> Path:
     Raises:
         ConfigError: if there is none.
     """
-    for file in (Path(entry) / "pyproject.toml" for entry in sys.path):
-        tools = (
-            tomllib.loads(file.read_text(encoding="utf-8")).get("tool", {})
-            if file.is_file()
-            else {}
-        )
-        if "app" in tools.get("flwr", {}):
-            return file.parent
+    for folder in map(Path, sys.path):
+        is_project = (folder / "pyproject.toml").is_file()
+        if is_project and "app" in read_project(folder).get("tool", {}).get("flwr", {}):
+            return folder
     raise ConfigError("", "no folder on the path has a pyproject.toml with [tool.flwr.app]")
+
+
+def read_project(folder: Path) -> dict[str, Any]:
+    """Return the content of a folder's pyproject.toml."""
+    return tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
 
 
 def own_superlink(node: Node) -> str:

@@ -435,7 +435,7 @@ class PollingTree(Tree):
         self._often = patch.object(polling, "EVERY_S", 0.005)
         self._often.start()
         flower = cast(Grid, cast(Any, self._flower))
-        self.grid: polling.Tunnel = polling.Tunnel(flower, self._ids, quorum, "", "run")
+        self.grid: polling.Tunnel = polling.Tunnel(flower, self._ids, quorum, pb.Tunnelled())
         self.grid.__enter__()
 
     def hold(self, name: str) -> None:

@@ -58,19 +58,6 @@ def to_reply(frame: WireFrame) -> bytes:
     return pb.Tunnelled(frame=frame.data, payloads=frame.payloads).SerializeToString()
 
 
-def from_reply(data: bytes) -> WireFrame:
-    """Undo `to_reply`.
-
-    Raises:
-        LinkError: if the bytes are no `Tunnelled`.
-    """
-    try:
-        reply = pb.Tunnelled.FromString(data)
-    except Exception as error:  # protobuf's DecodeError has no common public base
-        raise LinkError(f"{len(data)} bytes that are not a reply") from error
-    return WireFrame(reply.frame, reply.payloads)
-
-
 class Tunnel(CallerGrid):
     """A grid that reaches a parent's children through Flower's grid, in a thread of its own.
 
@@ -80,25 +67,15 @@ class Tunnel(CallerGrid):
         grid: Flower's grid; only this object's thread uses it.
         children: name -> Flower's node id, in the topology's order.
         quorum: see `Roster`.
-        config: the federation's configuration, YAML.
-        run: the run's identifier.
-        token: the run's secret.
-        facts: the summary of all nodes' data, where each device has its own.
+        common: what each request says: configuration, run, token and facts.
     """
 
     def __init__(
-        self,
-        grid: Grid,
-        children: Mapping[str, int],
-        quorum: float,
-        config: str,
-        run: str,
-        token: str = "",
-        facts: bytes = b"",
+        self, grid: Grid, children: Mapping[str, int], quorum: float, common: pb.Tunnelled
     ) -> None:
         super().__init__(Roster([*children], quorum))
         self._flower_ids = dict(children)
-        self._common = pb.Tunnelled(config=config, run=run, token=token, facts=facts)
+        self._common = common
         self._outbox = deque[tuple[pb.Tunnelled, int]]()  # each with the number of its failures
         self._under_way = Outstanding[tuple[pb.Tunnelled, int]](grid)
         self._over = threading.Event()
@@ -116,18 +93,13 @@ class Tunnel(CallerGrid):
     def goodbye(self) -> None:
         """Tell the children that the run is over; `__exit__` waits until the messages are sent."""
         for name in self.names.values():
-            self._put(name, None)
+            self._put(pb.Tunnelled(name=name, over=True))
 
     def send(self, batch: Batch) -> None:
         for child, _, frame in batch:
-            self._put(child.name, frame)
+            self._put(pb.Tunnelled(name=child.name, frame=frame.data, payloads=frame.payloads))
 
-    def _put(self, name: str, frame: WireFrame | None) -> None:
-        """Send a child a frame, or tell it that the run is over, if there is none."""
-        what = pb.Tunnelled(name=name, over=frame is None)
-        if frame is not None:
-            what.frame = frame.data
-            what.payloads.extend(frame.payloads)
+    def _put(self, what: pb.Tunnelled) -> None:
         what.MergeFrom(self._common)
         self._outbox.append((what, 0))
 
@@ -161,9 +133,11 @@ class Tunnel(CallerGrid):
                 self.protocol_violated(what.name, reply)
             return
         try:
-            self.frame_received(what.name, from_reply(from_content(reply)))
-        except LinkError as error:
-            self.protocol_violated(what.name, f"it sent {error}")
+            answer = pb.Tunnelled.FromString(from_content(reply))
+        except Exception as error:  # protobuf raises several kinds for malformed bytes
+            self.protocol_violated(what.name, f"it sent no reply to a frame: {error}")
+        else:
+            self.frame_received(what.name, WireFrame(answer.frame, answer.payloads))
 
 
 def ask_all(
@@ -174,11 +148,8 @@ def ask_all(
     Raises:
         RunFailed: if a reply is an error, or is missing after `timeout` seconds.
     """
-    deadline, asked, replies = (
-        time.monotonic() + timeout,
-        Outstanding[int](grid),
-        dict[int, bytes](),
-    )
+    deadline, asked = time.monotonic() + timeout, Outstanding[int](grid)
+    replies: dict[int, bytes] = {}
     asked.send([(message.metadata.dst_node_id, message) for message in messages])
     while len(replies) < len(messages):
         look()

@@ -38,18 +38,21 @@ def place(token: str, name: str) -> Path:
     return Path(tempfile.gettempdir()) / f"hierfl-{digest}" / "socket"
 
 
-def is_open(socket: Path) -> bool:
-    """Return whether a process listens at a socket."""
-    with sockets.socket(sockets.AF_UNIX) as probe:
-        try:
+def is_open(socket: Path, patience: float = 0.0) -> bool:
+    """Return whether a process listens at a socket, or begins to within `patience` seconds."""
+    deadline = time.monotonic() + patience
+    while True:
+        with sockets.socket(sockets.AF_UNIX) as probe, suppress(OSError):
             probe.connect(str(socket))
-        except OSError:
+            return True
+        if time.monotonic() >= deadline:
             return False
-    return True
+        time.sleep(0.2)
 
 
-class Relay:
-    """The server in the edge's ServerApp; it handles one request at a time.
+@contextmanager
+def listening(socket: Path, answer: Callable[[bytes], bytes]) -> Iterator[None]:
+    """Answer requests in the edge's ServerApp, one at a time, in another thread.
 
     Args:
         socket: the socket's path; its folder is created with access for this user only, and
@@ -57,49 +60,35 @@ class Relay:
         answer: request -> reply.
     """
 
-    def __init__(self, socket: Path, answer: Callable[[bytes], bytes]) -> None:
-        self._socket = socket
-        socket.parent.mkdir(mode=0o700, exist_ok=True)
+    def reply(request: bytes, context: grpc.ServicerContext) -> bytes:
+        try:
+            return answer(request)
+        except HierflError as error:  # `ask` raises it again
+            context.abort(EXPECTED, str(error))
+            raise
+
+    socket.parent.mkdir(mode=0o700, exist_ok=True)
+    socket.unlink(missing_ok=True)
+    server = grpc.server(ThreadPoolExecutor(1), options=OPTIONS)
+    serve(server, METHOD, grpc.unary_unary_rpc_method_handler(reply))
+    bind(server, f"unix:{socket}", None)
+    server.start()
+    try:
+        yield
+    finally:
+        server.stop(grace=2.0).wait()
         socket.unlink(missing_ok=True)
-        self._server = grpc.server(ThreadPoolExecutor(1), options=OPTIONS)
-
-        def reply(request: bytes, context: grpc.ServicerContext) -> bytes:
-            try:
-                return answer(request)
-            except HierflError as error:  # `ask` raises it again
-                context.abort(EXPECTED, str(error))
-                raise
-
-        handler = grpc.unary_unary_rpc_method_handler(reply)
-        serve(self._server, METHOD, handler)
-        bind(self._server, f"unix:{socket}", None)
-
-    def __enter__(self) -> Relay:
-        self._server.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._server.stop(grace=2.0).wait()
-        self._socket.unlink(missing_ok=True)
         with suppress(OSError):  # a run that took this one's place may have removed it
-            self._socket.parent.rmdir()
+            socket.parent.rmdir()
 
 
-def ask(socket: Path, request: bytes, patience: float) -> bytes:
-    """Send a request to the edge's ServerApp; return the reply.
-
-    Args:
-        socket: the socket's path.
-        request: the request.
-        patience: seconds to wait until a process listens there; the wait for the reply has no
-            limit.
+def ask(socket: Path, request: bytes, patience: float = 0.0) -> bytes:
+    """Send a request to the edge's ServerApp; return the reply, however long it takes.
 
     Raises:
-        LinkError: if no process listens there, or it fails.
+        LinkError: if no process listens there within `patience` seconds, or it fails.
     """
-    deadline = time.monotonic() + patience
-    while not is_open(socket) and time.monotonic() < deadline:
-        time.sleep(0.2)
+    is_open(socket, patience)
     with grpc.insecure_channel(f"unix:{socket}", OPTIONS) as channel:
         try:
             answer: bytes = channel.unary_unary(METHOD)(request)

@@ -13,12 +13,12 @@ import json
 import secrets
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid
@@ -31,9 +31,9 @@ from hierfl.config import CLOUD, Config, read_config
 from hierfl.config.digest import agreed
 from hierfl.deploy.flower.cloud import begun, discovered
 from hierfl.deploy.flower.invitation import Invitation, Node, state_folder
-from hierfl.deploy.flower.node_dispatcher import gather, nodes
+from hierfl.deploy.flower.node_dispatcher import gather
 from hierfl.deploy.flower.polling.grid import Tunnel, ask_all, from_content, to_reply, to_request
-from hierfl.deploy.flower.polling.relay import Relay, RunMonitor, ask, place
+from hierfl.deploy.flower.polling.relay import RunMonitor, ask, listening, place
 from hierfl.deploy.flower.settings import (
     DiscoverySettings,
     Subtree,
@@ -59,6 +59,8 @@ from hierfl.protocol.checkpoint_files import CheckpointStore
 from hierfl.protocol.facts import Facts, merge
 from hierfl.version import __version__
 
+WHO = "query.who"
+
 NOWHERE = "127.0.0.1:0"
 """The address of a node that has no link."""
 
@@ -66,82 +68,81 @@ LOOK_S = 1.0
 """Seconds between two checks whether the run is over."""
 
 
-class Found(NamedTuple):
-    """The nodes of a SuperLink, sorted by name.
-
-    Attributes:
-        node_ids: name -> Flower's node id.
-        facts: name -> the node's reply.
-        seconds: the duration of the exchange.
-    """
-
-    node_ids: dict[str, int]
-    facts: dict[str, dict[str, Any]]
-    seconds: float
-
-    def subtrees(self) -> dict[str, Subtree | None]:
-        """Return what is below each node; None for a device."""
-        return {name: facts.get("subtree") for name, facts in self.facts.items()}
-
-
-def call(
-    grid: Grid, invitation: Invitation, number: int, what: str, look: Callable[[], object] = bool
-) -> Found:
-    """Wait until `number` nodes are connected, and ask all of them for their names.
+class Children:
+    """The nodes of a SuperLink: it waits until `number` are connected, and asks for their names.
 
     `look` is called about twice a second while waiting; its exceptions are propagated.
+
+    Attributes:
+        node_ids: name -> Flower's node id, sorted by name.
+        subtrees: name -> what is below the node; None for a device.
+        seconds: the longest time that a message to a device has taken.
 
     Raises:
         RunFailed: if too few nodes connect in time, one does not reply or is of the first release,
             or two have the same name.
     """
-    gather(grid, number, invitation.wait, what, look)
-    messages = [
-        replace(invitation, registered=name).to_message(node_id, "query.who")
-        for node_id, name in nodes(grid).items()
-    ]
-    begin = time.monotonic()
-    replies = ask_all(grid, messages, invitation.wait, look)
-    seconds = time.monotonic() - begin
-    found = Found({}, {}, seconds)
-    told = {node_id: json.loads(reply) for node_id, reply in replies.items()}
-    for node_id, facts in sorted(told.items(), key=lambda item: item[1]["name"]):
-        if facts["name"] in found.facts:
-            raise RunFailed(
-                f"two nodes are called {facts['name']}", "Give each SuperNode a name of its own."
-            )
-        if not facts.get("revision"):
-            raise RunFailed(
-                f"{facts['name']} has hierfl 0.1.0, which cannot read the configuration of this "
-                "run in Flower's messages",
-                f'Install hierfl {__version__} there, or set link = "stream".',
-            )
-        found.node_ids[facts["name"]], found.facts[facts["name"]] = node_id, facts
-    return found
 
+    def __init__(
+        self, grid: Grid, parent: str, number: int, wait: float, look: Callable[[], object] = bool
+    ) -> None:
+        self._grid, self._parent, self._token = grid, parent, secrets.token_hex(16)
+        messages = [
+            Invitation(parent, "", self._token, wait, registered=name).to_message(node_id, WHO)
+            for node_id, name in gather(grid, parent, number, wait, look).items()
+        ]
+        begin = time.monotonic()
+        replies = ask_all(grid, messages, wait, look)
+        seconds = time.monotonic() - begin  # not that of edges, which first submit the app
+        told = {node_id: json.loads(reply) for node_id, reply in replies.items()}
+        self.seconds: float = max((one.get("seconds", seconds) for one in told.values()), default=0)
+        self.node_ids: dict[str, int] = {}
+        self.subtrees: dict[str, Subtree | None] = {}
+        for node_id, one in sorted(told.items(), key=lambda item: item[1]["name"]):
+            if (name := one["name"]) in self.node_ids:
+                raise RunFailed(
+                    f"two nodes are called {name}", "Give each SuperNode a name of its own."
+                )
+            if not one.get("revision"):
+                raise RunFailed(
+                    f"{name} has hierfl 0.1.0, which cannot read the configuration of this run in "
+                    "Flower's messages",
+                    f'Install hierfl {__version__} there, or set link = "stream".',
+                )
+            self.node_ids[name], self.subtrees[name] = node_id, one.get("subtree")
 
-def enrol(
-    grid: Grid, children: Mapping[str, int], config: str, token: str, timeout: float
-) -> dict[str, Facts]:
-    """Return what each child's data, or that of an edge's devices together, is like.
+    def enrol(self, text: str) -> dict[str, Facts]:
+        """Return what the data below each child is like, given the configuration as YAML.
 
-    Args:
-        grid: Flower's own.
-        children: Flower's node id by name.
-        config: the federation's configuration, YAML.
-        token: the run's secret.
-        timeout: seconds within which all must answer.
+        Raises:
+            RunFailed: a child has failed, or does not answer within `round_timeout`.
+            PayloadError: a child's answer is not a summary.
+        """
+        messages = [
+            to_request(pb.Tunnelled(config=text, token=self._token, name=name), node_id)
+            for name, node_id in self.node_ids.items()
+        ]
+        replies = ask_all(self._grid, messages, read_config(text).quorum.round_timeout)
+        return {name: Facts.from_bytes(replies[one]) for name, one in self.node_ids.items()}
 
-    Raises:
-        RunFailed: a child has failed, or does not answer in time.
-        PayloadError: a child's answer is not a summary.
-    """
-    messages = [
-        to_request(pb.Tunnelled(config=config, token=token, name=name), node_id)
-        for name, node_id in children.items()
-    ]
-    replies = ask_all(grid, messages, timeout)
-    return {name: Facts.from_bytes(replies[node_id]) for name, node_id in children.items()}
+    @contextmanager
+    def tunnel(self, text: str, run: str, facts: bytes) -> Iterator[Tunnel]:
+        """Yield their grid for a run.
+
+        Args:
+            text: the federation's configuration, YAML.
+            run: the run's identifier.
+            facts: the summary of all nodes' data, where each device has its own.
+        """
+        config, parent = read_config(text), self._parent
+        order = {child: self.node_ids[child] for child in config.tree.children[parent]}
+        common = pb.Tunnelled(config=text, run=run, token=self._token, facts=facts)
+        with Tunnel(self._grid, order, config.quorum_of(parent), common) as tunnel:
+            try:
+                yield tunnel
+            finally:
+                if parent not in config.tree.clusters:
+                    tunnel.goodbye()  # edges wait for it, devices do not
 
 
 def cloud(grid: Grid, own: DiscoverySettings, run_config: Mapping[str, Value]) -> None:
@@ -151,9 +152,8 @@ def cloud(grid: Grid, own: DiscoverySettings, run_config: Mapping[str, Value]) -
         HierflError: for a failure that the user can correct.
     """
     check(run_config)  # wrong keys are reported before any node is contacted
-    token = secrets.token_hex(16)
-    found = call(grid, Invitation(CLOUD, "", token, own.wait), own.edges, "edges")
-    config = discovered(run_config, own, {"edges": edges_of(found.subtrees())})
+    edges = Children(grid, CLOUD, own.edges, own.wait)
+    config = discovered(run_config, own, {"edges": edges_of(edges.subtrees)})
     if config.is_masked:
         raise ConfigError(
             "privacy.kind",
@@ -162,21 +162,17 @@ def cloud(grid: Grid, own: DiscoverySettings, run_config: Mapping[str, Value]) -
             "Set link = stream.",
         )
     configure_torch()
-    quorum, text = config.quorum.edges, config.to_yaml()
+    text = config.to_yaml()
+
+    def enrolled(own: Loaded) -> Facts:
+        return merge(edges.enrol(text) | ({CLOUD: own.facts} if own.facts else {}))
+
     with begun(config, own) as (folder, state):
-
-        def enrolled(own: Loaded) -> Facts:
-            edges = enrol(grid, found.node_ids, text, token, config.quorum.round_timeout)
-            return merge(edges | ({CLOUD: own.facts} if own.facts else {}))
-
         initial = InitialState.of(config, folder, enrolled if config.data.is_own else None)
         facts = initial.task.facts.to_bytes() if config.data.is_own else b""
-        print(_warning(config, max(facts["seconds"] for facts in found.facts.values())), flush=True)
-        with Tunnel(grid, found.node_ids, quorum, text, initial.run, token, facts) as tunnel:
-            try:
-                train(config, folder, state, initial, tunnel)
-            finally:
-                tunnel.goodbye()
+        print(_warning(config, edges.seconds), flush=True)
+        with edges.tunnel(text, initial.run, facts) as tunnel:
+            train(config, folder, state, initial, tunnel)
 
 
 def _warning(config: Config, seconds: float) -> str:
@@ -191,93 +187,46 @@ def _warning(config: Config, seconds: float) -> str:
 
 
 def edge(grid: Grid, own: DiscoverySettings) -> None:
-    """Run an edge or region: handle its parent's messages, which ClientApps here forward.
+    """Run an edge or region: answer its parent's messages, which ClientApps here forward.
 
     Raises:
-        HierflError: for a failure that the user can correct.
+        HierflError: if children are missing, which the parent is told too; or if the parent's run
+            has failed or was stopped.
     """
-    with ExitStack() as stack:
-        serving = _Serving(grid, own, stack)
-        stack.enter_context(Relay(place(own.token, own.node), serving.answer))
-        serving.serve()
+    above, over, stack = RunMonitor(int(own.upstream), own.parent), threading.Event(), ExitStack()
+    found = Future[Children]()
+    responder: Responder | None = None
 
-
-class _Serving:
-    """An edge or region. Its `Below` is created with the first request, which has the config.
-
-    The ServerApp's main thread calls `serve`; requests are handled in another thread.
-    """
-
-    def __init__(self, grid: Grid, own: DiscoverySettings, stack: ExitStack) -> None:
-        self._grid = grid
-        self._own = own
-        self._stack = stack
-        self._above = RunMonitor(int(own.upstream), own.parent)
-        self._token = secrets.token_hex(16)
-        self._found: Future[Found] = Future()
-        self._child: Responder | None = None
-        self._over = threading.Event()
-
-    def serve(self) -> None:
-        """Find the children, and wait for the end of the run.
-
-        Raises:
-            RunFailed: if children are missing, which `answer` then raises too; or if the cloud's
-                run has failed or was stopped.
-        """
-        own = self._own
-        invitation = Invitation(own.node, "", self._token, own.wait)
-        try:
-            found = call(self._grid, invitation, own.devices, "children", self._above.over)
-            self._found.set_result(found)
-        except BaseException as error:
-            self._found.set_exception(error)
-            raise
-        while not self._over.wait(LOOK_S) and not self._above.over():
-            pass
-
-    def answer(self, data: bytes) -> bytes:
-        """Handle a frame; an empty request returns the subtree."""
-        with self._above.heard_of():
-            return self._answer(data)
-
-    def _answer(self, data: bytes) -> bytes:
+    @above.heard_of()
+    def answer(data: bytes) -> bytes:
+        nonlocal responder
+        children, asked = found.result(), pb.Tunnelled.FromString(data)
         if not data:
-            found = self._found.result()
-            # of a message to a device; below a region, edges first submit the app
-            seconds = max(one.get("seconds", found.seconds) for one in found.facts.values())
-            own = replace(self._own, reserve=0, later="")  # here, no node can join later
-            below = subtree(own, NOWHERE, found.subtrees())
-            return json.dumps({"subtree": below, "seconds": seconds}).encode()
-        asked = pb.Tunnelled.FromString(data)
+            fixed = replace(own, reserve=0, later="")  # here, no node can join later
+            below = subtree(fixed, NOWHERE, children.subtrees)
+            return json.dumps({"subtree": below, "seconds": children.seconds}).encode()
         if asked.over:
-            self._over.set()
+            over.set()
             return b""
         if not asked.frame:
-            return self._enrol(asked.config).to_bytes()
-        if self._child is None:
-            self._child = self._open(asked)
-        return _answer(self._child, asked)
+            return merge(children.enrol(asked.config)).to_bytes()
+        if responder is None:  # the first frame has the configuration
+            config = read_config(asked.config)
+            tunnel = stack.enter_context(children.tunnel(asked.config, asked.run, asked.facts))
+            store = CheckpointStore(state_folder(config), own.node, agreed(config))
+            node = make_inner_node(config, own.node, tunnel, lambda news: None, store)
+            node.join(asked.run)
+            responder = _child(edge_app(node), own.node)
+        return _answer(responder, asked)
 
-    def _enrol(self, text: str) -> Facts:
-        config, devices = read_config(text), self._found.result().node_ids
-        return merge(enrol(self._grid, devices, text, self._token, config.quorum.round_timeout))
-
-    def _open(self, asked: pb.Tunnelled) -> Responder:
-        config = read_config(asked.config)
-        name, children = self._own.node, self._found.result().node_ids
-        order = {child: children[child] for child in config.tree.children[name]}
-        quorum = config.quorum_of(name)
-        tunnel = Tunnel(
-            self._grid, order, quorum, asked.config, asked.run, self._token, asked.facts
-        )
-        self._stack.enter_context(tunnel)
-        if name not in config.tree.clusters:
-            self._stack.callback(tunnel.goodbye)  # edges wait for it, devices do not
-        store = CheckpointStore(state_folder(config), name, agreed(config))
-        node = make_inner_node(config, name, tunnel, lambda news: None, store)
-        node.join(asked.run)
-        return _child(edge_app(node), name)
+    with listening(place(own.token, own.node), answer), stack:
+        try:
+            found.set_result(Children(grid, own.node, own.devices, own.wait, above.over))
+        except BaseException as error:
+            found.set_exception(error)
+            raise
+        while not over.wait(LOOK_S) and not above.over():
+            pass
 
 
 def who(message: Message, context: Context) -> dict[str, Any]:
@@ -299,7 +248,7 @@ def frame(message: Message, context: Context) -> bytes:
     asked = pb.Tunnelled.FromString(data)
     node = Node.of(context, asked.name)
     if "superlink" in node.config:
-        return ask(place(asked.token, node.name), data, 0.0)
+        return ask(place(asked.token, node.name), data)
     return device_frame(node, asked)
 
 

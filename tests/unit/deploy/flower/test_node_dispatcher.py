@@ -13,6 +13,7 @@ from hierfl.deploy.flower.invitation import Invitation
 from hierfl.deploy.flower.node_dispatcher import REFUSED, NodeDispatcher, Outstanding
 from hierfl.deploy.flower.polling import grid as polling
 from hierfl.errors import RunFailed
+from hierfl.link import link_pb2 as pb
 from hierfl.link.flower_compat import assume_identity
 from tests.system.harness import wait_until
 
@@ -70,7 +71,7 @@ def test_refused_messages_fail_one_by_one(monkeypatch: pytest.MonkeyPatch) -> No
 def test_a_frame_that_is_refused_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(polling, "EVERY_S", 0.001)
     grid: Any = Refusing()
-    with polling.Tunnel(grid, {"a": 2}, 1.0, "", "run") as tunnel:
+    with polling.Tunnel(grid, {"a": 2}, 1.0, pb.Tunnelled()) as tunnel:
         (reply,) = tunnel.send_and_receive([Message(RecordDict(), 1, "query")])
     assert "refuses the message" in str(reply.error.reason)
 

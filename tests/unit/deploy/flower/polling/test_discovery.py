@@ -7,16 +7,12 @@ import re
 import pytest
 from flwr.supercore.run import RunStatus
 
-from hierfl.deploy.flower.invitation import Invitation
 from hierfl.deploy.flower.polling import relay, run
 from hierfl.deploy.flower.polling.relay import RunMonitor
-from hierfl.deploy.flower.polling.run import call
+from hierfl.deploy.flower.polling.run import Children
 from hierfl.errors import RunFailed
 from hierfl.link.flower_compat import run_status
-from hierfl.link.frames import REVISION
 from tests.unit.deploy.flower.local_superlink import LocalSuperLink
-
-INVITATION = Invitation("east", "", "token", 0.0)
 
 
 def nodes(*names: tuple[str, str]) -> LocalSuperLink:
@@ -25,9 +21,9 @@ def nodes(*names: tuple[str, str]) -> LocalSuperLink:
 
 
 def test_nodes_are_known_by_the_name_that_they_say_or_are_registered_under() -> None:
-    found = call(nodes(("", "b"), ("c", ""), ("z", "a")), INVITATION, 3, "devices")
+    found = Children(nodes(("", "b"), ("c", ""), ("z", "a")), "east", 3, 0.0)
     assert found.node_ids == {"a": 3, "b": 1, "c": 2}
-    assert found.facts["c"] == {"name": "c", "revision": REVISION} and found.seconds >= 0
+    assert found.subtrees == dict.fromkeys("abc") and found.seconds >= 0
 
 
 @pytest.mark.parametrize(
@@ -35,19 +31,19 @@ def test_nodes_are_known_by_the_name_that_they_say_or_are_registered_under() -> 
     [
         ([("", "a"), ("a", "")], "two nodes are called a"),
         ([("", "a"), ("", "")], "the SuperNode 2 has no name"),
-        ([("", "a")], "1 of 2 devices are attached to this SuperLink"),
+        ([("", "a")], "1 of 2 children are attached to this SuperLink"),
     ],
     ids=["twice", "nameless", "few"],
 )
 def test_who_cannot_be_told_apart_is_refused(names: list[tuple[str, str]], words: str) -> None:
     with pytest.raises(RunFailed, match=re.escape(words)):
-        call(nodes(*names), INVITATION, 2, "devices")
+        Children(nodes(*names), "east", 2, 0.0)
 
 
 def test_a_node_of_the_first_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "who", lambda *_: {"name": "pi-7"})
     with pytest.raises(RunFailed, match=r"pi-7 has hierfl 0\.1\.0") as caught:
-        call(nodes(("", "pi-7")), INVITATION, 1, "devices")
+        Children(nodes(("", "pi-7")), "east", 1, 0.0)
     assert "stream" in str(caught.value.hint)
 
 
@@ -56,7 +52,7 @@ def test_what_the_look_raises_ends_the_waiting() -> None:
         raise RunFailed("it is over")
 
     with pytest.raises(RunFailed, match="it is over"):
-        call(nodes(), INVITATION, 1, "devices", look)
+        Children(nodes(), "east", 1, 0.0, look)
 
 
 def status(state: str, end: str = "") -> RunStatus:

@@ -2,31 +2,28 @@ from __future__ import annotations
 
 import socket
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 
-from hierfl.deploy.flower.polling.relay import Relay, ask, place
+from hierfl.deploy.flower.polling.relay import ask, listening, place
 
 
 def test_a_request_waits_for_a_listener_and_not_only_for_its_socket(tmp_path: Path) -> None:
     socket_path = tmp_path / "edge.sock"
     with socket.socket(socket.AF_UNIX) as unused:
         unused.bind(str(socket_path))  # it exists, and refuses connections
-    relays = []
-
-    def serve() -> None:
-        relays.append(Relay(socket_path, lambda request: request + b"!").__enter__())
-
-    timer = threading.Timer(0.5, serve)
-    timer.start()
-    assert ask(socket_path, b"hello", 30.0) == b"hello!"
-    timer.join()
-    relays[0].__exit__()
+    with ExitStack() as stack:
+        server = listening(socket_path, lambda request: request + b"!")
+        timer = threading.Timer(0.5, stack.enter_context, [server])
+        timer.start()
+        assert ask(socket_path, b"hello", 30.0) == b"hello!"
+        timer.join()
     assert not socket_path.exists()
 
 
 def test_each_edge_of_a_run_has_a_folder_of_its_own_and_leaves_nothing_there() -> None:
     names = [f"building-42-third-floor-north-wing-gateway-{which}" for which in "ab"]
     places = [place("a" * 32, name) for name in names]
-    with Relay(places[0], lambda _: b"first"), Relay(places[1], lambda _: b"second"):
+    with listening(places[0], lambda _: b"first"), listening(places[1], lambda _: b"second"):
         assert [ask(path, b"", 0.0) for path in places] == [b"first", b"second"]
     assert not any(path.parent.exists() for path in places)
