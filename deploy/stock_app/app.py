@@ -20,12 +20,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from hierfl.config import Config
 from hierfl.errors import ConfigError, pip_install
-from hierfl.link.flower_compat import (
-    flatten_dict,
-    is_older,
-    parse_config_args,
-    validate_config,
-)
+from hierfl.link.flower_compat import flatten_dict, is_older, parse_config_args, validate_config
 from hierfl.loader import load
 from hierfl.units import plural
 

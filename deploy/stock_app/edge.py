@@ -84,14 +84,12 @@ def run_edge(config: Config, name: str, state: Path) -> None:
         presence.repeat()
 
     forwarding, joining = Forwarding(config.tree, send), joining_of(config, name, state)
-    with (
-        LinkLoop() as loop,
-        SharedGrid(**options, loop=loop, joining=joining, on_progress=forwarding.receive) as grid,
-    ):
+    with LinkLoop() as loop:
+        grid = SharedGrid(**options, loop=loop, joining=joining, on_progress=forwarding.receive)
         app = EdgeApp(
             name, grid, strategy, rounds, timeout, not chosen, tell, on_round, on_exchange
         )
         presence = PresenceReporter(grid, send, lambda: app.faults)
         client = LinkClient(**upstream, app=app, loop=loop, on_welcome=welcome)
-        with presence:
+        with grid, presence:
             client.serve()

@@ -15,7 +15,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from hierfl.deploy.stock_app import node_metrics
-from hierfl.deploy.stock_app.strategies import WEIGHT, layers, weight_of
+from hierfl.deploy.stock_app.strategies import layers, weight_of
 from hierfl.errors import RunFailed
 from hierfl.flower.compression import CompressedGrid, Compression
 from hierfl.flower.mod import onebit
@@ -148,7 +148,7 @@ class EdgeApp(ClientApp):
         return Message(content, reply_to=message)
 
     def _train(self, order: Order) -> RecordDict:
-        arrays, content = order.arrays, RecordDict()
+        arrays = order.arrays
         if self.screen and {array.dtype for array in arrays.values()} == {"uint8"}:
             raise RunFailed(
                 "the app's model is made of bytes, as that of FedXgbBagging and FedXgbCyclic, and "
@@ -166,17 +166,16 @@ class EdgeApp(ClientApp):
         for number in range(first, first + self.rounds):
             asked = [*self.strategy.configure_train(number, arrays, order.config(), self._grid)]
             replies = self._ask(order, asked, arrays)
-            if is_private and len(_good(replies)) < max(len(asked), len(self._names)):
+            good = _good(replies)
+            if is_private and len(good) < max(len(asked), len(self._names)):
                 raise self._failure("the cloud's noise is made for updates of all devices")
             merged, metrics = self.strategy.aggregate_train(number, replies)
             if merged is None:
                 raise self._failure("no device gave a model")
             arrays = merged
-            content = self._reply(order, replies, metrics)
-            self.on_round(order.number, number - first + 1, len(_good(replies)))
-            arrays_key = next((key for r in _good(replies) for key in r.content.array_records),
-                              order.arrays_key)  # fmt: skip
-        return RecordDict({arrays_key: arrays, **content})
+            self.on_round(order.number, number - first + 1, len(good))
+        key = next((key for one in good for key in one.content.array_records), order.arrays_key)
+        return RecordDict({key: arrays, **self._reply(order, good, metrics)})
 
     def _evaluate(self, order: Order) -> RecordDict:
         asked = self.strategy.configure_evaluate(
@@ -186,7 +185,7 @@ class EdgeApp(ClientApp):
         metrics = self.strategy.aggregate_evaluate(order.number, replies)
         if metrics is None:
             raise self._failure("no device gave metrics")
-        return self._reply(order, replies, metrics)
+        return self._reply(order, _good(replies), metrics)
 
     def _ask(
         self, order: Order, messages: Sequence[Message], arrays: ArrayRecord | None
@@ -205,28 +204,19 @@ class EdgeApp(ClientApp):
             found = flaws(_good(replies), arrays, weight_of(self.strategy))
             faults |= {node: f"{flaw}: its reply is left out" for node, flaw in found.items()}
             replies = [reply for reply in replies if reply.metadata.src_node_id not in found]
-        self.faults = {self._child(node): why for node, why in faults.items()}
+        self.faults = {self._names.get(node, f"node {node}"): why for node, why in faults.items()}
         for child, why in self.faults.items():
             self.tell(f"{child}: {why}")
         return replies
 
-    def _child(self, node: int) -> str:
-        return self._names.get(node, f"node {node}")
-
-    def _reply(
-        self, order: Order, replies: list[Message], metrics: MetricRecord | None
-    ) -> RecordDict:
+    def _reply(self, order: Order, good: list[Message], metrics: MetricRecord | None) -> RecordDict:
         """Return the metrics and the number of examples over which they are averaged."""
         key = weight_of(self.strategy)
-        records = [
-            (name, record)
-            for reply in _good(replies)
-            for name, record in reply.content.metric_records.items()
-        ]
+        records = [item for reply in good for item in reply.content.metric_records.items()]
         weights = [record[key] for _, record in records if key in record]
         total = sum(weight for weight in weights if isinstance(weight, int | float))
         name = records[0][0] if records else "metrics"
-        more = node_metrics.answer(order.message.content, self.strategy, _good(replies))
+        more = node_metrics.answer(order.message.content, self.strategy, good)
         return RecordDict({name: MetricRecord({**(metrics or {}), key: total}), **more})
 
     def _failure(self, what: str) -> RunFailed:
@@ -239,9 +229,7 @@ def _good(replies: list[Message]) -> list[Message]:
     return [reply for reply in replies if reply.has_content()]
 
 
-def flaws(
-    replies: Sequence[Message], sent: ArrayRecord | None, weight: str = WEIGHT
-) -> dict[int, str]:
+def flaws(replies: Sequence[Message], sent: ArrayRecord | None, weight: str) -> dict[int, str]:
     """Return node id -> problem, for the replies that FedAvg cannot aggregate.
 
     It would reject all replies of a round if one differs from the others.

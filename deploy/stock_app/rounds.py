@@ -56,7 +56,7 @@ OWN = "server_"
 
 @dataclass(frozen=True)
 class Links:
-    """What a parent has counted on its links, or several parents together.
+    """What an edge or a region has counted on its links, or several together.
 
     Attributes:
         traffic: what was sent.
@@ -110,13 +110,7 @@ class Rounds(View):
     """
 
     def __init__(
-        self,
-        folder: Path,
-        edge_rounds: int,
-        ledger: Ledger,
-        full: Ledger,
-        tree: Tree,
-        view: View,
+        self, folder: Path, edge_rounds: int, ledger: Ledger, full: Ledger, tree: Tree, view: View
     ) -> None:
         self._file = MetricsFile(folder / "metrics.jsonl")
         self._file.resume(sys.maxsize)
@@ -262,15 +256,15 @@ class Rounds(View):
 
     def payload(self) -> dict[str, int]:
         """Return the payload on the links of each tier so far, in bytes."""
-        return self._so_far("bytes", *(links.traffic for links in self._links()))
+        return self._so_far("bytes", self._ledger, self._all_below().traffic)
 
     def float32(self) -> dict[str, int]:
         """Return the payload if all numbers had been sent as float32."""
-        return self._so_far("float32", *(links.float32 for links in self._links()))
+        return self._so_far("float32", self._full, self._all_below().float32)
 
-    def _so_far(self, key: str, own: TierTraffic, below: TierTraffic) -> dict[str, int]:
+    def _so_far(self, key: str, own: Ledger, below: TierTraffic) -> dict[str, int]:
         """Add what the cloud's links had sent before it restarted: a key of metrics.jsonl."""
-        here, there = own.by_link("payload"), below.by_link("payload")
+        here, there = TierTraffic.of(own, self._tree).by_link("payload"), below.by_link("payload")
         earlier = self._earlier.get(key, {})
         return {
             link: here.get(link, 0) + (there.get(link, 0) or earlier.get(link, 0))
@@ -279,19 +273,15 @@ class Rounds(View):
 
     def messages(self) -> dict[str, int]:
         """Return all bytes on the links of each tier since the nodes' processes started."""
-        own, below = self._links()
-        return (own + below).traffic.by_link("messages")
+        own = TierTraffic.of(self._ledger, self._tree)
+        return (own + self._all_below().traffic).by_link("messages")
 
     def faults_below(self) -> FaultCounts:
         """Return the faults at edges and regions."""
-        return self._links()[1].faults
+        return self._all_below().faults
 
-    def _links(self) -> tuple[Links, Links]:
-        """Return what was counted on the cloud's links, and on those below."""
-        own = Links(
-            TierTraffic.of(self._ledger, self._tree), TierTraffic.of(self._full, self._tree)
-        )
-        return own, sum(self._below.values(), self._ended_below)
+    def _all_below(self) -> Links:
+        return sum(self._below.values(), self._ended_below)
 
     def _voters_below(self, node: str) -> int:
         """Return how many devices took part in the last step of a child of the cloud."""

@@ -40,7 +40,6 @@ from hierfl.deploy.stock_app.app import (
     run_id_of,
 )
 from hierfl.deploy.stock_app.journal import ReplyJournal
-from hierfl.deploy.stock_app.node_metrics import NodeMetrics
 from hierfl.deploy.stock_app.rounds import Rounds
 from hierfl.deploy.stock_app.shared_grid import SharedGrid
 from hierfl.deploy.stock_app.strategy_calls import StrategyCalls
@@ -80,7 +79,7 @@ def run_cloud(config: Config, out: Path, state: RunState) -> None:
     journal.seed()
     app = load_part(found.server, "serverapp", ServerApp, found.folder)
     wait_for_address(config.cloud.address, say=_say)
-    seen, observers = state.config, Observers(state, out)
+    seen, tree, observers = state.config, config.tree, Observers(state, out)
     grid = SharedGrid(
         **parent_options(config, CLOUD),
         longest=patience,
@@ -91,15 +90,13 @@ def run_cloud(config: Config, out: Path, state: RunState) -> None:
     run_id = run_id_of(journal.run)
     assume_identity(run_id)
     grid.set_run(Run.create_empty(run_id))
-    grid.rounds = rounds = Rounds(
-        out, seen.steps_after(1), grid.ledger, grid.full, config.tree, state
-    )
-    if config.app is not None and "edge" in config.tree.roles.values():
+    grid.rounds = rounds = Rounds(out, seen.steps_after(1), grid.ledger, grid.full, tree, state)
+    devices = {node: tree.devices_below(name) or 1 for node, name in grid.names.items()}
+    grid.calls = calls = StrategyCalls(devices, rounds, _say)
+    if config.app is not None and "edge" in tree.roles.values():
         refuse_older(app, "serverapp")
-        most, strategy = config.tree.most_rounds * config.app.edge_rounds, config.app.edge_strategy
-        grid.metrics = NodeMetrics(_say, most, strategy)
-    devices = {node: _devices(config, name) for node, name in grid.names.items()}
-    calls = StrategyCalls(devices, rounds, _say, grid.metrics)
+        calls.edge_rounds = tree.most_rounds * config.app.edge_rounds
+        calls.edge_strategy = config.app.edge_strategy
     state.add(rounds, Lines())
     with (
         closing(journal),
@@ -129,11 +126,6 @@ def _served(traffic: Traffic, seconds: float) -> str:
         f"({down.frames / seconds:,.1f} messages/s)\n"
         f"down {size(down.messages):>9}\nup   {size(up.messages):>9}"
     )
-
-
-def _devices(config: Config, name: str) -> int:
-    """Return how many devices a child of the cloud stands for."""
-    return sum(len(one.node.devices) for one in config.tree.below(name)) or 1
 
 
 def _serve(app: ServerApp, grid: SharedGrid, run_config: Mapping[str, Value]) -> float:

@@ -9,9 +9,9 @@ from typing import Any
 from flwr.app import Array, Message
 
 from hierfl.deploy.stock_app.journal import ReplyJournal
-from hierfl.deploy.stock_app.node_metrics import NodeMetrics
 from hierfl.deploy.stock_app.rounds import Rounds
 from hierfl.deploy.stock_app.sizes import as_float32
+from hierfl.deploy.stock_app.strategy_calls import StrategyCalls
 from hierfl.errors import RunFailed
 from hierfl.flower import unchanged
 from hierfl.flower.wire import is_train, lacks_model, reason
@@ -41,7 +41,7 @@ class SharedGrid(LinkGrid):
     Attributes:
         full: counts what `ledger` would count if all numbers were float32.
         rounds: sees all messages and their replies; None: nobody does.
-        metrics: sees all messages, if there are edges between the ServerApp and its nodes.
+        calls: sees all messages, likewise.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class SharedGrid(LinkGrid):
         self._journal = journal
         self._known: list[int] = []
         self.rounds: Rounds | None = None
-        self.metrics: NodeMetrics | None = None
+        self.calls: StrategyCalls | None = None
         self._longest = longest
         self._was_answered = False
         self._failed: Message | None = None
@@ -65,9 +65,6 @@ class SharedGrid(LinkGrid):
         self._pushed: dict[str, dict[str, Array]] = {}  # by message id, until its reply is pulled
         self._asking = threading.Lock()
         self._collecting = threading.Lock()
-
-    def __enter__(self) -> SharedGrid:
-        return self
 
     def get_node_ids(self) -> list[int]:
         """Return the node ids of the children that are connected or expected to reconnect.
@@ -108,8 +105,8 @@ class SharedGrid(LinkGrid):
 
     def _ask(self, messages: Sequence[Message]) -> None:
         """Look at messages before they are sent."""
-        if self.metrics is not None:
-            self.metrics.ask(messages)
+        if self.calls is not None:
+            self.calls.ask(messages)
         if self.rounds is not None:
             self.rounds.ask(messages)
 

@@ -52,7 +52,7 @@ def cluster_strategy(reference: str | None, folder: Path | None, children: int) 
     """
     strategy = FedAvg() if reference is None else _load(reference, folder)
     reduce_minima(strategy, children)
-    refuse_too_few(layers(strategy), children)
+    refuse_too_few(strategy, children)
     for layer in layers(strategy):
         if isinstance(layer, FedXgbBagging | FedXgbCyclic):
             raise ConfigError(
@@ -126,16 +126,11 @@ OF_EACH_NODE = frozenset({
 """Flower's other ones, whose noise hides a node only if they get each one's reply."""
 
 
-def refuse_too_few(layers: Iterable[object], nodes: int) -> None:
-    """Raise ConfigError if the noise of a strategy is for more nodes than take part in a round.
-
-    Args:
-        layers: the strategy, and those that it wraps.
-        nodes: how many take part.
-    """
-    for layer in layers:
+def refuse_too_few(strategy: Strategy | OlderStrategy, nodes: int) -> None:
+    """Raise ConfigError if the noise of a strategy is for more than the `nodes` of a round."""
+    for layer in _with_noise(strategy):
         wanted = vars(layer).get("num_sampled_clients", 0)
-        if _adds_noise(layer) and wanted > nodes:
+        if wanted > nodes:
             raise ConfigError(
                 type(layer).__name__,
                 f"num_sampled_clients is {wanted}, and a round has {plural(nodes, 'node')}: its "
@@ -144,15 +139,15 @@ def refuse_too_few(layers: Iterable[object], nodes: int) -> None:
             )
 
 
-def refuse_with_edges(layers: Iterable[object], rounds: int, strategy: str | None) -> None:
+def refuse_with_edges(strategy: Strategy, rounds: int, at_edges: str | None) -> None:
     """Raise ConfigError if the noise of a strategy is for other updates than it gets from edges.
 
     Args:
-        layers: the ServerApp's strategy, and those that it wraps.
+        strategy: the ServerApp's.
         rounds: the most rounds of an edge's strategy per round of the ServerApp.
-        strategy: the edges' strategy, if the user has chosen one.
+        at_edges: the edges' strategy, if the user has chosen one.
     """
-    for layer in filter(_adds_noise, layers):
+    for layer in _with_noise(strategy):
         kind = type(layer).__name__
         if not isinstance(layer, CLIPPED):
             raise _needs_each_node("--edges", kind)
@@ -163,10 +158,10 @@ def refuse_with_edges(layers: Iterable[object], rounds: int, strategy: str | Non
                 "its noise would be too small",
                 "Use one round at the edges, or run the app without edges.",
             )
-        if strategy:
+        if at_edges:
             raise ConfigError(
                 "--edge-strategy",
-                f"{kind} needs the mean of updates that nodes have clipped: with {strategy} at "
+                f"{kind} needs the mean of updates that nodes have clipped: with {at_edges} at "
                 "the edges, its noise may be too small",
                 "Leave the edges their FedAvg, or run the app without edges.",
             )
@@ -186,10 +181,11 @@ def refuse_named(files: Iterable[Path]) -> None:
                         raise _needs_each_node(f"{file.name}, line {part.lineno}", name)
 
 
-def _adds_noise(layer: object) -> bool:
-    """Whether a strategy has the attributes of Flower's wrappers, in either of its interfaces."""
-    names = {*vars(layer)}
-    return "noise_multiplier" in names and bool(names & {"clipping_norm", "num_sampled_clients"})
+def _with_noise(strategy: Strategy | OlderStrategy) -> list[object]:
+    """Return the `layers` that have the attributes of Flower's wrappers for privacy."""
+    bounds = {"clipping_norm", "num_sampled_clients"}
+    noisy = (layer for layer in layers(strategy) if "noise_multiplier" in vars(layer))
+    return [layer for layer in noisy if bounds & vars(layer).keys()]
 
 
 def _needs_each_node(where: str, kind: str) -> ConfigError:

@@ -6,46 +6,65 @@ loop, that of `Strategy.start` or one of the app's own, calls the strategy's met
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from functools import wraps
 from inspect import signature
 from typing import Any
 
 from flwr.app import Message
-from flwr.serverapp.strategy import Strategy
+from flwr.serverapp.strategy import Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg, Strategy
 
+from hierfl.deploy.stock_app import node_metrics
 from hierfl.deploy.stock_app.app import older_interface
-from hierfl.deploy.stock_app.node_metrics import NodeMetrics
 from hierfl.deploy.stock_app.rounds import Rounds
-from hierfl.deploy.stock_app.strategies import layers, reduce_minima, refuse_too_few, weight_of
+from hierfl.deploy.stock_app.strategies import (
+    layers,
+    reduce_minima,
+    refuse_too_few,
+    refuse_with_edges,
+    weight_of,
+)
 from hierfl.flower.wire import is_train
 from hierfl.link.flower_compat import OlderStrategy
 
 Method = Callable[..., Any]
 
 
+SELECTING = (Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg)
+"""Strategies for which nodes' models are no average: a faulty one would be part of its edge's."""
+
+OF_METRICS = "in which every metric is the average of its nodes'"
+OF_MODELS = (
+    "whose model is the average of its nodes': to replace that, too, name a strategy with "
+    "--edge-strategy, or app.edge_strategy in a topology"
+)
+
+
+@dataclass
 class StrategyCalls:
-    """Fits a ServerApp's strategies to the nodes that there are, and notes their own metrics.
+    """Fits a ServerApp's strategies to its nodes or edges, and notes their own metrics.
 
     Args:
         devices: for the id of each node of the ServerApp, how many devices it stands for.
         rounds: receives the metrics.
         say: receives warnings.
-        edges: adapts strategies to edges; None: there are none.
+        edge_rounds: the most rounds of an edge per round of the ServerApp; 0: there are no edges.
+        edge_strategy: the edges' strategy, if the user has chosen one.
     """
 
-    def __init__(
-        self,
-        devices: Mapping[int, int],
-        rounds: Rounds,
-        say: Callable[[str], None],
-        edges: NodeMetrics | None = None,
-    ) -> None:
-        self._devices = devices
-        self._rounds = rounds
-        self._say = say
-        self._edges = edges
+    devices: Mapping[int, int]
+    rounds: Rounds
+    say: Callable[[str], None]
+    edge_rounds: int = 0
+    edge_strategy: str | None = None
+    _warned: set[str] = field(default_factory=set)
+
+    def ask(self, messages: Iterable[Message]) -> None:
+        """Warn of messages to edges that no strategy has made."""
+        if self.edge_rounds and any(node_metrics.KEY not in one.content for one in messages):
+            self._warn("the ServerApp", OF_METRICS)
 
     @contextmanager
     def seen(self) -> Iterator[None]:
@@ -62,31 +81,47 @@ class StrategyCalls:
 
     def _configure(self, method: Method, strategy: Strategy, *given: Any, **named: Any) -> Any:
         self._fit(strategy)
-        self._rounds.weight = weight_of(strategy)
-        if self._edges is not None:
-            self._edges.prepare(strategy)
+        self.rounds.weight = weight_of(strategy)
+        if self.edge_rounds:
+            self._check_with_edges(strategy)
         asked: list[Message] = list(method(strategy, *given, **named))
         if asked and is_train(asked[0]):
-            devices = sum(self._devices.get(one.metadata.dst_node_id, 0) for one in asked)
-            refuse_too_few(layers(strategy), devices)
-        if self._edges is not None:
-            self._edges.mark(strategy, asked)
+            devices = sum(self.devices.get(one.metadata.dst_node_id, 0) for one in asked)
+            refuse_too_few(strategy, devices)
+        if self.edge_rounds:
+            node_metrics.ask(strategy, asked)
         return asked
 
+    def _check_with_edges(self, strategy: Strategy) -> None:
+        """Refuse a privacy that edges would weaken, and name what gets only their averages."""
+        refuse_with_edges(strategy, self.edge_rounds, self.edge_strategy)
+        for layer in layers(strategy):
+            kind = type(layer).__name__
+            if isinstance(layer, SELECTING) and not self.edge_strategy:
+                self._warn(kind, OF_MODELS)
+            for name in ("aggregate_train", "aggregate_evaluate"):
+                if not node_metrics.is_flowers(getattr(type(layer), name)):
+                    self._warn(f"{kind}.{name}", OF_METRICS)
+
+    def _warn(self, part: str, what: str) -> None:
+        if part not in self._warned:
+            self._warned.add(part)
+            self.say(f"warning: {part} gets one reply from each edge, {what}")
+
     def _configure_older(self, method: Method, strategy: Any, *given: Any, **named: Any) -> Any:
-        if self._edges is not None:  # in a workflow, such as that of SecAgg+
+        if self.edge_rounds:  # in a workflow, such as that of SecAgg+
             raise older_interface("serverapp", type(strategy).__name__)
         self._fit(strategy)
         asked = method(strategy, *given, **named)
         if asked and method.__name__ == "configure_fit":
-            refuse_too_few(layers(strategy), len(asked))
+            refuse_too_few(strategy, len(asked))
         return asked
 
     def _fit(self, strategy: Strategy | OlderStrategy) -> None:
         """Let a strategy wait for no more nodes than there are."""
-        if minima := reduce_minima(strategy, nodes := len(self._devices)):
-            kind = "nodes" if self._edges is None else "edges"
-            self._say(f"warning: {', '.join(minima)} are reduced to {nodes}, the number of {kind}")
+        if minima := reduce_minima(strategy, nodes := len(self.devices)):
+            kind = "edges" if self.edge_rounds else "nodes"
+            self.say(f"warning: {', '.join(minima)} are reduced to {nodes}, the number of {kind}")
 
     def _start(self, method: Method, *given: Any, **named: Any) -> Any:
         """See the results of `evaluate_fn` after each round; not those of the initial model."""
@@ -98,7 +133,7 @@ class StrategyCalls:
         def evaluate_fn(server_round: int, *more: Any, **options: Any) -> Any:
             found = evaluate(server_round, *more, **options)
             if found and server_round:
-                self._rounds.evaluated(found)
+                self.rounds.evaluated(found)
             return found
 
         call.arguments["evaluate_fn"] = evaluate_fn
@@ -109,14 +144,14 @@ class StrategyCalls:
     ) -> Any:
         found = method(strategy, server_round, *given, **named)
         if found is not None and server_round:
-            self._rounds.evaluated({"loss": found[0], **found[1]})
+            self.rounds.evaluated({"loss": found[0], **found[1]})
         return found
 
     def _aggregate(self, method: Method, *given: Any, **named: Any) -> Any:
         found = method(*given, **named)
         metrics = found[-1] if isinstance(found, tuple) else found
         if isinstance(metrics, Mapping):
-            self._rounds.aggregated(metrics)
+            self.rounds.aggregated(metrics)
         return found
 
 

@@ -23,7 +23,7 @@ from flwr.serverapp.strategy import (
 
 from hierfl.deploy.stock_app.client import Leaf
 from hierfl.deploy.stock_app.edge_app import EdgeApp
-from hierfl.deploy.stock_app.node_metrics import KEY, NodeMetrics
+from hierfl.deploy.stock_app.node_metrics import KEY
 from hierfl.deploy.stock_app.rounds import Rounds
 from hierfl.deploy.stock_app.strategies import WEIGHT, cluster_strategy, refuse_named
 from hierfl.deploy.stock_app.strategy_calls import StrategyCalls
@@ -41,13 +41,12 @@ class Cloud(MemoryGrid):
     def __init__(self, children: MemoryGrid, **options: Any) -> None:
         super().__init__(children.children)
         self.said: list[str] = []
-        self.metrics = NodeMetrics(self.said.append, **options)
-        devices = dict.fromkeys(self.names, 2)
-        self.calls = StrategyCalls(devices, Mock(Rounds), self.said.append, self.metrics)
+        devices, options = dict.fromkeys(self.names, 2), {"edge_rounds": 1, **options}
+        self.calls = StrategyCalls(devices, Mock(Rounds), self.said.append, **options)
 
     def send_and_receive(self, messages: Iterable[Message], **options: Any) -> list[Message]:
         messages = list(messages)
-        self.metrics.ask(messages)
+        self.calls.ask(messages)
         return super().send_and_receive(messages, **options)
 
 
