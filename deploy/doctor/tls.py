@@ -20,9 +20,15 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.caller import Caller, handshake
 from hierfl.link.frames import PROBE_METHOD
 from hierfl.link.parent_options import proxy_to
-from hierfl.tls.identity import Identity, ParentCredentials, common_name, expiring, is_issued_by
+from hierfl.tls.identity import (
+    EARLY,
+    Identity,
+    ParentCredentials,
+    common_name,
+    expiring,
+    is_issued_by,
+)
 from hierfl.tls.policy import identity, revocation_file, revocations
-from hierfl.tls.x509 import EARLY
 
 ASTRAY_S = 10.0
 """Clocks that differ by more get a warning: the nodes' logs cannot be compared."""

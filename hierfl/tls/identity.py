@@ -20,6 +20,12 @@ CA = "ca"
 
 KEY = "security.certs"
 
+EARLY = timedelta(minutes=5)
+"""Certificates are valid from this time before their creation, since clocks may be behind."""
+
+AUTHORITY = "hierfl CA"
+"""The name in the certificate of a federation's CA."""
+
 SOON = timedelta(days=30)
 """A certificate that expires within this time gets a warning."""
 

@@ -10,12 +10,15 @@ from typing import TypeVar
 
 from hierfl.config import Config, addresses
 from hierfl.errors import ConfigError
-from hierfl.tls.identity import CA, Identity, NotYetValid, common_name, expiring
+from hierfl.tls.identity import AUTHORITY, CA, Identity, NotYetValid, common_name, expiring
 from hierfl.tls.revocation import DIGITS, FILE, RevocationList
 
 log = logging.getLogger(__name__)
 
 CLOCK_POLL_S = 1.0
+
+FEWEST_DIGITS = 32
+"""Hexadecimal digits of a serial number: one of these random 159 bits in 2^31 has fewer."""
 
 T = TypeVar("T")
 
@@ -103,8 +106,6 @@ def revocations(config: Config, *, complete: bool = True) -> RevocationList | No
 def _fewest_digits(certs: Path) -> int:
     """Return the least number of digits of the serial numbers in a federation's certificates."""
     from cryptography.x509 import load_pem_x509_certificate
-
-    from hierfl.tls.x509 import AUTHORITY, FEWEST_DIGITS
 
     try:
         ca = load_pem_x509_certificate((certs / f"{CA}.crt").read_bytes())
