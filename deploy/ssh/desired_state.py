@@ -69,28 +69,58 @@ def packed(entries: Iterable[Entry]) -> bytes:
     return stream.getvalue()
 
 
-@dataclass(frozen=True)
 class DesiredState:
-    """The desired state of a host.
+    """The desired state of a host for its nodes of a resolved configuration.
+
+    Args:
+        config: the configuration.
+        host: the host.
+        code: the files of the user's own modules, by their relative paths.
+        topologies: the topology files of hosts before; most hosts have the same one.
 
     Attributes:
-        host: the host.
         units: the units of its nodes.
         entries: its files and folders, parents first.
         elsewhere: paths of keys that are not on this machine and must be on the host.
         runs: the folder of the cloud's runs that follow each other; "": there are none.
+        installs: whether a package is installed into a venv on the host.
+
+    Raises:
+        ConfigError: if a node has no valid certificate.
     """
 
-    host: Host
-    units: list[Unit]
-    entries: list[Entry]
-    elsewhere: list[str]
-    runs: str = ""
-
-    @property
-    def installs(self) -> bool:
-        """Whether a package is installed into a venv on the host."""
-        return bool(self.units) and self.host.python is None
+    def __init__(
+        self,
+        config: Config,
+        host: Host,
+        code: Mapping[str, bytes] | None = None,
+        topologies: Topologies | None = None,
+    ) -> None:
+        self.host, self.units, paths = host, units_of(config, host), host.paths
+        self.installs = bool(self.units) and host.python is None
+        repeats = config.repeat is not None and CLOUD in host.nodes
+        self.runs = run_folder(config, host) if repeats else ""
+        self.entries, self.elsewhere = list[Entry](), list[str]()
+        if not self.units:
+            return
+        certificates, self.elsewhere = _certificates(config, host, self.units)
+        files, python = {**(code or {})}, host.python or f"{paths.venv}/bin/python"
+        if config.start_from is not None and _copies_model(config, host):
+            files[MODEL] = config.start_from.read_bytes()
+        known = {} if topologies is None else topologies
+        if (key := (host.data, paths, _copies_model(config, host))) not in known:
+            known[key] = _topology(config, host)
+        self.entries = [
+            Entry(paths.config, 0o755, "root", None),
+            Entry(paths.started, 0o755, "root", None),
+            Entry(paths.topology, 0o644, "root", known[key]),
+            *certificates,
+            *folder_with(paths.code, files),
+            Entry(paths.state, 0o750, host.user, None),
+        ]
+        for role in dict.fromkeys(unit.role for unit in self.units):
+            text = unit_text(role, config, host, python)
+            self.entries.append(Entry(unit_file(role), 0o644, "root", text.encode()))
 
     def fingerprint(self, unit: Unit, package: Package | None) -> str:
         """Return a hash of what a unit depends on; if it changes, the unit is restarted."""
@@ -105,47 +135,6 @@ class DesiredState:
         ]
         parts.append("" if package is None else package.fingerprint())
         return hashlib.sha256("\n".join(parts).encode()).hexdigest()
-
-
-def needs(
-    config: Config,
-    host: Host,
-    code: Mapping[str, bytes] | None = None,
-    topologies: Topologies | None = None,
-) -> DesiredState:
-    """Return the desired state of a host for its nodes of a resolved configuration.
-
-    Args:
-        config: the configuration.
-        host: the host.
-        code: the files of the user's own modules, by their relative paths.
-        topologies: the topology files of hosts before; most hosts have the same one.
-
-    Raises:
-        ConfigError: if a node has no valid certificate.
-    """
-    units, python = units_of(config, host), host.python or f"{host.paths.venv}/bin/python"
-    if not units:
-        return DesiredState(host, [], [], [])
-    texts = {unit.role: unit_text(unit.role, config, host, python) for unit in units}
-    certificates, elsewhere = _certificates(config, host, units)
-    paths, files = host.paths, {**(code or {})}
-    if config.start_from is not None and _copies_model(config, host):
-        files[MODEL] = config.start_from.read_bytes()
-    known = {} if topologies is None else topologies
-    if (key := (host.data, paths, _copies_model(config, host))) not in known:
-        known[key] = _topology(config, host)
-    entries = [
-        Entry(paths.config, 0o755, "root", None),
-        Entry(paths.started, 0o755, "root", None),
-        Entry(paths.topology, 0o644, "root", known[key]),
-        *certificates,
-        *folder_with(paths.code, files),
-        Entry(paths.state, 0o750, host.user, None),
-        *(Entry(unit_file(role), 0o644, "root", text.encode()) for role, text in texts.items()),
-    ]
-    runs = run_folder(config, host) if config.repeat is not None and "cloud" in texts else ""
-    return DesiredState(host, units, entries, elsewhere, runs)
 
 
 def folder_with(folder: str, files: Mapping[str, bytes]) -> Iterator[Entry]:

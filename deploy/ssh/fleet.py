@@ -15,7 +15,7 @@ from hierfl.config.addresses import is_loopback, split
 from hierfl.config.hosts import nodes_in
 from hierfl.config.own_code import own_code
 from hierfl.deploy.ssh.apply import Say, apply
-from hierfl.deploy.ssh.desired_state import UNITS, DesiredState, Topologies, needs, run_folder
+from hierfl.deploy.ssh.desired_state import UNITS, DesiredState, Topologies, run_folder
 from hierfl.deploy.ssh.inventory import read_hosts
 from hierfl.deploy.ssh.package import Package, package
 from hierfl.deploy.ssh.ssh import Remote
@@ -57,7 +57,7 @@ class Fleet:
         files = code.files()
         topologies: Topologies = {}
         self._hosts = {
-            Remote(host, hosts.ssh_config, password): needs(config, host, files, topologies)
+            Remote(host, hosts.ssh_config, password): DesiredState(config, host, files, topologies)
             for host in hosts.hosts
         }
         self._config = config

@@ -19,7 +19,7 @@ from hierfl.config.quantities import bits_per_second, microseconds
 from hierfl.deploy.launcher.local import run_local
 from hierfl.deploy.launcher.supervisor import Placement
 from hierfl.deploy.testbed.iproute import batch, require
-from hierfl.deploy.testbed.link_control import Record, kept, sweep, testbed_name
+from hierfl.deploy.testbed.link_control import kept, testbed_name
 from hierfl.deploy.testbed.topology import Wiring
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.planning.transit import burst
@@ -59,9 +59,8 @@ def testbed(config: Config, out: Path) -> Iterator[Wiring]:
         HierflError: if building it fails.
     """
     require()
-    sweep()
     wiring = Wiring(config, testbed_name(os.getpid()))
-    with kept(Record(str(out.resolve()), wiring.switch, wiring.cuts)):
+    with kept(wiring, out):
         batch("ip", [f"netns add {name}" for name in (*wiring.namespaces.values(), wiring.switch)])
         batch("ip", list(_at_switch(wiring)), wiring.switch)
         for node, namespace in wiring.namespaces.items():

@@ -14,10 +14,9 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from hierfl.config import Config
 from hierfl.config.types import no_such
@@ -29,21 +28,6 @@ from hierfl.process.warm import NAMESPACES
 FOLDER = Path("/run/hierfl/testbeds")
 
 
-@dataclass(frozen=True)
-class Record:
-    """The record of a testbed, written before any part of it is created.
-
-    Attributes:
-        run: the run folder.
-        switch: the namespace of the bridges.
-        cuts: node -> the port at the switch that connects it to its parent.
-    """
-
-    run: str
-    switch: str
-    cuts: dict[str, str]
-
-
 def testbed_name(launcher: int | str) -> str:
     """Return the start of the names of a testbed's namespaces, given the pid of its launcher."""
     return f"hierfl-{launcher}"
@@ -52,14 +36,14 @@ def testbed_name(launcher: int | str) -> str:
 def _remove(launcher: int | str) -> None:
     """Kill all processes in the namespaces of a launcher, and remove the namespaces."""
     names = [place.name for place in NAMESPACES.glob(f"{testbed_name(launcher)}[-.]*")]
-    kill_inside(names)
+    _kill_inside(names)
     for name in names:
         subprocess.run(
             ["ip", "netns", "delete", name], stderr=subprocess.DEVNULL, start_new_session=True
         )
 
 
-def kill_inside(namespaces: list[str]) -> None:
+def _kill_inside(namespaces: list[str]) -> None:
     """Kill the processes in these namespaces."""
     inodes = {f"net:[{(NAMESPACES / name).stat().st_ino}]" for name in namespaces}
     for entry in Path("/proc").iterdir():
@@ -70,21 +54,30 @@ def kill_inside(namespaces: list[str]) -> None:
 
 
 @contextmanager
-def kept(record: Record) -> Iterator[None]:
-    """Keep a record of a testbed; on exit, remove the testbed and the record.
+def kept(wiring: Wiring, run: Path) -> Iterator[None]:
+    """Keep a record of a testbed, from before its first part is created; on exit, remove both.
+
+    The testbeds of launchers that are dead are removed first.
 
     Raises:
-        HierflError: if the file cannot be written.
+        HierflError: if the records cannot be read or written.
     """
+    record = {"run": str(run.resolve()), "switch": wiring.switch, "cuts": wiring.cuts}
     file = FOLDER / f"{os.getpid()}.json"
     beside = file.with_suffix(".part")
     try:
-        beside.write_text(json.dumps(asdict(record)), encoding="utf-8")
+        FOLDER.mkdir(parents=True, exist_ok=True, mode=0o755)
+        for other in FOLDER.glob("*.json"):
+            with suppress(BlockingIOError, FileNotFoundError), other.open("r+b") as dead:
+                fcntl.flock(dead, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                _remove(other.stem)
+                other.unlink()
+        beside.write_text(json.dumps(record), encoding="utf-8")
         handle = os.open(beside, os.O_RDWR)
         fcntl.flock(handle, fcntl.LOCK_EX)
         beside.rename(file)  # with its lock
     except OSError as error:
-        raise HierflError(f"cannot write {file}: {error.strerror}") from error
+        raise HierflError(f"cannot read or write {FOLDER}: {error.strerror}") from error
     try:
         yield
     finally:
@@ -93,32 +86,15 @@ def kept(record: Record) -> Iterator[None]:
         os.close(handle)
 
 
-def sweep() -> None:
-    """Remove the testbeds of launchers that are dead.
-
-    Raises:
-        HierflError: if the records cannot be read or written.
-    """
-    try:
-        FOLDER.mkdir(parents=True, exist_ok=True, mode=0o755)
-        for file in FOLDER.glob("*.json"):
-            with suppress(BlockingIOError, FileNotFoundError), file.open("r+b") as handle:
-                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                _remove(file.stem)
-                file.unlink()
-    except OSError as error:
-        raise HierflError(f"cannot read or write {FOLDER}: {error.strerror}") from error
-
-
-def running() -> list[Record]:
-    """Return the testbeds whose launcher is running."""
+def _running() -> list[dict[str, Any]]:
+    """Return the records of the testbeds whose launcher is running."""
     found = []
     for file in sorted(FOLDER.glob("*.json")):
         with suppress(FileNotFoundError), file.open("r+b") as handle:
             try:
                 fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                found.append(Record(**json.load(handle)))
+                found.append(json.load(handle))
     return found
 
 
@@ -140,7 +116,8 @@ def turn(way: Literal["down", "up"], node: str, run: Path | None) -> None:
         ConfigError: if there is no such testbed, or no such node in it.
     """
     require()
-    print(f"{node}: {_turn(_chosen(run), way, node)}")
+    record = _chosen(run)
+    print(f"{node}: {_turn(record['switch'], record['cuts'], way, node)}")
 
 
 def actions(config: Config) -> dict[str, Callable[[str], str]]:
@@ -152,18 +129,18 @@ def actions(config: Config) -> dict[str, Callable[[str], str]]:
     wiring = Wiring(config, testbed_name(os.getpid()))
 
     def kill(node: str) -> str:
-        kill_inside([_known(node, wiring.namespaces)])
+        _kill_inside([_known(node, wiring.namespaces)])
         return "was killed"
 
     return {
         "kill": kill,
-        "cut": partial(_turn, wiring, "down"),
-        "restore": partial(_turn, wiring, "up"),
+        "cut": partial(_turn, wiring.switch, wiring.cuts, "down"),
+        "restore": partial(_turn, wiring.switch, wiring.cuts, "up"),
     }
 
 
-def _turn(testbed: Record | Wiring, way: str, node: str) -> str:
-    batch("ip", [f"link set {_known(node, testbed.cuts)} {way}"], testbed.switch)
+def _turn(switch: str, cuts: Mapping[str, str], way: str, node: str) -> str:
+    batch("ip", [f"link set {_known(node, cuts)} {way}"], switch)
     return "link cut" if way == "down" else "link restored"
 
 
@@ -173,11 +150,11 @@ def _known(node: str, places: Mapping[str, str]) -> str:
     return places[node]
 
 
-def _chosen(run: Path | None) -> Record:
-    there = running()
-    listed = "\n".join(f"--run {record.run}" for record in there)
+def _chosen(run: Path | None) -> dict[str, Any]:
+    there = _running()
+    listed = "\n".join(f"--run {record['run']}" for record in there)
     if run is not None:
-        there = [record for record in there if record.run == str(run.resolve())]
+        there = [record for record in there if record["run"] == str(run.resolve())]
     if len(there) == 1:
         return there[0]
     start = "Start one with `hierfl run --testbed netns`."

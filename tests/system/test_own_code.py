@@ -13,7 +13,7 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.config.own_code import own_code
-from hierfl.deploy.ssh.desired_state import ROLES, needs, unit_text
+from hierfl.deploy.ssh.desired_state import ROLES, DesiredState, unit_text
 from hierfl.deploy.ssh.inventory import Host, Paths
 from hierfl.planning.plan import resolve
 from hierfl.process.ports import Ports
@@ -43,7 +43,7 @@ def test_the_units_nodes_find_the_code_and_the_data(
         for key in ("cloud.address", "edges.0.address"):
             sets.append(f"{key}={ports.fix('', '127.0.0.1:0')}")
         config = resolve(load_config(Path("topology.yaml"), sets))
-        for entry in needs(config, host, own_code(config).files()).entries:
+        for entry in DesiredState(config, host, own_code(config).files()).entries:
             file = Path(entry.path)
             if not file.is_relative_to(tmp_path):
                 continue

@@ -16,7 +16,7 @@ from hierfl.config import load_config
 from hierfl.config.folder import as_written
 from hierfl.config.own_code import own_code
 from hierfl.deploy.containers.compose import compose
-from hierfl.deploy.ssh.desired_state import needs
+from hierfl.deploy.ssh.desired_state import DesiredState
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.planning.plan import resolve
 from tests.unit.conftest import Result
@@ -131,7 +131,7 @@ def test_what_is_brought_to_machines_and_containers_is_the_same(
         config = resolve(load_config(file, plain))
         code = own_code(config)
         assert {*code.files()} == {"task_away.py", "beside_away.py"}
-        found.append([(entry.path, entry.state()) for entry in needs(config, host).entries])
+        found.append([(entry.path, entry.state()) for entry in DesiredState(config, host).entries])
     assert found[0] == found[1]
 
 

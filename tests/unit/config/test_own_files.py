@@ -17,7 +17,7 @@ from hierfl.config.own_code import MOST_BYTES, own_code
 from hierfl.config.read import read_config
 from hierfl.deploy.containers.compose import compose
 from hierfl.deploy.ssh.apply import HostFacts
-from hierfl.deploy.ssh.desired_state import Unit, needs, unit_text
+from hierfl.deploy.ssh.desired_state import DesiredState, Unit, unit_text
 from hierfl.deploy.ssh.inventory import Host, Paths
 from hierfl.deploy.ssh.package import Package
 from hierfl.deploy.ssh.ssh import Remote
@@ -127,13 +127,13 @@ def test_mistakes_name_the_file(
 def test_a_host_gets_the_code_and_a_change_of_it_restarts_its_nodes(folder: Path) -> None:
     put(folder, {"task.py": "1", "pkg/__init__.py": ""})
     config, host = config_of("task=task:Mine"), Host(name="shelf", nodes=("e", "d"))
-    first = needs(config, host, {"task.py": b"1", "pkg/__init__.py": b""})
+    first = DesiredState(config, host, {"task.py": b"1", "pkg/__init__.py": b""})
     there = {entry.path: entry for entry in first.entries}
     paths = [path for path in there if path.startswith("/etc/hierfl/code")]
     assert paths == ["/etc/hierfl/code", "/etc/hierfl/code/pkg", "/etc/hierfl/code/task.py",
                      "/etc/hierfl/code/pkg/__init__.py"]  # fmt: skip
     assert {(there[path].mode, there[path].owner) for path in paths[2:]} == {(0o644, "root")}
-    again = needs(config, host, {"task.py": b"2", "pkg/__init__.py": b""})
+    again = DesiredState(config, host, {"task.py": b"2", "pkg/__init__.py": b""})
     device = Unit("device", "d", ("d",))
     assert first.fingerprint(device, None) != again.fingerprint(device, None)
     assert "WorkingDirectory=/etc/hierfl/code\n" in unit_text("device", config, host, "python")
@@ -151,7 +151,7 @@ class Here:
 def test_a_module_that_is_gone_is_found_on_the_host(folder: Path) -> None:
     paths = Paths(venv=f"{folder}/venv", config=f"{folder}/etc", state=f"{folder}/var")
     host = Host(name="shelf", nodes=("e", "d"), paths=paths)
-    wanted = needs(config_of("task=task:Mine"), host, {"pkg/task.py": b"1"})
+    wanted = DesiredState(config_of("task=task:Mine"), host, {"pkg/task.py": b"1"})
     put(folder, {"etc/code/pkg/task.py": "1", "etc/code/pkg/gone.py": ""})
     found = HostFacts(cast(Remote, Here()), wanted)
     code = f"{folder}/etc/code/pkg"
@@ -164,7 +164,9 @@ def test_each_host_is_told_where_its_data_are() -> None:
     own = Host(name="pi", nodes=("d",), data="/home/pi/data")
     roots = {}
     for host in (own, Host(name="hub", nodes=("cloud",))):
-        topology = next(e for e in needs(config, host).entries if e.path.endswith("topology.yaml"))
+        topology = next(
+            e for e in DesiredState(config, host).entries if e.path.endswith("topology.yaml")
+        )
         told = read_config((topology.content or b"").decode())
         roots[host.name] = told.data_root(host.nodes[0])
         assert told.start_from == Path("/var/lib/hierfl/m.pt")
@@ -209,7 +211,7 @@ def test_a_flower_app_travels_whole_and_is_found_there(folder: Path) -> None:
     assert {*code.files()} == {"app/pyproject.toml", "app/parts.py", "app/data.csv"}
     assert code.requirements == ("flwr",)
     host = Host(name="pi", nodes=("e", "d", "f"), user="hierfl")
-    (text,) = [e.content for e in needs(config, host, code.files()).entries
+    (text,) = [e.content for e in DesiredState(config, host, code.files()).entries
                if e.path.endswith("topology.yaml")]  # fmt: skip
     there = read_config((text or b"").decode()).app
     assert there is not None and str(there.path) == f"{host.paths.config}/code/app"

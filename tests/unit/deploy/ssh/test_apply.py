@@ -17,7 +17,7 @@ from hierfl.config import Cloud, Config, Edge
 from hierfl.config.sections import Algorithm, Repeat, Security
 from hierfl.deploy.ssh import desired_state
 from hierfl.deploy.ssh.apply import apply
-from hierfl.deploy.ssh.desired_state import needs
+from hierfl.deploy.ssh.desired_state import DesiredState
 from hierfl.deploy.ssh.fleet import Fleet, absent_at_cloud, status
 from hierfl.deploy.ssh.inventory import Host, Paths
 from hierfl.deploy.ssh.package import Package
@@ -50,7 +50,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
 def told(host: Host, config: Config = CONFIG) -> list[str]:
     """Deploy to a host whose packages are ready; return what was said."""
     said: list[str] = []
-    apply(Remote(host, None), needs(config, host), said.append)
+    apply(Remote(host, None), DesiredState(config, host), said.append)
     return [line for line in said if "limits no memory" not in line]
 
 
@@ -127,7 +127,9 @@ def test_the_status_has_what_the_cloud_knows(host: Host, tmp_path: Path) -> None
     for name in ("9", "10"):
         (runs / name).mkdir(parents=True)
     (runs / "10" / "status.json").write_text(json.dumps({**of_run, "edges": [east]}))
-    status(remote, needs(CONFIG, host), said.append, absent_at_cloud(remote, str(runs), print))
+    status(
+        remote, DesiredState(CONFIG, host), said.append, absent_at_cloud(remote, str(runs), print)
+    )
     assert re.fullmatch(r"hierfl-device@pi  pi is turned away .*cannot be used\)", said[-1])
 
 
@@ -228,5 +230,5 @@ def test_a_venv_without_pip_is_completed(host: Host, tmp_path: Path) -> None:
     (tmp_path / "bin" / "python3").symlink_to(sys.executable)
     package = Package("none.whl", b"not a wheel", b"")
     with pytest.raises(RunFailed, match=r"none\.whl"):  # from pip
-        apply(Remote(host, None), needs(CONFIG, host), print, package)
+        apply(Remote(host, None), DesiredState(CONFIG, host), print, package)
     assert list(venv.glob("lib/python*/site-packages/pip"))

@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import sys
 import tarfile
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,6 @@ from hierfl.deploy.ssh.desired_state import (
     DesiredState,
     Entry,
     Unit,
-    needs,
     packed,
     unit_file,
     unit_text,
@@ -108,7 +106,7 @@ def test_the_cloud_serves_its_page_at_the_host_s_address() -> None:
 
 def test_a_process_with_several_devices_is_one_unit_with_all_their_keys(config: Config) -> None:
     config = config.model_copy(update={"hosts": {"laptop": ("pi-1", "pi.mount")}})
-    laptop = needs(config, Host(name="laptop", nodes=("laptop",)))
+    laptop = DesiredState(config, Host(name="laptop", nodes=("laptop",)))
     assert [unit.service for unit in laptop.units] == ["hierfl-device@laptop.service"]
     keys = {Path(path).name for path in paths(laptop) if path.endswith(".key")}
     assert keys == {"pi-1.key", "pi.mount.key"}
@@ -126,11 +124,11 @@ def test_a_node_s_name_is_no_suffix() -> None:
 
 
 def test_a_host_has_its_own_nodes_keys_alone(config: Config) -> None:
-    hub = needs(config, HUB)
+    hub = DesiredState(config, HUB)
     certs = [path for path in paths(hub) if "/certs/" in path]
     assert [Path(path).name for path in certs] == ["ca.crt", "cloud.crt", "cloud.key"]
-    assert needs(config, Host(name="former", nodes=())).entries == []
-    shelf = {entry.path: entry for entry in needs(config, SHELF).entries}
+    assert DesiredState(config, Host(name="former", nodes=())).entries == []
+    shelf = {entry.path: entry for entry in DesiredState(config, SHELF).entries}
     assert not {"/etc/hierfl/certs/cloud.key", "/etc/hierfl/certs/ca.key"} & shelf.keys()
     for name in SHELF.nodes:
         key = shelf[f"/etc/hierfl/certs/{name}.key"]
@@ -141,22 +139,22 @@ def test_a_host_has_its_own_nodes_keys_alone(config: Config) -> None:
 def test_the_list_of_revoked_certificates_goes_to_parents_and_restarts_nothing(
     config: Config,
 ) -> None:
-    before = needs(config, SHELF)
+    before = DesiredState(config, SHELF)
     assert config.security.certs is not None
     (config.security.certs / "revoked").write_text("pi-9\n")
     for host in (HUB, SHELF):
-        entries = {entry.path: entry for entry in needs(config, host).entries}
+        entries = {entry.path: entry for entry in DesiredState(config, host).entries}
         assert entries["/etc/hierfl/certs/revoked"].content == b"pi-9\n"
-    after = needs(config, SHELF)
+    after = DesiredState(config, SHELF)
     assert all(
         before.fingerprint(unit, None) == after.fingerprint(unit, None) for unit in after.units
     )
     alone = SHELF.model_copy(update={"nodes": ("pi-1",)})
-    assert "/etc/hierfl/certs/revoked" not in paths(needs(config, alone))
+    assert "/etc/hierfl/certs/revoked" not in paths(DesiredState(config, alone))
     other = config.security.certs / "others"
     other.write_text("pi-1\n")
     elsewhere = config.security.model_copy(update={"revoked": other})
-    shelf = needs(config.model_copy(update={"security": elsewhere}), SHELF)
+    shelf = DesiredState(config.model_copy(update={"security": elsewhere}), SHELF)
     entries = {entry.path: entry for entry in shelf.entries}
     assert entries["/etc/hierfl/certs/revoked"].content == b"pi-1\n"
     topology = entries["/etc/hierfl/topology.yaml"].content or b""
@@ -168,17 +166,17 @@ def test_the_cloud_s_host_gets_the_model_that_training_starts_from(
 ) -> None:
     (tmp_path / "model.safetensors").write_bytes(b"model")
     config = config.model_copy(update={"start_from": tmp_path / "model.safetensors"})
-    hub = {entry.path: entry.content or b"" for entry in needs(config, HUB).entries}
+    hub = {entry.path: entry.content or b"" for entry in DesiredState(config, HUB).entries}
     there = "/etc/hierfl/code/start_from.safetensors"
     assert hub[there] == b"model"
     assert f"start_from: {there}".encode() in hub["/etc/hierfl/topology.yaml"]
-    assert there not in paths(needs(config, SHELF))
+    assert there not in paths(DesiredState(config, SHELF))
 
 
 def test_a_key_may_be_on_its_host_only(config: Config) -> None:
     assert config.security.certs is not None
     (config.security.certs / "cloud.key").unlink()
-    hub = needs(config, HUB)
+    hub = DesiredState(config, HUB)
     assert hub.elsewhere == ["/etc/hierfl/certs/cloud.key"]
     assert "/etc/hierfl/certs/cloud.key" not in paths(hub)
 
@@ -187,14 +185,15 @@ def test_a_node_without_a_certificate_is_named(config: Config) -> None:
     assert config.security.certs is not None
     (config.security.certs / "pi-1.crt").unlink()
     with pytest.raises(ConfigError, match=r"pi-1\.crt does not exist"):
-        needs(config, SHELF)
+        DesiredState(config, SHELF)
 
 
 def test_only_the_units_that_differ_start_again(config: Config) -> None:
-    before = needs(config, SHELF)
+    before = DesiredState(config, SHELF)
     other = Entry("/etc/hierfl/certs/pi-1.crt", 0o644, "root", b"another")
     entries = [other if entry.path == other.path else entry for entry in before.entries]
-    after = replace(before, entries=entries)
+    after = DesiredState(config, SHELF)
+    after.entries = entries
     assert [
         unit for unit in before.units
         if before.fingerprint(unit, None) != after.fingerprint(unit, None)
@@ -202,7 +201,7 @@ def test_only_the_units_that_differ_start_again(config: Config) -> None:
 
 
 def test_another_package_starts_all_units_again(config: Config) -> None:
-    shelf = needs(config, SHELF)
+    shelf = DesiredState(config, SHELF)
     packages = [None, *(Package("h.whl", *content) for content in ((b"1", b""), (b"1", b"2")))]
     for unit in shelf.units:
         assert len({shelf.fingerprint(unit, package) for package in packages}) == 3
