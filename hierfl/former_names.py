@@ -106,6 +106,7 @@ MOVED = {
     "hierfl.runs.new_rows": "hierfl.runs.repeated",
     "hierfl.runs.recovery": "hierfl.runs.resume",
     "hierfl.runs.strict_json": "hierfl.runs.lines",
+    "hierfl.tls.x509": "hierfl.tls.authority",
 }
 """The present names of modules that users import."""
 
