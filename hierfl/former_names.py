@@ -58,6 +58,7 @@ MOVED = {
     "hierfl.cloud.write_file": "hierfl.cloud.files",
     "hierfl.codecs.registry": "hierfl.codecs",
     "hierfl.config.constraints": "hierfl.config.schema",
+    "hierfl.config.hosts": "hierfl.config.schema",
     "hierfl.config.json_schema": "hierfl.config.reference",
     "hierfl.config.nodes": "hierfl.config.tree",
     "hierfl.config.validators": "hierfl.config.types",

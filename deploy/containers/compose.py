@@ -20,8 +20,8 @@ from hierfl.config import CLOUD, Config, Role, Security, load_config
 from hierfl.config.addresses import is_address, split
 from hierfl.config.dotted import changed
 from hierfl.config.folder import as_written
-from hierfl.config.hosts import nodes_in, processes_of
 from hierfl.config.own_code import OwnCode, own_code
+from hierfl.config.schema import nodes_in, processes_of
 from hierfl.config.yaml_dialect import Dumper
 from hierfl.deploy.stock_app.app import app_of
 from hierfl.errors import ConfigError

@@ -12,7 +12,7 @@ from packaging.specifiers import SpecifierSet
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import split
-from hierfl.config.hosts import nodes_in
+from hierfl.config.schema import nodes_in
 from hierfl.deploy.doctor import network, tls
 from hierfl.deploy.doctor.finding import Finding, failed, failure, ok, warning
 from hierfl.deploy.launcher.local import shared_hosts

@@ -22,7 +22,7 @@ from pathlib import Path
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split
 from hierfl.config.digest import digest
-from hierfl.config.hosts import nodes_in, processes_of
+from hierfl.config.schema import nodes_in, processes_of
 from hierfl.deploy.launcher.supervisor import Placement
 from hierfl.errors import ConfigError, DataError, RunFailed
 from hierfl.process import slurm

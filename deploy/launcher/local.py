@@ -13,7 +13,7 @@ from pathlib import Path
 from hierfl.cloud.views.background import receiver
 from hierfl.cloud.views.base import View
 from hierfl.config import Config
-from hierfl.config.hosts import processes_of
+from hierfl.config.schema import processes_of
 from hierfl.deploy.launcher.job import MachineLost, note_job, spread
 from hierfl.deploy.launcher.supervisor import Placement, Supervisor
 from hierfl.encoding import argument

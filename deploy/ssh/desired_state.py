@@ -13,7 +13,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.digest import digest
 from hierfl.config.dotted import changed
 from hierfl.config.folder import as_written
-from hierfl.config.hosts import nodes_in
+from hierfl.config.schema import nodes_in
 from hierfl.deploy.ssh.inventory import Host
 from hierfl.deploy.ssh.package import Package
 from hierfl.tls.identity import CA

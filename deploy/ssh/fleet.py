@@ -12,8 +12,8 @@ from pathlib import Path
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import is_loopback, split
-from hierfl.config.hosts import nodes_in
 from hierfl.config.own_code import own_code
+from hierfl.config.schema import nodes_in
 from hierfl.deploy.ssh.apply import Say, apply
 from hierfl.deploy.ssh.desired_state import UNITS, DesiredState, Topologies, run_folder
 from hierfl.deploy.ssh.inventory import read_hosts

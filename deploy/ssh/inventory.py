@@ -17,8 +17,8 @@ from pydantic import (
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.error_report import explain
-from hierfl.config.hosts import nodes_in
 from hierfl.config.read import read_mapping
+from hierfl.config.schema import nodes_in
 from hierfl.config.types import (
     Address,
     Int,

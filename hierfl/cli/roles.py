@@ -190,7 +190,7 @@ def device(
 
     Example: hierfl device topology.yaml --name east-0 --bench
     """
-    from hierfl.config.hosts import devices_of
+    from hierfl.config.schema import devices_of
 
     be_node()
     config = configuration(topology, sets)

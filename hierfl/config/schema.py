@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -32,7 +32,7 @@ from hierfl.config.sections import (
     Security,
     Uplink,
 )
-from hierfl.config.tree import CLOUD, Cloud, Edge, Tree
+from hierfl.config.tree import CLOUD, Cloud, Edge, Role, Tree
 from hierfl.config.types import (
     Bool,
     Int,
@@ -48,12 +48,14 @@ from hierfl.config.types import (
     Url,
     Watts,
     name_of,
+    no_such,
     not_empty,
     refuse_duplicates,
     refuse_unknown,
     wrong,
 )
 from hierfl.config.yaml_dialect import Dumper
+from hierfl.errors import ConfigError
 
 LEAST_EPSILON = 0.01
 
@@ -283,6 +285,41 @@ class Config(Part):
         children = tree.children[parent]
         most = max(below.rounds for child in children for below in tree.below(child))
         return self.quorum.round_timeout * most / tree.find(children[0]).rounds
+
+
+def processes_of(config: Config) -> dict[str, Role]:
+    """Return the role of each process that `hierfl run` starts, by name.
+
+    There is one process per host instead of its devices. Nodes that can join later are omitted.
+    """
+    tree = config.tree
+    left_out = tree.later.union(*config.hosts.values())
+    nodes = {name: role for name, role in tree.roles.items() if name not in left_out}
+    return nodes | dict.fromkeys(config.hosts, "device")
+
+
+def nodes_in(config: Config, process: str) -> tuple[str, ...]:
+    """Return the nodes that a process runs: the devices of a host, or the node with this name."""
+    return config.hosts.get(process, (process,))
+
+
+def devices_of(config: Config, names: Sequence[str]) -> tuple[str, ...]:
+    """Return the devices with some names; the name of a host means all of its devices.
+
+    Raises:
+        ConfigError: if a name is unknown, or if a device occurs twice.
+    """
+    devices: list[str] = []
+    known = config.tree.devices
+    exists = {*known, *config.hosts}
+    for name in names:
+        if name not in exists:
+            raise no_such("device", name, [*config.hosts, *known])
+        devices += nodes_in(config, name)
+    if len({*devices}) < len(devices):
+        twice = next(name for name in devices if devices.count(name) > 1)
+        raise ConfigError("--name", f"{twice} is named twice")
+    return tuple(devices)
 
 
 def _dump(tree: dict[str, Any]) -> str:

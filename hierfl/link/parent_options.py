@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from hierfl.config import Config
 from hierfl.config.digest import digest
-from hierfl.config.hosts import nodes_in, processes_of
 from hierfl.config.own_code import code_of
+from hierfl.config.schema import nodes_in, processes_of
 from hierfl.link.caller import CallerOptions
 from hierfl.link.door import DoorOptions
 from hierfl.process.program import SECRET

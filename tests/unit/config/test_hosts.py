@@ -7,8 +7,7 @@ import re
 import pytest
 
 from hierfl.config import load_config
-from hierfl.config.hosts import devices_of, processes_of
-from hierfl.config.schema import Config
+from hierfl.config.schema import Config, devices_of, processes_of
 from hierfl.errors import ConfigError
 
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hierfl.config import Config, load_config, make_config
-from hierfl.config.hosts import processes_of
+from hierfl.config.schema import processes_of
 from hierfl.deploy.launcher.job import arrange, begun, note_job
 from hierfl.errors import ConfigError
 from hierfl.process import slurm
