@@ -55,7 +55,7 @@ def _rows(files: Sequence[Path], length: int) -> Rows:
         except (OSError, ValueError) as error:
             raise DataError(f"{file}: {error}") from error
         pieces = text[: len(text) // length * length].reshape(-1, length)
-        if len(text) < MIN_MAPPED:
+        if pieces.size < MIN_MAPPED:
             small.append(pieces)
         else:
             large[file] = (pieces,)

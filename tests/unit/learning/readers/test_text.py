@@ -7,8 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from hierfl.config.data_section import TextFiles
 from hierfl.errors import DataError
 from hierfl.learning.loaded import known, load_data
+from hierfl.learning.readers.text import MIN_MAPPED, read_text
 from hierfl.learning.setup import make_trainer
 from tests.unit.learning.readers.conftest import Make, Write
 
@@ -48,3 +50,11 @@ def test_files_that_are_too_short(config: Make, write: Write) -> None:
     write("a/1.txt", "short")
     with pytest.raises(DataError, match="has 65 bytes"):
         load_data(config({"text": {}}, "next-token"), "a")
+
+
+def test_a_text_of_one_mebibyte_keeps_its_place_among_small_ones(tmp_path):
+    """The order of the samples is part of a run's bits."""
+    (tmp_path / "1.txt").write_bytes(b"a" * MIN_MAPPED)
+    (tmp_path / "2.txt").write_bytes(b"b" * 33)
+    firsts = read_text(TextFiles(length=33), tmp_path).train.batch(slice(None))[:, 0]
+    assert firsts.tolist() == [ord("a")] * (MIN_MAPPED // 33) + [ord("b")]
