@@ -73,7 +73,7 @@ def read_csv(
     classes = targets == "classes" and keys.target is not None
     if classes and len(keys.target or ()) > 1:
         raise DataError(f"{KEY}.target has {len(keys.target or ())} columns, but classes need one")
-    paths = [half for half in halves(root, keys.files, keys.test, lambda _: "") if half]
+    paths = halves(root, keys.files, keys.test, lambda _: "")
     unread: dict[str, str] = {}
     files = [open_all(half, keys, unread) for half in paths]
     every = [file for half in files for file in half]
