@@ -171,7 +171,7 @@ class Connection:
     async def _converse(self, call: grpc.aio.StreamStreamCall) -> None:
         """Write and read until the parent ends the call.
 
-        A read is always pending: a goodbye must be read before a write fails.
+        Unlike `call.read`, iterating goes on to the goodbye after a late write has failed.
         """
         is_served = not self.is_shared or SERVED in tuple(await call.initial_metadata())
         if not is_served and await call.code() is grpc.StatusCode.UNIMPLEMENTED:
@@ -179,9 +179,8 @@ class Connection:
             raise Busy("it has the first release, and needs a connection for each device")
         writing = asyncio.create_task(_write(self.writer, call.write))
         try:
-            while (data := await call.read()) is not grpc.aio.EOF:
+            async for data in call:
                 self._receive(data)
-                del data  # it can be long
         finally:
             writing.cancel()
 

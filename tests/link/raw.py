@@ -93,6 +93,10 @@ class RawParent:
     def __enter__(self) -> RawParent:
         return self
 
+    def finish(self) -> None:
+        """Stop when all scripts have ended."""
+        self._server.stop(LIMIT_S).wait(LIMIT_S)
+
     def __exit__(self, *_: object) -> None:
         self._server.stop(0).wait(LIMIT_S)
         self._pool.shutdown()

@@ -91,6 +91,32 @@ def test_goodbyes(
 REQUEST = flower_compat.message_to_bytes(say("x", 1))
 
 
+def test_a_goodbye_is_read_although_a_late_ballot_cannot_be_written() -> None:
+    voting, gone = threading.Event(), threading.Event()
+
+    def script(heard: Iterator[bytes]) -> Iterator[bytes]:
+        next(heard)
+        yield WELCOME
+        yield frames.step_frame(pb.StepRequest(round=1, step=1))
+        voting.wait(LIMIT_S)
+        yield from [frames.message(REQUEST)] * 10
+        yield frames.goodbye(pb.Goodbye.DONE, "", best=3)
+
+    def vote(request: pb.StepRequest) -> pb.Ballot:
+        voting.set()
+        gone.wait(LIMIT_S)
+        return pb.Ballot(round=1, step=1)
+
+    with RawParent(script) as parent:
+        client = LinkClient(parent.address, "a", echo_app("a"), vote, patience=1)
+        leaf = Leaf(client, "a")
+        assert voting.wait(LIMIT_S)
+        parent.finish()
+    gone.set()
+    assert leaf.join() is None
+    assert client.best == 3
+
+
 @pytest.mark.parametrize(
     ("frame", "message"),
     [
