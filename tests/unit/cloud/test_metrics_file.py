@@ -13,7 +13,7 @@ import pytest
 from hierfl.cloud.files import MetricsFile
 from hierfl.runs.lines import LINKS
 
-REST = {"steps": 1, "wall_s": 2.0, "bytes": dict.fromkeys(LINKS, 0)}
+REST = {"steps": 1, "wall_s": 2.0, "bytes": dict.fromkeys(sorted(LINKS), 0)}
 WHOLE = [json.dumps({"round": round_, **REST}) + "\n" for round_ in range(1, 4)]
 
 

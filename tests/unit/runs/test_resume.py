@@ -30,7 +30,12 @@ TREE = {"one": ("one-0",), "two": ("two-0", "two-1")}
 
 
 def line(round_: int) -> str:
-    row = {"round": round_, "steps": round_, "wall_s": 1.0, "bytes": dict.fromkeys(LINKS, 0)}
+    row = {
+        "round": round_,
+        "steps": round_,
+        "wall_s": 1.0,
+        "bytes": dict.fromkeys(sorted(LINKS), 0),
+    }
     return json.dumps(row) + "\n"
 
 
