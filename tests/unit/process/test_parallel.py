@@ -34,5 +34,5 @@ def test_the_first_failure_ends_the_wait() -> None:
         raise ValueError("as it should")
 
     with pytest.raises(ValueError, match="as it should"):
-        run_parallel([lambda: print(never.wait()), fails])
+        run_parallel([never.wait, fails])
     never.set()
