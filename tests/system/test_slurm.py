@@ -12,6 +12,7 @@ import shlex
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -141,14 +142,35 @@ def test_a_job_that_reaches_its_time_limit_twice(
     assert summary(out)["model_sha256"] == hash_of_one_machine(tmp_path, 200)
 
 
+def setting(key: str, machine: str) -> Path:
+    """Return a machine's path from Slurm's configuration."""
+    path = re.findall(rf"{key} *= (\S+)", slurm("scontrol", "show", "config"))[0]
+    return Path(path.replace("%n", machine))
+
+
+def boot(machine: str, job: Job) -> None:
+    """Bring back a machine whose daemon was killed, without the processes that the job had there.
+
+    Otherwise Slurm would end them, and with them the steps of the job's next start.
+    """
+    marks = {f"SLURMD_NODENAME={machine}".encode(), f"SLURM_JOB_ID={job.number}".encode()}
+    for file in Path("/proc").glob("[0-9]*/environ"):
+        with suppress(OSError):  # it has ended
+            if marks <= {*file.read_bytes().split(b"\0")}:
+                os.kill(int(file.parent.name), signal.SIGKILL)
+    spool = setting("SlurmdSpoolDir", machine)
+    wait_until(lambda: not [*spool.glob(f"{machine}_{job.number}.*")], LIMIT_S)  # a socket a step
+    subprocess.run(["slurmd", "-N", machine], check=True)
+    subprocess.run(["scontrol", "update", f"node={machine}", "state=resume"])
+
+
 @pytest.mark.parametrize("how", ["--requeue", "--no-kill"])
 def test_a_machine_fails(submit: Callable[..., Job], tmp_path: Path, how: str) -> None:
     """The job is started again when it is back, or goes on with the other two."""
     (tmp_path / "slow").touch()
     job = submit(line(*run(30, "--set", "restart=always", "--out", "run")), how)
     wait_until(lambda: rounds_in(tmp_path / "run") >= 1, LIMIT_S)
-    pids = re.findall(r"SlurmdPidFile *= (\S+)", slurm("scontrol", "show", "config"))[0]
-    os.kill(int(Path(pids.replace("%n", "n3")).read_text()), signal.SIGKILL)
+    os.kill(int(setting("SlurmdPidFile", "n3").read_text()), signal.SIGKILL)
     try:
         slurm("scontrol", "update", "node=n3", "state=down", "reason=test")  # or after 5 minutes
         if how == "--no-kill":
@@ -156,8 +178,7 @@ def test_a_machine_fails(submit: Callable[..., Job], tmp_path: Path, how: str) -
             assert "n3" not in job.output.rpartition("runs on")[2].partition("\n")[0]
     finally:
         (tmp_path / "slow").unlink()
-        subprocess.run(["slurmd", "-N", "n3"], check=True)
-        subprocess.run(["scontrol", "update", "node=n3", "state=resume"])
+        boot("n3", job)
     assert job.ends_with(0).count("runs on") == 2
     assert summary(tmp_path / "run")["model_sha256"] == hash_of_one_machine(tmp_path, 30)
 
