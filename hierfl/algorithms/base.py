@@ -56,14 +56,14 @@ class Settings:
         participation: the share of a cluster's devices that take part in a round.
         tie: what an edge does in case of a tie: random, zero or keep.
         zeros: the signs of coordinates that are exactly 0: signs that cancel, or always +.
-        largest_only: whether sparse algorithms take the largest coordinates of the whole model, so
-            that some tensors may have none.
         options: the keys under `algorithm.options`.
         uplink: the codec of the reports; None: the algorithm's default.
         air: the radio channel between the devices and their edge; None: a lossless link.
         weight_decay: the parents of edges multiply the model by 1 - lr * weight_decay per step.
         factors: of the learning rate, for the slices where it is not 1; see `with_rates`.
         summed: with `secure-sum`, the largest number of ballots in a sum; 0: edges read ballots.
+        largest_only: whether sparse algorithms take the largest coordinates of the whole model, so
+            that some tensors may have none.
     """
 
     seed: int = 1
@@ -72,13 +72,13 @@ class Settings:
     participation: float = 1.0
     tie: str = "random"
     zeros: Zeros = "cancel"
-    largest_only: bool = False
     options: Mapping[str, Scalar] = field(default_factory=dict)
     uplink: AnyCodec | None = None
     air: RadioChannel | None = None
     weight_decay: float = 0.0
     factors: Factors = ()
     summed: int = 0
+    largest_only: bool = False
 
 
 @dataclass(frozen=True)
