@@ -14,6 +14,7 @@ import numpy as np
 
 from hierfl.config.data_section import Csv
 from hierfl.errors import DataError
+from hierfl.former_names import warn
 from hierfl.learning.readers.dialect import places_of
 from hierfl.learning.readers.records import SAMPLE, joined
 from hierfl.learning.readers.series import Series
@@ -133,6 +134,11 @@ class TableModel(ABC):
         # The names of the scores are needed even if no row has some.
         found = self.apply(inputs[whole] if whole.any() else np.zeros((1, *inputs.shape[1:])))
         return {name: _spread(values, whole) for name, values in found.items()}
+
+    def of_columns(self, numbers: Sequence[Array], words: Sequence[Sequence[str | None]]) -> Scores:
+        """The former way to give `scores` the columns `facts.sources`, numbers before words."""
+        warn("of_columns(numbers, words)", "scores({name: column})")
+        return self.scores(dict(zip(self.facts.sources, [*numbers, *words], strict=True)))
 
     def with_vectors(self, rows: Array) -> tuple[Columns, Array]:
         """Return `columns` and rows [n, f], with the vectors of an encoder in place of texts."""

@@ -20,6 +20,7 @@ from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
 from hierfl.errors import RunFailed
+from hierfl.former_names import warn
 from hierfl.link.flower_compat import (
     Run,
     Serializer,
@@ -171,6 +172,12 @@ class BaseGrid(Grid, Transport):
     def steps(self, round_: StepRound, timeout: float) -> StepRun:
         """Run a round's steps; see `StepRun` and `StepExchange.start`."""
         return StepRun(self.requests, self.exchange, round_, timeout)
+
+    @property
+    def members(self) -> Roster:
+        """The former name of `roster`."""
+        warn("LinkGrid.members", "roster")
+        return self.roster
 
     def now(self) -> float:
         """Return the parent's time in seconds, which a simulation computes."""

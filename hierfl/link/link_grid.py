@@ -137,10 +137,10 @@ class LinkGrid(BaseGrid, Run):
             RunFailed: if `abort` was called.
         """
         with self._presence:
-            self._presence.wait_for(lambda: self._aborted or not self._awaited(), timeout)
+            self._presence.wait_for(lambda: self._aborted or not self.awaited(), timeout)
         if self._aborted:
             raise RunFailed(self._aborted)
-        return self._awaited()
+        return self.awaited()
 
     def abort(self, reason: str) -> None:
         """See `BaseGrid.abort`; `wait_for_children` also fails."""
@@ -153,7 +153,7 @@ class LinkGrid(BaseGrid, Run):
         """Return the names of the children that are not connected now."""
         return [child.name for child in self.roster if child.outbox is None]
 
-    def _awaited(self) -> list[str]:
+    def awaited(self) -> list[str]:
         """Return the missing children that this node waits for."""
         missing, least = self.missing(), self.roster.least
         return missing if least is None or len(self.names) - len(missing) < least else []

@@ -15,6 +15,7 @@ from dataclasses import astuple, dataclass, field, fields
 from typing import Literal
 
 from hierfl.errors import PayloadError
+from hierfl.former_names import warn
 
 Direction = Literal["up", "down"]
 
@@ -136,6 +137,13 @@ class FaultCounts:
 
 
 NO_FAULTS = FaultCounts()
+
+
+def __getattr__(name: str) -> object:
+    if name == "Faults":
+        warn("hierfl.link.traffic.Faults", "FaultCounts")
+        return FaultCounts
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 class FaultCounter:
