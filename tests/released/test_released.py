@@ -6,15 +6,30 @@ users have them. A program is a `run.sh` that exits with 0. A release adds a fol
 
 from __future__ import annotations
 
+import inspect
 import os
+import pkgutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from tests.released.names import attributes
+
 HERE = Path(__file__).parent
 PROGRAMS = sorted(file.parent for file in HERE.glob("*/*/run.sh"))
+
+NOT_KEPT = (
+    # What `grid.steps()` returns is in base_grid, without two methods that only the link called.
+    "hierfl.link.steps.StepRun",
+    "hierfl.link.step_run.StepRun.end ",
+    "hierfl.link.step_run.StepRun.lacks_base ",
+    # The sixth position is `options` in fbc867d, and `zeros` since 5af5381.
+    "hierfl.algorithms.base.Settings seed= steps= momentum= participation= tie= options= ",
+)
+"""How the lines of names.txt begin that do not hold."""
 
 
 @pytest.mark.system
@@ -33,3 +48,38 @@ def test_a_program_of_a_release_works(program: Path) -> None:
         errors="replace",
     )
     assert done.returncode == 0, done.stdout[-4000:]
+
+
+def can_be_called(value: object, arguments: list[str]) -> bool:
+    """Whether the arguments of a line of names.txt go where they went, by position and by name."""
+    signature = inspect.signature(value)
+    placed = [one.rstrip("=") for one in arguments[: arguments.index("*")]]
+    try:
+        signature.bind(**{one: None for one in arguments if one[-1] not in "=*"})
+        signature.bind_partial(**{one.rstrip("="): None for one in arguments if one != "*"})
+        bound = signature.bind_partial(*placed).arguments
+    except TypeError:
+        return False
+    moved = [former for present, former in bound.items() if present != former]
+    return all(  # a position may get a new name, if its former one is still taken as a keyword
+        one.kind is one.KEYWORD_ONLY for one in signature.parameters.values() if one.name in moved
+    )
+
+
+def is_kept(line: str) -> bool:
+    name, *arguments = line.split()
+    with suppress(AttributeError, ImportError):
+        value = pkgutil.resolve_name(name)
+        return not arguments or can_be_called(value, arguments)
+    with suppress(AttributeError, ImportError):
+        kind, _, member = name.rpartition(".")
+        return not arguments and member in attributes(pkgutil.resolve_name(kind))
+    return False
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+@pytest.mark.parametrize("release", sorted(file.parent.name for file in HERE.glob("*/names.txt")))
+def test_the_public_names_of_a_release_are_kept(release: str) -> None:
+    lines = (HERE / release / "names.txt").read_text().splitlines()
+    lost = [line for line in lines if not line.startswith(NOT_KEPT) and not is_kept(line)]
+    assert lines and not lost, "\n".join(lost)

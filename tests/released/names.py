@@ -1,0 +1,91 @@
+"""Prints the public names, a line each: `python tests/released/names.py > COMMIT/names.txt`.
+
+They are those of `__all__`, those that the manual and the examples use, and the classes that these
+take and return. A line has a name and its arguments; `=` marks those that have a default.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+import hierfl
+
+
+def bases(kind: type) -> list[type]:
+    return [one for one in kind.__mro__ if one.__module__.startswith("hierfl")]
+
+
+@cache
+def attributes(kind: type) -> set[str]:
+    """Return the public attributes of a class and of its objects."""
+    found = set()
+    for one in bases(kind):
+        found |= {*vars(one), *inspect.get_annotations(one)}
+        with suppress(OSError):  # a generated class
+            for targets in re.findall(r"(?m)^ +(self\..*?)(?:: .*)? = ", inspect.getsource(one)):
+                found |= {*re.findall(r"(?:^|, )self\.(\w+)", targets)}
+    return {name for name in found if not name.startswith("_")}
+
+
+def arguments(value: object) -> list[str]:
+    """Return the arguments of a function or class, with `*` after those that have a position."""
+    try:
+        found = inspect.signature(value).parameters.values()
+    except (TypeError, ValueError):  # no function, or a class of Python's own
+        return []
+    words = [(one.kind, one.name + "=" * (one.default is not one.empty)) for one in found]
+    placed = [word for kind, word in words if kind < inspect.Parameter.VAR_POSITIONAL]
+    return [*placed, "*", *(word for kind, word in words if kind is inspect.Parameter.KEYWORD_ONLY)]
+
+
+def classes_of(value: object) -> Iterator[str]:
+    """Yield the names of our classes in the annotations of a function or a class."""
+    owners = [value]
+    if inspect.isclass(value):
+        members = [vars(one)[n] for one in bases(value) for n in vars(one) if n[0] != "_"]
+        owners = [*bases(value), *(getattr(one, "fget", one) for one in members)]
+    for owner in owners:
+        if inspect.isfunction(owner) or inspect.isclass(owner):
+            hints = [hint for n, hint in inspect.get_annotations(owner).items() if n[0] != "_"]
+            for word in re.findall(r"\b[A-Z]\w+", str(hints)):
+                kind = getattr(sys.modules[owner.__module__], word, None)
+                if inspect.isclass(kind) and bases(kind):
+                    yield f"{kind.__module__}.{kind.__name__}"
+
+
+def named() -> Iterator[str]:
+    packages = [one.name for one in pkgutil.walk_packages(hierfl.__path__, "hierfl.") if one.ispkg]
+    for package in ["hierfl", *packages]:
+        yield from (f"{package}.{n}" for n in getattr(pkgutil.resolve_name(package), "__all__", ()))
+    root = Path(hierfl.__file__).parents[1]
+    pages = [*root.glob("*.md"), *root.glob("docs/*.md"), *root.glob("examples/**/*.py")]
+    text = "".join(file.read_text(encoding="utf-8") for file in sorted(pages))
+    for module, names in re.findall(r"from (hierfl[\w.]*) import \(?([\w, ]+)", text):
+        yield from (f"{module}.{name.strip()}" for name in names.split(","))
+    yield from re.findall(r"\bhierfl(?:\.\w+)+", text)
+
+
+def lines() -> Iterator[str]:
+    names, seen = [*named()], set()
+    for name in names:
+        try:
+            value = pkgutil.resolve_name(name)
+        except (AttributeError, ImportError, ValueError):  # a file, such as hierfl.yaml
+            continue
+        yield " ".join([name, *arguments(value)])
+        if id(value) not in seen:
+            seen.add(id(value))
+            names += classes_of(value)
+            for member in attributes(value) if inspect.isclass(value) else ():
+                yield " ".join([f"{name}.{member}", *arguments(getattr(value, member, None))])
+
+
+if __name__ == "__main__":
+    print(*sorted({*lines()}), sep="\n")
