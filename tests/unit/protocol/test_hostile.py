@@ -10,6 +10,7 @@ happen to be sound it is what any other sound bytes lead to.
 from __future__ import annotations
 
 import logging
+import re
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -26,7 +27,7 @@ from flwr.app.message import make_message
 from hierfl.algorithms.schedule import to_bits
 from hierfl.clients.device import Device, client_app
 from hierfl.codecs import encode, make_codec
-from hierfl.errors import CheckpointError, LinkError, PayloadError, RunFailed
+from hierfl.errors import CheckpointError, LinkError, OtherRelease, PayloadError, RunFailed
 from hierfl.link import flower_compat, frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import Responder
@@ -177,7 +178,7 @@ def test_checkpoints(mutator: Mutator, tmp_path: Path) -> None:
     data = b"".join(to_parts(STATE))
     for _ in range(cases(6_000)):
         if (damaged := mutator.bytes([data])) != data:
-            with pytest.raises(CheckpointError):
+            with pytest.raises(OtherRelease if _has_other_format(damaged) else CheckpointError):
                 load(BytesIO(damaged))
     head = len(data) - len(_body(data))
     for _ in range(cases(6_000)):
@@ -190,9 +191,16 @@ def test_checkpoints(mutator: Mutator, tmp_path: Path) -> None:
     files.write(replace(STATE, round=3))
     files.write(STATE)
     for _ in range(cases(1_500)):
-        (tmp_path / "east.4.state").write_bytes(mutator.bytes([data]))
-        last = files.last()
-        assert last is not None and last.round in (3, 4)
+        if not _has_other_format(damaged := mutator.bytes([data])):
+            (tmp_path / "east.4.state").write_bytes(damaged)
+            last = files.last()
+            assert last is not None and last.round in (3, 4)
+
+
+def _has_other_format(data: bytes) -> bool:
+    """Such a file stops its node: it must not be taken for damaged, and be replaced."""
+    number = re.fullmatch(rb"hierfl checkpoint (\d+)\n?", data[:20])
+    return number is not None and int(number[1]) != 3
 
 
 def _body(data: bytes) -> bytes:
