@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.effort import cases
+from tests.effort import THOROUGH, cases
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 os.environ["OMP_NUM_THREADS"] = "1"
@@ -33,7 +33,9 @@ if sys.version_info < (3, 11, 8):
 
 ROOT = Path(__file__).parents[1]
 
-settings.register_profile("hierfl", deadline=None, max_examples=cases(200))
+settings.register_profile(
+    "hierfl", deadline=None, max_examples=cases(200), derandomize=not THOROUGH
+)
 settings.load_profile("hierfl")
 
 
