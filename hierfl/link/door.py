@@ -160,9 +160,15 @@ class Door:
     async def _close(self) -> None:
         if self._following is not None:
             self._following.cancel()
+        # `stop` sends a ping, and closes a socket after its reply. A goodbye that is written after
+        # the ping can be lost with the socket.
+        await self._wait_for_connections()
         await self._server.stop(GRACE_S)
+        await self._wait_for_connections()  # gRPC cancels the others after `stop`
+
+    async def _wait_for_connections(self) -> None:
         if self._tasks:
-            await asyncio.wait(self._tasks, timeout=GRACE_S)  # gRPC cancels them after `stop`
+            await asyncio.wait(self._tasks, timeout=GRACE_S)
 
     async def _listen(self, methods: Methods, limit: int) -> None:
         own = self.admission.credentials

@@ -92,7 +92,7 @@ REQUEST = flower_compat.message_to_bytes(say("x", 1))
 
 
 def test_a_goodbye_is_read_although_a_late_ballot_cannot_be_written() -> None:
-    voting, gone = threading.Event(), threading.Event()
+    voting, sent, gone = threading.Event(), threading.Event(), threading.Event()
 
     def script(heard: Iterator[bytes]) -> Iterator[bytes]:
         next(heard)
@@ -101,6 +101,7 @@ def test_a_goodbye_is_read_although_a_late_ballot_cannot_be_written() -> None:
         voting.wait(LIMIT_S)
         yield from [frames.message(REQUEST)] * 10
         yield frames.goodbye(pb.Goodbye.DONE, "", best=3)
+        sent.set()
 
     def vote(request: pb.StepRequest) -> pb.Ballot:
         voting.set()
@@ -110,8 +111,8 @@ def test_a_goodbye_is_read_although_a_late_ballot_cannot_be_written() -> None:
     with RawParent(script) as parent:
         client = LinkClient(parent.address, "a", echo_app("a"), vote, patience=1)
         leaf = Leaf(client, "a")
-        assert voting.wait(LIMIT_S)
-        parent.finish()
+        assert sent.wait(LIMIT_S)
+        parent.finish()  # it waits for the reply to a ping, which thus follows the goodbye
     gone.set()
     assert leaf.join() is None
     assert client.best == 3

@@ -1,4 +1,4 @@
-"""A parent listens again when its host name leads to another address of its machine."""
+"""A parent listens again when its host name leads to another address, and stops after goodbyes."""
 
 from __future__ import annotations
 
@@ -56,3 +56,20 @@ def test_where_a_host_leads_to() -> None:
     assert not places("192.0.2.1") and not places("nowhere.invalid")
     assert all(map(is_fixed, ("127.0.0.1", "::1", "localhost", "0.0.0.0", "::")))
     assert not is_fixed("edge.test") and not is_fixed("192.0.2.1")
+
+
+def test_goodbyes_are_written_before_the_server_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise its last ping overtakes them, and now and then one is lost with its socket."""
+    monkeypatch.setattr(door, "GRACE_S", LIMIT_S)
+    still_open = []
+    with LinkGrid("127.0.0.1:0", ["a"]) as grid:
+        leaf = echoing(grid.open())
+        assert grid.wait_for_children(LIMIT_S) == []
+        stop = grid._door._server.stop
+
+        async def counting(grace: float) -> None:
+            still_open.append(len(grid._door._tasks))
+            await stop(grace)
+
+        monkeypatch.setattr(grid._door._server, "stop", counting)
+    assert still_open == [0] and leaf.join() is None
