@@ -191,8 +191,11 @@ def test_checkpoints(mutator: Mutator, tmp_path: Path) -> None:
     files.write(replace(STATE, round=3))
     files.write(STATE)
     for _ in range(cases(1_500)):
-        if not _has_other_format(damaged := mutator.bytes([data])):
-            (tmp_path / "east.4.state").write_bytes(damaged)
+        (tmp_path / "east.4.state").write_bytes(damaged := mutator.bytes([data]))
+        if _has_other_format(damaged):
+            with pytest.raises(OtherRelease):
+                files.last()
+        else:
             last = files.last()
             assert last is not None and last.round in (3, 4)
 
