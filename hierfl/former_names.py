@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import sys
 import warnings
+from collections.abc import Callable
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
@@ -22,6 +23,24 @@ from types import ModuleType, SimpleNamespace
 def warn(former: str, present: str) -> None:
     """Warn once per process that a name still works but has a successor."""
     warnings.warn(f"{former} is now {present}", FutureWarning, stacklevel=2)
+
+
+def renamed(module: str, **names: str) -> Callable[[str], object]:
+    """Return the `__getattr__` of a module that gives classes under their former names.
+
+    Args:
+        module: its name.
+        names: former name -> present name, with its module if that is another one.
+    """
+
+    def find(name: str) -> object:
+        if name not in names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        warn(f"{module}.{name}", names[name])
+        home, _, present = names[name].rpartition(".")
+        return getattr(import_module(home or module), present)
+
+    return find
 
 
 def find_spec(name: str) -> ModuleSpec | None:

@@ -30,7 +30,7 @@ import numpy as np
 
 from hierfl.codecs.base import AnyCodec
 from hierfl.errors import PayloadError
-from hierfl.former_names import warn
+from hierfl.former_names import renamed, warn
 from hierfl.numerics.buffers import Bits
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.rng import generator
@@ -159,11 +159,7 @@ class WeightedReport:
     steps: int = 0
 
 
-def __getattr__(name: str) -> object:
-    if name == "Report":
-        warn("hierfl.algorithms.base.Report", "WeightedReport")
-        return WeightedReport
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+__getattr__ = renamed(__name__, Report="WeightedReport")
 
 
 @dataclass(frozen=True)

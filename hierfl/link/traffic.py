@@ -15,7 +15,7 @@ from dataclasses import astuple, dataclass, field, fields
 from typing import Literal
 
 from hierfl.errors import PayloadError
-from hierfl.former_names import warn
+from hierfl.former_names import renamed
 
 Direction = Literal["up", "down"]
 
@@ -139,11 +139,7 @@ class FaultCounts:
 NO_FAULTS = FaultCounts()
 
 
-def __getattr__(name: str) -> object:
-    if name == "Faults":
-        warn("hierfl.link.traffic.Faults", "FaultCounts")
-        return FaultCounts
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+__getattr__ = renamed(__name__, Faults="FaultCounts")
 
 
 class FaultCounter:

@@ -22,8 +22,9 @@ HERE = Path(__file__).parent
 PROGRAMS = sorted(file.parent for file in HERE.glob("*/*/run.sh"))
 
 NOT_KEPT = (
-    # What `grid.steps()` returns is in base_grid, without two methods that only the link called.
-    "hierfl.link.steps.StepRun",
+    # What `grid.steps()` returns lacks two methods that only the link called.
+    "hierfl.link.steps.StepRun.end ",
+    "hierfl.link.steps.StepRun.lacks_base ",
     "hierfl.link.step_run.StepRun.end ",
     "hierfl.link.step_run.StepRun.lacks_base ",
     # The sixth position is `options` in fbc867d, and `zeros` since 5af5381.
