@@ -11,7 +11,9 @@ import os
 import pkgutil
 import subprocess
 import sys
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
+from multiprocessing import get_context
 from pathlib import Path
 
 import pytest
@@ -78,9 +80,12 @@ def is_kept(line: str) -> bool:
     return False
 
 
-@pytest.mark.filterwarnings("ignore::FutureWarning")
 @pytest.mark.parametrize("release", sorted(file.parent.name for file in HERE.glob("*/names.txt")))
 def test_the_public_names_of_a_release_are_kept(release: str) -> None:
+    """In a new process: a former name warns only once, and other tests expect that warning."""
     lines = (HERE / release / "names.txt").read_text().splitlines()
-    lost = [line for line in lines if not line.startswith(NOT_KEPT) and not is_kept(line)]
+    lines = [line for line in lines if not line.startswith(NOT_KEPT)]
+    with ProcessPoolExecutor(1, get_context("spawn")) as process:
+        kept = process.map(is_kept, lines, chunksize=len(lines))
+        lost = [line for line, holds in zip(lines, kept, strict=True) if not holds]
     assert lines and not lost, "\n".join(lost)
