@@ -39,8 +39,18 @@ _SAMPLE_WIDTHS = {_PCM_TAG: (1, 2, 3, 4), _FLOAT_TAG: (4, 8)}
 _MIN_PLACEHOLDER_SIZE = 0x7FFF0000
 """Programs that write to a pipe cannot know the size of the sound, and state about 2 or 4 GB."""
 
+_MIN_RF64_PLACEHOLDER_SIZE = 1 << 62
+
 _MAX_CHUNKS = 1000
 """The number of chunks of a WAV file among which its sound is searched."""
+
+_WAV_BYTE_ORDERS = {b"RIFF": "<", b"RF64": "<", b"RIFX": ">"}
+"""The byte order, as `struct` writes it, by the first bytes of a WAV file."""
+
+_OGG_PAGE_HEADER = struct.Struct("<4sxB20xB")
+"""The signature, the flags and the number of segments of a page (RFC 3533, section 6)."""
+
+_OGG_LAST_PAGE_FLAG = 4
 
 
 class UnreadableSoundError(DataError):
@@ -99,14 +109,16 @@ def open_sound(file: Path) -> Iterator[SoundStream]:
             start = stream.read(12)
             if not start:
                 raise UnreadableSoundError(file, "the file is empty")
-            is_wav = start[:4] == b"RIFF" and start[8:] == b"WAVE"
-            if is_wav and (sound := _open_wav(file, stream, int.from_bytes(start[4:8], "little"))):
+            is_wav = start[:4] in _WAV_BYTE_ORDERS and start[8:] == b"WAVE"
+            if is_wav and (sound := _open_wav(file, stream, start)):
                 yield _check_sound(file, sound)
                 return
-            if not is_wav and not start.startswith((b"fLaC", b"OggS", b"RF64", b"RIFX", b"ID3")):
+            if not is_wav and not start.startswith((b"fLaC", b"OggS", b"ID3")):
                 raise UnreadableSoundError(file, "it is no WAV, FLAC or OGG file")
-        with _open_with_soundfile(file) as sound:
-            yield _check_sound(file, sound)
+            with _open_with_soundfile(file) as sound:
+                if start.startswith(b"OggS") and not _has_last_ogg_page(stream):
+                    raise UnreadableSoundError(file, "it is cut off")
+                yield _check_sound(file, sound)
     except OSError as error:
         raise UnreadableSoundError(file, error.strerror or str(error)) from error
 
@@ -139,29 +151,51 @@ def _check_sound(file: Path, sound: SoundStream) -> SoundStream:
     return SoundStream(sound.rate, sound.length, iter_checked_blocks())
 
 
-def _open_wav(file: Path, stream: BinaryIO, riff_size: int) -> SoundStream | None:
-    """Read a WAV file's chunks up to its samples; return None if these are compressed."""
+def _has_last_ogg_page(stream: BinaryIO) -> bool:
+    """Return whether an OGG file is complete; soundfile takes any page's end for that of Opus."""
+    file_size = os.fstat(stream.fileno()).st_size
+    is_complete = False
+    stream.seek(0)
+    while len(header := stream.read(_OGG_PAGE_HEADER.size)) == _OGG_PAGE_HEADER.size:
+        signature, flags, segments = _OGG_PAGE_HEADER.unpack(header)
+        if signature != b"OggS":  # some programs append a tag
+            break
+        end = stream.tell() + segments + sum(stream.read(segments))
+        is_complete = bool(flags & _OGG_LAST_PAGE_FLAG) and end <= file_size
+        stream.seek(end)
+    return is_complete
+
+
+def _open_wav(file: Path, stream: BinaryIO, first_bytes: bytes) -> SoundStream | None:
+    """Read a WAV file's chunks up to its samples; return None if these need soundfile."""
+    order = _WAV_BYTE_ORDERS[first_bytes[:4]]
+    (riff_size,) = struct.unpack_from(f"{order}I", first_bytes, 4)
+    rf64_size = None  # RF64 states the size of the sound in a chunk of its own (EBU Tech 3306)
     wav_format = None
     for _ in range(_MAX_CHUNKS):
         header = stream.read(8)
         if len(header) < 8:
             break
-        name, size = struct.unpack("<4sI", header)
+        name, size = struct.unpack(f"{order}4sI", header)
         start = stream.tell()
-        if name == b"fmt ":
-            wav_format = _parse_wav_format(file, stream.read(min(size, 40)))
+        if name == b"ds64":
+            rf64_size = int.from_bytes(stream.read(16)[8:], "little")
+        elif name == b"fmt ":
+            wav_format = _parse_wav_format(file, stream.read(min(size, 40)), order)
         elif name == b"data" and wav_format is not None:
             available = os.fstat(stream.fileno()).st_size - start
             # A recorder that loses power leaves the sizes of its first header: no samples.
             is_unfinished = size == 0 and riff_size <= start
-            if is_unfinished or size >= max(_MIN_PLACEHOLDER_SIZE, available):
+            if rf64_size and rf64_size < _MIN_RF64_PLACEHOLDER_SIZE:
+                size = rf64_size
+            elif is_unfinished or size >= max(_MIN_PLACEHOLDER_SIZE, available):
                 size = available
             if size > available:
                 raise UnreadableSoundError(
                     file, f"it is cut off: it has {available:,} of {size:,} bytes of sound"
                 )
             # Only now, because soundfile reads a file that is cut off without a complaint.
-            if wav_format.width not in _SAMPLE_WIDTHS.get(wav_format.tag, ()):
+            if order == ">" or wav_format.width not in _SAMPLE_WIDTHS.get(wav_format.tag, ()):
                 return None
             length = size // (wav_format.width * wav_format.channels)
             blocks = _iter_wav_blocks(stream, wav_format, length)
@@ -170,10 +204,10 @@ def _open_wav(file: Path, stream: BinaryIO, riff_size: int) -> SoundStream | Non
     raise UnreadableSoundError(file, "its header is damaged or cut off")
 
 
-def _parse_wav_format(file: Path, chunk: bytes) -> _WavFormat:
+def _parse_wav_format(file: Path, chunk: bytes, order: str) -> _WavFormat:
     if len(chunk) < 16 or chunk[2:4] == bytes(2):
         raise UnreadableSoundError(file, "its header is damaged or cut off")
-    tag, channels, rate, _, frame_bytes, _ = struct.unpack_from("<HHIIHH", chunk)
+    tag, channels, rate, _, frame_bytes, _ = struct.unpack_from(f"{order}HHIIHH", chunk)
     if tag == _EXTENSIBLE_TAG:
         tag = int.from_bytes(chunk[24:26], "little")
     return _WavFormat(tag, channels, rate, frame_bytes // channels)

@@ -179,6 +179,30 @@ def test_a_bad_clip_costs_only_itself(tmp_path, caplog, damage, reason):
         load(tmp_path, share=0.1)
 
 
+@pytest.mark.parametrize(
+    ("container", "subtype", "endian"),
+    [
+        ("WAV", "IMA_ADPCM", "FILE"),
+        ("WAV", "PCM_16", "BIG"),
+        ("RF64", "PCM_24", "FILE"),
+        ("RF64", "ULAW", "FILE"),
+        ("FLAC", "PCM_16", "FILE"),
+        ("OGG", "VORBIS", "FILE"),
+        ("OGG", "OPUS", "FILE"),
+    ],
+)
+def test_a_cut_is_noticed_in_every_format(tmp_path, container, subtype, endian):
+    file = tmp_path / "clip"
+    soundfile.write(file, make_noise(48000), 16000, subtype, endian, container)
+    np.testing.assert_allclose(decode(file)[1], soundfile.read(file)[0], atol=1e-6)
+    content = file.read_bytes()
+    last_page = content.rfind(b"OggS")
+    for size in (len(content) // 2, len(content) - 10, last_page if last_page > 0 else 30):
+        file.write_bytes(content[:size])
+        with pytest.raises(UnreadableSoundError, match=r"cut off|cannot be decoded"):
+            decode(file)
+
+
 def test_samples_that_are_not_finite_and_endless_clips_are_damage(tmp_path):
     soundfile.write(tmp_path / "nan.wav", [0.1, np.nan], 8000, "FLOAT")
     with pytest.raises(UnreadableSoundError, match="not finite"):
