@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -244,7 +245,7 @@ class ModelReplica:
             if self._adjusts_gradients and isinstance(self._algorithm, LocalSteps):
                 current = to_host(parameters)
                 gradient = self._algorithm.adjust_gradient(self.state, gradient, current, start, at)
-            if not (np.isfinite(loss) and has_finite_norm(gradient)):
+            if not (math.isfinite(loss) and has_finite_norm(gradient)):
                 return None
             if personal is not None:
                 if not personal.has_finite_gradient:

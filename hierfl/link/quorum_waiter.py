@@ -149,9 +149,11 @@ class QuorumWaiter:
 
     def is_over(self, now: float = -math.inf) -> bool:
         """Return whether the wait is over at time `now`; without `now`, ignore the deadline."""
-        return self.has_quorum and (
-            not (self.missing and self.list_late_children()) or now >= self.due_at
-        )
+        if not self.has_quorum:
+            return False
+        # This is asked after every answer, so it must not go through all children.
+        has_late_child = any(not self._roster.of(node_id).has_left for node_id in self._awaited)
+        return not (self.missing and has_late_child) or now >= self.due_at
 
     @property
     def due_at(self) -> float:
