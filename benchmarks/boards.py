@@ -1,9 +1,16 @@
 """The client of boards on digits: its time per step, its memory, and the accuracy that it reaches.
 
     python -m benchmarks.boards speed [MICROPYTHON] [CPYTHON]
+    python -m benchmarks.boards heap [MICROPYTHON]
     python -m benchmarks.boards accuracy
 
-It needs Linux and the extra `digits`. Times are the client's CPU time.
+It needs Linux and the extra `digits`. Times are the client's CPU time. `heap` needs `mpy-cross`
+beside MicroPython. A build with 32 bits and single precision, as on boards, is made in `ports/unix`
+of MicroPython's source, with Debian's gcc-multilib:
+
+    make CFLAGS_EXTRA="-m32 -msse2 -mfpmath=sse -DMICROPY_FLOAT_IMPL=MICROPY_FLOAT_IMPL_FLOAT" \\
+      LDFLAGS_EXTRA=-m32 MICROPY_PY_SSL=0 MICROPY_PY_FFI=0 MICROPY_PY_BTREE=0 MICROPY_VFS_FAT=0 \\
+      MICROPY_VFS_LFS1=0 MICROPY_VFS_LFS2=0 FROZEN_MANIFEST=
 """
 
 from __future__ import annotations
@@ -172,6 +179,9 @@ def measure_speed(root: Path, micropython: str, cpython: str) -> None:
                 f"{name}, {algorithm}: {milliseconds:.1f} ms a step, {peak} KiB with TLS",
                 flush=True,
             )
+
+
+def measure_heap(root: Path, micropython: str) -> None:
     compiled = [micropython, str(Path(micropython).with_name("mpy-cross"))]
     for hidden, rows, command in (
         (16, 100, [micropython]),
@@ -209,11 +219,14 @@ def measure_accuracy(root: Path) -> None:
 
 
 def main(what: str, micropython: str = "micropython", cpython: str = sys.executable) -> None:
+    micropython = shutil.which(micropython) or micropython
     with tempfile.TemporaryDirectory() as folder:
         if what == "accuracy":
             measure_accuracy(Path(folder))
+        elif what == "heap":
+            measure_heap(Path(folder), micropython)
         else:
-            measure_speed(Path(folder), shutil.which(micropython) or micropython, cpython)
+            measure_speed(Path(folder), micropython, cpython)
 
 
 if __name__ == "__main__":
