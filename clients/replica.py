@@ -211,6 +211,9 @@ class ModelReplica:
                 self._model.weights[:] = weights
             self.state = state if ballot_and_loss is None else self.state
         reply = pb.Ballot(round=at.round, step=at.step)
+        if ballot_and_loss is None and getattr(self._trainer, "is_out_of_budget", False):
+            reply.abstains = "its privacy budget is spent; steps repeated at other weights count"
+            return reply
         if ballot_and_loss is None:
             where = f"round {at.round}, step {at.step}"
             reply.abstains = f"its gradient of {where} is not finite, or its norm is above 1.8e19"

@@ -170,8 +170,8 @@ class VotingRound:
             raise RunFailed(
                 f"no device of {self._start.node} could vote in round {self._start.round}, "
                 f"step {step}",
-                "See their logs; a gradient that is not finite often means too high an lr. An\n"
-                "algorithm that raises Abstention must let one device vote in each step.",
+                "The edge's log says why. A gradient that is not finite often means too high an\n"
+                "lr. An algorithm that raises Abstention must let one device vote in each step.",
             )
         self._record_turnout(step)
         self.journal.close_step(self._edge_round.decide(self._get_open_step()))

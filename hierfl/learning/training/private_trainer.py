@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import os
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -27,6 +28,7 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.numerics.secret_noise import SECRET_BYTES, SecretNoiseGenerator
 
 _COUNT_BYTES = 8
+_KEY_BYTES = 16  # of `SecretNoiseGenerator.key`
 
 
 @dataclass(frozen=True)
@@ -51,6 +53,8 @@ class GaussianMechanism:
             if other devices rely on this device's share of the noise.
         noise_sharing_devices: K, the minimum number of devices that share the noise; 0: each device
             adds all the noise.
+        repeatable_gradients: how many of the latest gradients a restarted device can repeat without
+            counting them again.
     """
 
     rate: float
@@ -58,6 +62,7 @@ class GaussianMechanism:
     noise_multiplier: float
     max_gradients: int
     noise_sharing_devices: int = 0
+    repeatable_gradients: int = 0
 
 
 class PrivateTrainer(DeviceTrainer):
@@ -79,6 +84,7 @@ class PrivateTrainer(DeviceTrainer):
     Attributes:
         reserve_budget: called before a new gradient is released, with a name for the secret and
             the number of its gradients so far; returns whether the gradient is allowed.
+        is_out_of_budget: whether the last gradient was withheld, as the privacy budget is spent.
     """
 
     batch_norm_hint = (
@@ -90,15 +96,18 @@ class PrivateTrainer(DeviceTrainer):
     ) -> None:
         super().__init__(task, model, samples, batch_size=1)
         self.mechanism = mechanism
+        self.is_out_of_budget = False
         self.reserve_budget: Callable[[str, int], bool] = lambda secret_name, gradients: True
         # Not derived from the run's seed: anyone who knows the seed could subtract the noise.
         self._secret = os.urandom(SECRET_BYTES)
         self._computed_keys: set[bytes] = set()
+        self._latest_keys: deque[bytes] = deque(maxlen=mechanism.repeatable_gradients)
         self._spent_gradients = 0
 
     def export_state(self) -> bytes:
-        """Return the noise generator's secret and the count of released gradients, as bytes."""
-        return self._secret + self._spent_gradients.to_bytes(_COUNT_BYTES, "little")
+        """Return the noise's secret, the count of released gradients, and the latest ones' keys."""
+        count = self._spent_gradients.to_bytes(_COUNT_BYTES, "little")
+        return b"".join([self._secret, count, *self._latest_keys])
 
     def restore_state(self, state: bytes) -> None:
         """Restore the result of `export_state`, unless it has the secret that is in use.
@@ -106,15 +115,19 @@ class PrivateTrainer(DeviceTrainer):
         Raises:
             CheckpointError: if the state belongs to another kind of trainer.
         """
-        if len(state) != SECRET_BYTES + _COUNT_BYTES:
+        keys_at = SECRET_BYTES + _COUNT_BYTES
+        if len(state) < keys_at or (len(state) - keys_at) % _KEY_BYTES:
             raise CheckpointError("the checkpoint belongs to a device without differential privacy")
         secret = state[:SECRET_BYTES]
-        spent = int.from_bytes(state[SECRET_BYTES:], "little")
+        spent = int.from_bytes(state[SECRET_BYTES:keys_at], "little")
         # Going back to an earlier checkpoint of this process must not refund the spent budget.
         if secret != self._secret:
             self._secret = secret
             self._spent_gradients = spent
-            self._computed_keys.clear()
+            keys = [state[at : at + _KEY_BYTES] for at in range(keys_at, len(state), _KEY_BYTES)]
+            self._computed_keys = set(keys)
+            self._latest_keys.clear()
+            self._latest_keys.extend(keys)
 
     def compute_gradient(self, generator: np.random.Generator) -> float:
         """Write a clipped, noisy gradient to `model.gradient`; return 0, as the loss is private.
@@ -131,6 +144,7 @@ class PrivateTrainer(DeviceTrainer):
         exact_sum = total.as_subclass(torch.Tensor).cpu().numpy()
         noise = SecretNoiseGenerator(self._secret, (*context, exact_sum.data.cast("B")))
         has_budget = self._spend_budget(noise.key)
+        self.is_out_of_budget = not has_budget
         deviation = mechanism.noise_multiplier * mechanism.clip
         noise_vector = torch.from_numpy(noise.draw_normal(len(total))).to(total)
         if mechanism.noise_sharing_devices:
@@ -156,6 +170,7 @@ class PrivateTrainer(DeviceTrainer):
             if not self.reserve_budget(secret_name, self._spent_gradients + 1):
                 return False
             self._computed_keys.add(key)
+            self._latest_keys.append(key)
             self._spent_gradients += 1
         return True
 

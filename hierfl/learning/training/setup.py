@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from hierfl.checkpoint.store import RECENT_CHECKPOINTS_KEPT
 from hierfl.config import CLOUD, Config
 from hierfl.config.environment import EnvironmentFingerprint, SplitInfo
 from hierfl.config.types import get_spec_name
@@ -331,5 +332,10 @@ def _make_privacy_mechanism(config: Config, name: str) -> GaussianMechanism:
         compute_min_ballots(config, config.tree.parent_of(name)) if privacy.shares_noise else 0
     )
     return GaussianMechanism(
-        privacy.sample_rate, privacy.clip, privacy.noise_multiplier, budget, devices
+        privacy.sample_rate,
+        privacy.clip,
+        privacy.noise_multiplier,
+        budget,
+        devices,
+        repeatable_gradients=RECENT_CHECKPOINTS_KEPT * config.steps_after(1),
     )

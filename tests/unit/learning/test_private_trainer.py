@@ -118,6 +118,23 @@ def test_beyond_the_budget_there_is_no_gradient_but_a_repetition_is_free() -> No
     assert np.isnan(gradient(again, 3)).all()  # a restart gives no new budget
 
 
+@pytest.mark.parametrize("has_keys", [True, False], ids=["present", "0.2.0"])
+def test_a_restarted_device_that_goes_back_a_round_repeats_it_for_free(has_keys):
+    mechanism = GaussianMechanism(0.2, 1.0, 1.0, max_gradients=4, repeatable_gradients=2)
+    one = trainer(mechanism)
+    gradient(one, 1)
+    earlier = one.export_state()
+    known = {step: gradient(one, step) for step in (2, 3)}
+    again = trainer(mechanism)
+    again.restore_state(one.export_state()[: None if has_keys else 40])
+    again.restore_state(earlier)
+    np.testing.assert_array_equal(gradient(again, 2), known[2])
+    assert np.isfinite(gradient(again, 3)).all() == has_keys
+    assert np.isfinite(gradient(again, 4)).all() == has_keys
+    assert np.isnan(gradient(again, 5)).all()
+    assert again.is_out_of_budget
+
+
 def test_an_invalid_noise_secret_is_refused() -> None:
     with pytest.raises(CheckpointError, match="without differential privacy"):
         trainer(ALL).restore_state(b"")
