@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import logging
+import os
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -14,7 +15,7 @@ import numpy as np
 from hierfl.config.data_section import Csv
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.image_tensors import get_readable_image_suffixes
-from hierfl.learning.data.readers.files import walk_files
+from hierfl.learning.data.readers.files import walk_files, warn_about_unused_files
 from hierfl.learning.data.readers.images import UnlabeledImageDataset
 from hierfl.learning.data.readers.registry import load_reader_class
 from hierfl.learning.data.readers.sound import list_piece_seconds
@@ -127,7 +128,11 @@ def _score_files_with_reader(
             scores["start"] = list_piece_seconds(pieces)
         return [scores]
 
-    return _score_each_file(score_file, suffixes, f"{' or '.join(suffixes)} files", paths, follow)
+    for folder in filter(Path.is_dir, paths if is_sound else ()):
+        files = map(Path, walk_files(folder))
+        warn_about_unused_files(folder, (file for file in files if file.suffix.lower() in suffixes))
+    file_kind = f"{' or '.join(suffixes)} files"
+    return _score_each_file(score_file, suffixes, file_kind, paths, follow, rereads=is_sound)
 
 
 def _score_whole_files(
@@ -153,28 +158,41 @@ def _score_each_file(
     file_kind: str,
     paths: Sequence[Path],
     follow: bool,
+    rereads: bool = False,
 ) -> FileScores:
-    """Yield the scores of each file once. A damaged file in a folder is skipped with a warning.
+    """Yield the scores of each file. A damaged file in a folder is skipped with a warning.
 
     Args:
         score_file: reads a file and returns the scores of its samples, in batches.
         suffixes: the suffixes of the files to read in folders.
         file_kind: a plural noun for these files, for error messages.
         paths: files and folders.
-        follow: whether to wait for new files; each is read when its size has stopped changing.
+        follow: whether to wait for new files; each is read when it has stopped changing.
+        rereads: whether a file is read again after a change, since a recorder may pause, or use
+            one name for all clips.
     """
-    sizes: dict[str, int] = {}
-    done: set[str] = set()
+    seen: dict[str, tuple[int, int]] = {}
+    done: dict[str, tuple[int, int]] = {}
     while True:
-        for file in (file for path in paths for file in _list_files(path) if file not in done):
+        for file in (file for path in paths for file in _list_files(path)):
+            if file in done and not rereads:
+                continue
             if Path(file).suffix.lower() not in suffixes and Path(file) not in paths:
                 continue
-            size = Path(file).stat().st_size
-            # The file may still be being written: wait until two polls see the same size.
-            if follow and sizes.get(file) != size:
-                sizes[file] = size
+            try:
+                status = os.stat(file)
+            except FileNotFoundError:
+                if follow:  # a recorder may remove its old files
+                    continue
+                raise
+            version = (status.st_size, status.st_mtime_ns)
+            if done.get(file) == version:
                 continue
-            done.add(file)
+            # The file may still be being written: wait until two polls see the same version.
+            if follow and seen.get(file) != version:
+                seen[file] = version
+                continue
+            done[file] = version
             try:
                 yield from ((file, scores) for scores in score_file(file))
             except DataError as error:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import glob
+import gzip
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import zlib
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
+from io import BufferedIOBase
 from pathlib import Path
 
 from hierfl.config.data_section import Csv
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.files import (
+    drop_absent_folders,
     empty_file_error,
     find_matching_files,
     report_unreadable_files,
+    warn_about_unused_files,
 )
 from hierfl.learning.tabular.columns import TableColumns
 from hierfl.learning.tabular.csv_file import ColumnGroups, CsvFile, CsvRowBlock
@@ -65,6 +72,7 @@ class TableInput:
         self._growing_files: dict[Path, tuple[GrowingTableReader, bytes]] = {}
         self._whole_file_sizes: dict[Path, int] = {}
         self._finished_files: set[Path] = set()
+        self._unreadable_sizes: dict[Path, int] = {}
         self._is_first_poll = True
 
     def read_blocks(self, paths: Sequence[Path]) -> Iterator[CsvRowBlock]:
@@ -72,6 +80,7 @@ class TableInput:
 
         The readings in each folder make one long table, and so do those of all named files.
         """
+        self._warn_about_unused_files(paths)
         if self._grid is not None:
             groups = [self._list_files(path) for path in paths if path.is_dir()]
             groups.append([path for path in paths if not path.is_dir()])
@@ -93,6 +102,8 @@ class TableInput:
                 "takes one long table: one folder, or some files",
                 "Start a command for each folder.",
             )
+        if self._is_first_poll:
+            self._warn_about_unused_files(paths)
         for path in paths:
             for file in self._list_followed_files(path):
                 yield from self._divert_long_table_blocks(
@@ -139,8 +150,18 @@ class TableInput:
     def _list_files(self, path: Path) -> list[Path]:
         if not path.is_dir():
             return [path]
-        files = find_matching_files(path, self._settings.files, (), bool(self._settings.rotated))
-        return [file for file in files if not empty_file_error(file)]
+        return [file for file in self._match_files(path) if not empty_file_error(file)]
+
+    def _match_files(self, folder: Path) -> list[Path]:
+        pattern = drop_absent_folders(self._settings.files, folder)
+        return find_matching_files(folder, pattern, (), bool(self._settings.rotated))
+
+    def _warn_about_unused_files(self, paths: Sequence[Path]) -> None:
+        for folder in filter(Path.is_dir, paths):
+            used = []
+            with suppress(DataError):  # without --follow, it is raised when the files are read
+                used = self._match_files(folder)
+            warn_about_unused_files(folder, used)
 
     def _list_followed_files(self, path: Path) -> list[Path]:
         try:
@@ -160,7 +181,7 @@ class TableInput:
             size = path.stat().st_size
         except FileNotFoundError:  # a log between its rotation and its next row
             return
-        if path in self._finished_files:
+        if path in self._finished_files or self._unreadable_sizes.get(path) == size:
             return
         if path in self._growing_files or can_grow(path):
             yield from self._read_appended_rows(path, size)
@@ -171,29 +192,62 @@ class TableInput:
             return
         if is_named:
             log.warning("%s cannot grow, so it is read once; follow its folder for new files", path)
-        self._finished_files.add(path)
         try:
             table = open_table(path, self._file_settings)
             yield from table.read_blocks(*self._select_file_columns(table))
         except UnreadableTableError as error:
             log.warning("%s", error.message)
+            self._unreadable_sizes[path] = size  # its writer may only have paused
+        else:
+            self._finished_files.add(path)
 
     def _read_appended_rows(self, path: Path, size: int) -> Iterator[CsvRowBlock]:
-        if not size:  # its first bytes will show which format it has
-            self._growing_files.pop(path, None)
-            return
-        reader, tail = self._growing_files.get(path, (None, b""))
+        """Yield a text file's new rows; one that was replaced is read from its start."""
         with path.open("rb") as stream:
-            stream.seek(reader.bytes_fed - len(tail) if reader else 0)
-            # A file without the bytes that were read last was replaced, and is read from its start.
-            if reader is None or stream.read(len(tail)) != tail:
+            if path in self._growing_files:
+                if (yield from self._continue_reading(path, stream)):
+                    return
+                is_rotated = yield from self._read_rest_of_rotated_file(path)
+                if is_rotated and not size:  # the logger may still write to the renamed file
+                    return
+                del self._growing_files[path]
+            if size:  # its first bytes show which format it has
                 reader = GrowingTableReader(path, self._file_settings, self._select_file_columns)
-                tail = b""
-                stream.seek(0)
-            while data := stream.read(FILE_READ_BYTES):
-                tail = (tail + data[-_TAIL_BYTES:])[-_TAIL_BYTES:]
-                self._growing_files[path] = reader, tail
-                yield from reader.feed(data)
+                self._growing_files[path] = reader, b""
+                yield from self._continue_reading(path, stream)
+
+    def _continue_reading(
+        self, path: Path, stream: BufferedIOBase
+    ) -> Generator[CsvRowBlock, None, bool]:
+        """Yield the rows after the bytes that were last read of `path`; False if they are gone."""
+        reader, tail = self._growing_files[path]
+        stream.seek(reader.bytes_fed - len(tail))
+        if stream.read(len(tail)) != tail:
+            return False
+        while data := stream.read(FILE_READ_BYTES):
+            tail = (tail + data[-_TAIL_BYTES:])[-_TAIL_BYTES:]
+            self._growing_files[path] = reader, tail
+            yield from reader.feed(data)
+        return True
+
+    def _read_rest_of_rotated_file(self, path: Path) -> Generator[CsvRowBlock, None, bool]:
+        """Yield the rows that a log has got between the last poll and its rotation.
+
+        Returns:
+            Whether the log was found under its new name, and is not packed yet.
+        """
+        try:
+            versions = find_matching_files(path.parent, glob.escape(path.name), [path], True)
+            newest = max(versions, key=os.path.getmtime)
+            is_packed = not can_grow(newest)
+        except (DataError, OSError):
+            return False
+        with (
+            suppress(OSError, EOFError, zlib.error),  # it is just being packed, or damaged
+            gzip.open(newest) if is_packed else newest.open("rb") as stream,
+        ):
+            return (yield from self._continue_reading(path, stream)) and not is_packed
+        return False
 
     def _select_file_columns(self, file: CsvFile) -> tuple[TableColumns, ColumnGroups]:
         """Return what is read of a followed file: the model's columns, or else the readings."""
@@ -207,7 +261,7 @@ class TableInput:
         if self._grid is None:
             return blocks
         try:
-            self._grid.add_blocks(blocks)
+            self._grid.add_blocks(blocks, is_whole_file=False)
         except UnreadableTableError as error:  # later lines still count
             log.warning("%s", error.message)
         return []

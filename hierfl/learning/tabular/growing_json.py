@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TextIO
@@ -19,6 +20,9 @@ from hierfl.learning.tabular.table_source import TableSource, format_csv_rows
 from hierfl.limits import MAX_SPARSE_COLUMNS
 
 log = logging.getLogger(__name__)
+
+MAX_WAITING_LINES = 10_000
+"""The number of lines that are kept until all features have occurred; earlier ones give no rows."""
 
 
 class _ArrivingRows(TableSource):
@@ -39,7 +43,7 @@ class GrowingTableReader(GrowingCsvReader):
     """Parses CSV or JSON Lines as their bytes arrive; the first lines show which of both it is.
 
     The columns of JSON Lines are the keys that have occurred; they are fixed once the features of
-    the settings are among them. Until then, lines give no rows.
+    the settings are among them. Until then, the rows are held back.
     """
 
     def __init__(
@@ -51,6 +55,7 @@ class GrowingTableReader(GrowingCsvReader):
         super().__init__(path, settings, select_columns)
         self._is_json = False
         self._keys: dict[str, str] = {}
+        self._waiting_objects: deque[dict[str, str]] = deque(maxlen=MAX_WAITING_LINES)
 
     def _parse_lines(self, lines: list[str], rest: str, last: bool) -> list[CsvRowBlock]:
         if self._file is None and not self._is_json:
@@ -62,8 +67,13 @@ class GrowingTableReader(GrowingCsvReader):
         objects = [self._parse_object(line, number) for number, line in enumerate(lines, first)]
         self._pending_text = rest
         self._next_line += len(lines)
-        if self._file is None and not self._collect_keys(objects, last):
-            return []
+        if self._file is None:
+            if not self._collect_keys(objects, last):
+                self._waiting_objects += objects
+                return []
+            first -= len(self._waiting_objects)
+            objects = [*self._waiting_objects, *objects]
+            self._waiting_objects.clear()
         rows = [format_csv_rows([map(cells.get, self._keys) if cells else ()]) for cells in objects]
         if self._file is None:
             file = CsvFile(self._path, self._settings, rows, source=_ArrivingRows([*self._keys]))

@@ -53,6 +53,11 @@ MAX_SILENT_SHARE = 0.1
 MAX_CONFLICT_SHARE = 0.1
 """The share of readings that may have the sensor and time of another one before a warning."""
 
+_LATE_READINGS_WARNING = (
+    "some readings have arrived after the rows of their times were written, which lack them: "
+    "--follow needs the readings of all sensors in the order of their times"
+)
+
 _MICROSECONDS = 1_000_000
 _CELLS_PER_PIECE = 1 << 16
 _TEXT = np.dtypes.StringDType()
@@ -124,17 +129,21 @@ class ReadingGrid:
         self._hold_s = settings.long.hold_s
         self._sensors: dict[str, int] = {}
         self._parts: list[_ReadingArrays] = []
+        self._day_or_month_first: list[tuple[Array, Array]] = []  # texts, and their times in a part
+        self._earlier_dates: list[str] = []
         self._next_row: int | None = None
         self.skipped_lines = 0
 
-    def add_blocks(self, blocks: Iterable[CsvRowBlock]) -> None:
+    def add_blocks(self, blocks: Iterable[CsvRowBlock], is_whole_file: bool = True) -> None:
         """Add the readings of one file, or none of them if reading the file fails.
 
         Args:
             blocks: the file's rows, with the columns of `select_reading_columns`.
+            is_whole_file: False for the few lines that a followed file has just got.
 
         Raises:
-            UnreadableTableError: if a block is damaged, or if most readings have no time.
+            UnreadableTableError: if a block is damaged, or if no reading has a time; in a whole
+                file, if most have none.
         """
         sensors = dict(self._sensors)
         times = []
@@ -161,7 +170,7 @@ class ReadingGrid:
         is_valid = np.isfinite(seconds) & (sensor_numbers != sensors.get("", -1))
         if skipped := int((~is_valid).sum()):
             line = np.concatenate(lines)[is_valid.argmin()]
-            if 2 * skipped > len(is_valid):
+            if skipped == len(is_valid) or (is_whole_file and 2 * skipped > len(is_valid)):
                 raise UnreadableTableError(
                     f"{path}, line {line}: like most lines, it has no date and time, or no sensor",
                     f"Name their columns in {CSV_KEY}.long.",
@@ -173,6 +182,33 @@ class ReadingGrid:
         readings = _ReadingArrays(microseconds, sensor_numbers, np.concatenate(values))
         self._parts.append(readings.select(is_valid) if skipped else readings)
         self._sensors = sensors
+        if dates:
+            texts = _make_value_array(dates)[is_valid[-len(dates) :]]
+            part_times = self._parts[-1].times
+            self._day_or_month_first.append((texts, part_times[len(part_times) - len(texts) :]))
+
+    def _unify_date_order(self) -> None:
+        """Read dates such as 03/04/2025 alike in all files, and in all that a file has got.
+
+        A file of one day, or a single new line, does not show which number is the month.
+        """
+        pending = self._day_or_month_first
+        self._day_or_month_first = []
+        cells = [*self._earlier_dates, *(cell for texts, _ in pending for cell in texts.tolist())]
+        if pending and len(pending) + len(self._earlier_dates) > 1:
+            seconds = parse_reading_times(cells)[len(self._earlier_dates) :]
+            for texts, times in pending:
+                own_seconds, seconds = np.split(seconds, [len(texts)])
+                is_date = np.isfinite(own_seconds)
+                times[is_date] = np.round(own_seconds[is_date] * _MICROSECONDS)
+        self._earlier_dates = cells[:1] + cells[-1:]
+
+    def _warn_about_late_readings(self, path: Path) -> None:
+        """Warn if readings that were added after the last `take_rows` belong to its rows."""
+        if self._next_row is None:
+            return
+        if any(part.times.min() < self._next_row * self._step for part in self._parts[1:]):
+            warn_once_per_folder(path, _LATE_READINGS_WARNING)
 
     def take_rows(self, path: Path, is_complete: bool = True) -> WideTableSource | None:
         """Return the rows that have not been taken yet; None if there are none.
@@ -187,6 +223,8 @@ class ReadingGrid:
         """
         if not self._parts:
             return None
+        self._unify_date_order()
+        self._warn_about_late_readings(path)
         readings = self._sort_readings()
         first_row = self._next_row
         if first_row is None:

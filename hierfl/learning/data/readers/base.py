@@ -17,6 +17,7 @@ from hierfl.learning.data.readers.column_roles import ColumnRoles
 from hierfl.learning.data.readers.files import (
     describe_first_unreadable,
     describe_unused_files,
+    drop_absent_folders,
     empty_file_error,
     find_matching_files,
     find_unused_files,
@@ -271,6 +272,8 @@ class Reader(ABC):
         changes: dict[str, Any] = {"test": None}
         if inputs.file_name is not None and "files" in self.Settings.model_fields:
             changes["files"] = escape(inputs.file_name)
+        elif isinstance(pattern := getattr(self.settings, "files", None), str):
+            changes["files"] = drop_absent_folders(pattern, inputs.root)
         return changes, inputs.wants_targets
 
     @classmethod

@@ -13,6 +13,7 @@ from typing import NoReturn
 
 from hierfl.errors import DataError
 from hierfl.learning.tabular.log_names import get_original_path, get_unpacked_path
+from hierfl.quoting import escape_unprintable
 from hierfl.units import format_count, join_names
 
 log = logging.getLogger(__name__)
@@ -133,6 +134,18 @@ def find_matching_files(
     return sorted(found)
 
 
+def drop_absent_folders(pattern: str, root: Path) -> str:
+    """Return a pattern without the folders at its start that `root` does not have.
+
+    New files for a model need not lie in a folder such as `train`, as those of its training do.
+    """
+    first, separator, rest = pattern.partition("/")
+    if not (first and separator) or first in (".", "..") or "**" in first:
+        return pattern
+    has_folder = any(path.is_dir() for path in root.glob(first))
+    return pattern if has_folder else drop_absent_folders(rest, root)
+
+
 def _add_rotated_files(paths: set[Path], root: Path, pattern: str) -> set[Path]:
     """Add the files whose name matched before rotation; omit the packed copy of another file."""
     name_pattern = Path(pattern).name
@@ -173,6 +186,12 @@ def describe_unused_files(root: Path, files: Sequence[Path]) -> str:
     names = [path.relative_to(root).as_posix() for path in files]
     verb = "is" if len(files) == 1 else "are"
     return f"{root}: {format_count(len(files), 'file')} {verb} not used: {join_names(names, 5)}"
+
+
+def warn_about_unused_files(root: Path, used: Iterable[Path]) -> None:
+    """Log a warning that names the files of `find_unused_files`, if there are any."""
+    if unused := find_unused_files(root, used):
+        log.warning("%s", escape_unprintable(describe_unused_files(root, unused)))
 
 
 def _ignore_suffix_case(pattern: str) -> str:

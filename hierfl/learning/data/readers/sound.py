@@ -108,7 +108,9 @@ class SoundReader(Reader):
     def adapt_settings(self, inputs: ModelInputFiles) -> tuple[dict[str, Any], bool]:
         changes, has_targets = super().adapt_settings(inputs)
         # New clips are seen once, and need not be arranged like those of the training.
-        changes = {"files": None, "cache": False} | changes
+        changes["cache"] = False
+        if inputs.file_name is None:
+            changes["files"] = None
         if has_targets and inputs.facts.labels:
             files, _ = SoundReader(self.settings.model_copy(update=changes)).find_files(inputs.root)
             has_targets = have_known_class(files, self.settings.class_from, inputs.facts)

@@ -6,6 +6,7 @@ import csv
 import gzip
 import io
 import json
+import os
 import re
 import sys
 from datetime import datetime, timedelta
@@ -237,7 +238,7 @@ def test_json_lines_are_followed(tmp_path, caplog):
     assert poll(file) == []
     with file.open("ab", buffering=0) as stream:
         stream.write(b'{"air": {"t": 1.5}}\nnoise\n{"air": {"t"')
-        assert poll(file) == [[1.5]]
+        np.testing.assert_equal(poll(file), [[np.nan], [1.5]])  # as without --follow
         stream.write(b": 2}}\n")
         assert poll(file) == [[2]]
     assert "line 3: it is not JSON" in caplog.text
@@ -253,6 +254,44 @@ def test_a_followed_folder_gives_each_row_once_while_its_log_rotates(tmp_path):
     assert poll(tmp_path) == []
     (tmp_path / "air.csv").write_bytes(b"a,b\n4,0\n5,0\n6,0\n")
     assert poll(tmp_path) == [[4], [5], [6]]
+
+
+@pytest.mark.parametrize("rotated_name", ["air.csv.1", "air.csv-20260105.gz"])
+def test_rows_just_before_a_rotation_are_followed(tmp_path, rotated_name):
+    file = tmp_path / "air.csv"
+    poll = follow(["a"])
+    (tmp_path / "air.csv.2").write_bytes(b"a,b\n0,0\n")
+    os.utime(tmp_path / "air.csv.2", (0, 0))
+    file.write_bytes(b"a,b\n1,0\n2,0\n")
+    assert poll(file) == [[1], [2]]
+    content = file.read_bytes() + b"3,0\n"
+    is_packed = rotated_name.endswith(".gz")
+    (tmp_path / rotated_name).write_bytes(gzip.compress(content) if is_packed else content)
+    file.write_bytes(b"")
+    assert poll(file) == [[3]]
+    if not is_packed:  # the logger has not opened the new file yet
+        (tmp_path / rotated_name).write_bytes(content + b"4,0\n")
+    file.write_bytes(b"a,b\n5,0\n6,0\n")
+    assert poll(file) == [[4]] * (not is_packed) + [[5], [6]]
+    assert poll(file) == []
+
+
+def test_a_new_folder_needs_no_train_folder_and_its_unused_files_are_named(tmp_path, caplog):
+    (tmp_path / "walk").mkdir()
+    (tmp_path / "walk" / "1.csv").write_bytes(b"a,b\n1,0\n2,0\n")
+    (tmp_path / "2.jsonl").write_bytes(b'{"a": 3}\n')
+    assert read_for_prediction(["a"], [tmp_path], files="train/**/*.csv") == [[1], [2]]
+    assert follow(["a"], files="train/**/*.csv")(tmp_path) == [[1], [2]]
+    assert caplog.text.count("1 file is not used: 2.jsonl") == 2
+
+
+def test_a_followed_parquet_file_whose_writer_pauses_is_read_later(tmp_path):
+    poll = follow(["light"], files="*.parquet")
+    content = to_parquet(ROWS[:2])
+    (tmp_path / "1.parquet").write_bytes(content[:100])
+    assert [poll(tmp_path) for _ in range(2)] == [[], []]
+    (tmp_path / "1.parquet").write_bytes(content)
+    assert [poll(tmp_path) for _ in range(3)] == [[], [[0], [7]], []]
 
 
 def test_new_parquet_files_are_followed(tmp_path):
@@ -327,6 +366,33 @@ def test_the_long_tables_of_two_folders_are_not_merged(tmp_path):
     assert read_for_prediction(names, [*folders[0].iterdir()], long=LONG) == [[0, 0], [1, 1]]
     with pytest.raises(ConfigError, match="one long table"):
         follow(names, long=LONG)(*folders)
+
+
+def test_all_files_and_new_lines_of_a_long_table_have_one_order_of_day_and_month(tmp_path):
+    long = LONG | {"step": "24h"}
+    files = {
+        f"{day}.csv": to_csv([("a", day, f"03/0{day}/2025 10:00")], ["entity", "state", "at"])
+        for day in (4, 5, 6)
+    }
+    assert get_inputs(load(tmp_path, files, long=long)) == [[4], [5], [6]]
+    poll = follow(["a"], long=long)
+    assert poll(tmp_path) == [[4], [5]]
+    (tmp_path / "6.csv").write_bytes(files["6.csv"] + b"a,7,03/07/2025 10:00\n")
+    assert poll(tmp_path) == [[6]]
+
+
+def test_late_and_damaged_readings_of_a_followed_long_table_are_reported(tmp_path, caplog):
+    file = tmp_path / "a.csv"
+    poll = follow(["a", "b"], long=LONG)
+    file.write_bytes(to_long_csv([(0, "a", 1), (5, "b", 2), (70, "a", 3)]))
+    assert poll(file) == [[1, 2]]
+    with file.open("ab", buffering=0) as stream:
+        stream.write(b"b,9,\nb,9,\na,4,2026-01-05 00:02:00Z\n")
+        assert poll(file) == [[3, 2]]
+        assert "without 2 lines" in caplog.text and "have arrived after" not in caplog.text
+        stream.write(b"b,5,2026-01-05 00:01:30Z\n")
+        assert poll(file) == []
+    assert "have arrived after the rows of their times" in caplog.text
 
 
 def test_a_long_table_is_followed_one_step_behind(tmp_path):
