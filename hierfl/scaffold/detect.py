@@ -18,6 +18,7 @@ from hierfl.learning.data.readers.base import (
     ReaderProposal,
 )
 from hierfl.learning.data.readers.column_roles import ColumnRoles
+from hierfl.learning.data.readers.file_classes import list_classes
 from hierfl.learning.data.readers.files import filter_visible_paths, walk_files
 from hierfl.learning.data.readers.images import SPLIT_FOLDER_NAMES
 from hierfl.learning.data.readers.registry import BUILT_IN_READERS, load_reader_class
@@ -106,7 +107,8 @@ def detect_data(
     if not files:
         return None
     reader_class = load_reader_class(format_name)
-    files = [*reader_class.select_files(files)]
+    selected_files = [*reader_class.select_files(files)]
+    files = _skip_loose_files(root, selected_files, choices)
     relative_parts = [path.relative_to(root).parts for path in files]
     top_level_names = {parts[0] for parts in relative_parts}
     folder_depths = [len(parts) - 1 for parts in relative_parts]
@@ -125,9 +127,10 @@ def detect_data(
             "--target", f"{reader_class.description} have no choice of targets", "Leave it out."
         )
     fields = reader_class.Settings.model_fields
-    settings = {
-        key: value for key, value in proposal.settings.items() if value != fields[key].default
-    }
+    settings = dict(proposal.settings)
+    if len(files) < len(selected_files) and not (devices or train) and "files" in fields:
+        settings["files"] = f"*/{settings.get('files') or '**/*'}"
+    settings = {key: value for key, value in settings.items() if value != fields[key].default}
     return DetectedData(
         root,
         devices,
@@ -171,6 +174,14 @@ def _find_dominant_format(root: Path, pattern: str, choices: DataChoices) -> tup
 
     dominant = max(files_by_format, key=count_bytes)
     return dominant, sorted(files_by_format[dominant])
+
+
+def _skip_loose_files(root: Path, files: list[Path], choices: DataChoices) -> list[Path]:
+    """Leave out the files beside the folders of training and test, or of the chosen classes."""
+    nested = [file for file in files if file.parent != root]
+    _, test = _find_train_test_names({file.relative_to(root).parts[0] for file in nested})
+    has_class_folders = choices.target == "folder" and list_classes(nested, "folder")
+    return nested if test or has_class_folders else files
 
 
 def _find_train_test_names(names: Iterable[str]) -> tuple[str, str | None]:

@@ -199,7 +199,14 @@ def _print_decisions(data: DetectedData, task: str) -> None:
 
 def _find_unused_files(data: DetectedData) -> list[Path]:
     """Return the files in the data's folder that the new topology does not read."""
-    return find_unused_files(data.root, data.files) if data.files else []
+    if not data.files:
+        return []
+    used = {*data.files}
+    if not data.devices and not is_user_reference(data.format):
+        # The proposal can leave out files of the format too, such as tests without labels.
+        reader = data.reader_class(data.reader_class.Settings(**data.reader_settings))
+        used &= {*(reader.list_used_files(data.root) or used)}
+    return find_unused_files(data.root, used)
 
 
 def _describe_learning(data: DetectedData, task: str) -> str:

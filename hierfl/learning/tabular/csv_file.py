@@ -106,7 +106,8 @@ class MissingNamesError(UnreadableTableError):
     def __init__(self, path: Path, width: int) -> None:
         super().__init__(
             f"{path}, line 1: its first line has numbers instead of the names of the columns",
-            f"Insert a first line such as temperature,humidity,label, or set {CSV_KEY}.names.",
+            f"Insert a first line such as temperature,humidity,label, or set {CSV_KEY}.names "
+            f"to {format_count(width, 'name')}.",
         )
         self.width = width
 

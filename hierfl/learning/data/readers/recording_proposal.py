@@ -128,6 +128,11 @@ def propose_recordings(
     assert proposal.columns is not None
     if proposal.columns.text_columns or "long" in proposal.settings:
         return propose_target(found, proposal, tables)
+    # Another table, such as a list of the people, is no recording; reading it gives a warning.
+    features = proposal.columns.features
+    tables = [
+        table for table in tables if ABSENT_COLUMN not in map(table.index.place, features)
+    ] or tables
     largest = max(tables, key=lambda table: len(table.sample_cells[0]))
     sampling = _measure_sampling(largest)
     files = [table.path for table in tables]
@@ -205,7 +210,7 @@ def _propose_classes_of_unlabelled_files(
     is_log = sampling.step_s is not None and sampling.step_s >= MIN_LOG_STEP_S
     if not rules:
         is_open = found.task is None and not is_log and not proposal.question
-        return _ask_about_numbered_folders(found, proposal, files) if is_open else proposal
+        return _ask_about_folders(found, proposal, files) if is_open else proposal
     classes = join_names(list_classes(files, rules[0]), 3)
     has_several_files = min(Counter(parse_file_class(f, rules[0]) for f in files).values()) > 1
     may_be_devices = in_folders and any(file.parent.parent == found.root for file in files)
@@ -235,14 +240,19 @@ def _propose_classes_of_unlabelled_files(
     return replace(proposal, question=question, target_choices=rules if question else ())
 
 
-def _ask_about_numbered_folders(
+def _ask_about_folders(
     found: FoundFiles, proposal: ReaderProposal, files: Sequence[Path]
 ) -> ReaderProposal:
-    """Ask whether folders such as `0` or `fault2` are classes; `pi-2` at the top is a device."""
+    """Ask whether folders are classes that have numbers, such as `fault2`, or files beside them.
+
+    `pi-2` at the top is a device.
+    """
+    files = [file for file in files if file.parent != found.root]
     names = list_classes(files, "folder")
     is_at_top = any(found.root in (file.parent, file.parent.parent) for file in files)
     pattern = _NUMBERED_CLASS_PATTERN if is_at_top else _NUMBERED_FOLDER_PATTERN
-    if not names or not all(map(pattern.fullmatch, names)):
+    are_numbered = bool(names) and all(map(pattern.fullmatch, names))
+    if not (are_numbered or may_have_class_folders(replace(found, files=files))):
         return proposal
     question = (
         f"Are the folders {join_names(names, 3)} classes? Choose with --target folder, or --task "

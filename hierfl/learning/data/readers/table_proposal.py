@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
 from collections.abc import Sequence
@@ -172,13 +173,14 @@ def _propose_file_settings(
     # A rotated log may have its header only in its oldest file, which then supplies the names.
     width = 0
     names = None
-    for path in files:
+    # The largest file decides, since small ones beside it can be lists of labels or people.
+    for path in sorted(files, key=os.path.getsize, reverse=True):
         if names and (width or "rotated" not in settings):
             break
         try:
             names = open_table(path, Csv()).names
         except MissingNamesError as error:
-            width = error.width
+            width = width or error.width
         except DataError:
             continue  # reported when the files are read
     if width and names is None:

@@ -175,6 +175,10 @@ def test_init_finds_a_label_that_is_constant_in_each_file_and_the_people(tmp_pat
         ("a/2025/1 a/2026/1", 20, {}, ["a"], None, False),
         ("attic/1 attic/2 shed/1 shed/2", 60_000, {}, ["attic", "shed"], None, False),
         ("ann_walk ann_sit bo_walk bo_sit", 20, {}, [], "name:1", True),
+        ("walk/1 walk/2 sit/1 sit/2 new", 20, {}, [], None, True),
+        ("walk/1 walk/2 sit/1 sit/2 new", 20, {"target": "folder"}, [], "folder", False),
+        ("a/walk/1 a/sit/1 b/walk/1 new", 20, {"target": "folder"}, ["a", "b"], "folder", False),
+        ("train/walk/1 train/sit/1 test/walk/1 new", 20, {}, [], "folder", False),
     ],
 )
 def test_init_takes_classes_from_folders_or_names(
@@ -191,6 +195,25 @@ def test_init_takes_classes_from_folders_or_names(
         assert len(load(root, found.reader_settings, **found.proposal.data).facts.labels) == 2
 
 
+@pytest.mark.parametrize(("separator", "class_from"), [("/", "folder"), ("_", "name")])
+def test_a_list_of_people_beside_recordings_hides_no_classes(tmp_path, separator, class_from):
+    for seed, name in enumerate(["walk/1", "walk/2", "sit/1", "sit/2"]):
+        file = tmp_path / f"{name.replace('/', separator)}.csv"
+        write_table(file, x=make_readings(60, seed), z=make_readings(60, 9 + seed))
+    write_table(tmp_path / "people.csv", person=[1, 2], age=[30, 41])
+    found = detect_data(tmp_path)
+    assert found.reader_settings["class_from"] == class_from
+    settings = {**found.reader_settings, "features": found.columns.features}
+    loaded = load(tmp_path, settings, **found.proposal.data)
+    assert [*loaded.facts.labels] == ["sit", "walk"]
+
+
+def test_the_largest_file_without_names_gives_the_number_of_columns(tmp_path):
+    np.savetxt(tmp_path / "X.txt", np.random.default_rng(0).normal(size=(30, 3)))
+    np.savetxt(tmp_path / "y.txt", np.arange(30) % 3, "%d")
+    assert detect_data(tmp_path).reader_settings["names"] == ["column1", "column2", "column3"]
+
+
 def test_class_folders_go_through_init_run_evaluate_and_predict(hierfl):
     for seed, name in enumerate(["up/1", "up/2", "up/3", "down/1", "down/2", "down/3"]):
         readings = make_readings(8, seed) + (9 if "up" in name else -9)
@@ -203,6 +226,10 @@ def test_class_folders_go_through_init_run_evaluate_and_predict(hierfl):
     assert hierfl("run", "p/topology.yaml", "--out", "run", *options).code == 0
     assert "accuracy 1\n" in hierfl("evaluate", "run", "--data", "data").out
     assert "accuracy 1\n" in hierfl("evaluate", "run", "--data", "data/up/1.csv").out
+    config = Path("run", "config.yaml")
+    assert "**/*.csv" in config.read_text()
+    config.write_text(config.read_text().replace("**/*.csv", "train/**/*.csv"))
+    assert "accuracy 1\n" in hierfl("evaluate", "run", "--data", "data").out
     assert "no targets" in hierfl("evaluate", "run", "--data", "new.csv").out
     rows = hierfl("predict", "run", "new.csv").out.splitlines()[1:]
     assert [row.split(",")[1] for row in rows] == ["", "", "", "up", "up"]

@@ -273,6 +273,12 @@ def test_init_finds_classes_and_devices(tmp_path, names, choices, devices, class
     assert len(load(root, "classes" if class_from else "none", **found.reader_settings).train)
 
 
+def test_init_names_a_clip_beside_the_folders_of_classes(hierfl):
+    for name in ("yes/1", "no/1", "new"):
+        write_clip(Path("data", f"{name}.wav"))
+    assert "1 file is not used: new.wav" in hierfl("init", "p", "--data", "data").out
+
+
 def test_init_refuses_a_classification_without_classes(tmp_path):
     write_clip(tmp_path / "1.wav")
     with pytest.raises(ConfigError, match="no classes"):
@@ -300,6 +306,9 @@ def test_new_clips_are_followed_and_a_damaged_one_is_skipped(hierfl, monkeypatch
     file, scores = next(followed)
     assert Path(file).name == "3.wav"
     assert scores["mse"][0] > scores["threshold"][0]
+    write_clip(Path("new", "1.wav"), 0.3, seed=20)  # the recorder has only paused
+    file, scores = next(followed)
+    assert (Path(file).name, len(scores["start"])) == ("1.wav", 3)
     assert len([*cache.iterdir()]) == 12  # only the clips of the training
 
 
