@@ -80,8 +80,10 @@ def check_held_out_samples(
         if not continues_model and not np.array_equal(own[:1], settings):
             own = own[:0]
         earlier = np.union1d(own[1:], _read_ancestor_record(config, file.name)[1:])
+        # NumPy 2.0.0 overflows with identities above 2**63 unless it sorts them.
+        is_seen = np.isin(data.sides.held_out, earlier, kind="sort")
         # Inputs that occur often are on both sides by design.
-        is_seen = np.isin(data.sides.held_out, np.setdiff1d(earlier, data.sides.trained))
+        is_seen &= ~np.isin(data.sides.held_out, data.sides.trained, kind="sort")
         warning = ""
         if is_seen.any():
             warning = (
