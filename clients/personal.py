@@ -93,6 +93,10 @@ class PersonalOptimizer:
         algorithm = self._algorithm
         weights = self._model.personal()
         gradient = self._model.personal_gradient()
+        settings = algorithm.settings
+        # The cloud decays only the shared parameters. Under the former rule, no others decayed.
+        if settings.weight_decay and not settings.sums_decay:
+            weights *= np.float32(max(1 - float(at.lr) * settings.weight_decay, 0.0))
         if isinstance(algorithm, LocalSteps):
             algorithm.local_step(self._device_state, weights, gradient, local_step)
         else:

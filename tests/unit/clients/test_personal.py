@@ -64,3 +64,15 @@ def test_a_device_learns_alone(name: str) -> None:
     assert np.array_equal(steps(other, again, lr, local, 400, 20), after)
     with pytest.raises(CheckpointError, match="personal"):
         other.restore_arrays({})
+
+
+@pytest.mark.parametrize("name", ["hier-sgd", "hier-fedavg"])
+@pytest.mark.parametrize(("rule", "remaining"), [("null", 0.98**30), ("summed", 1.0)])
+def test_each_gradient_decays_the_personal_parameters(name, rule, remaining):
+    sets = [f"algorithm.name={name}", "algorithm.weight_decay=2", f"algorithm.decay_rule={rule}"]
+    algorithm = make_plan(resolve_config(load_config(None, sets)), LAYOUT, 0).algorithm
+    model = Model()
+    model.weights = TARGET.copy()
+    model.personal_gradient = lambda: np.zeros(OWN.d, np.float32)
+    weights = steps(PersonalOptimizer(model, algorithm), model, 0.01, 5, 0, 6)
+    np.testing.assert_allclose(weights, remaining * TARGET, atol=1e-6)
