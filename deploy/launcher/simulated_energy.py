@@ -3,44 +3,85 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from hierfl.config import Config
 from hierfl.config.quantities import lookup_by_node_pattern
-from hierfl.planning.link_timing import OneWayLinkModel
 
 JOULE_DECIMALS = 6
 
+BusyRecorder = Callable[[float, float], None]
+"""A callback that receives the start and the duration of a busy period, in simulated seconds."""
+
+
+def ignore_busy_period(start: float, seconds: float) -> None:
+    """Do nothing: the `BusyRecorder` of a node whose power is not known."""
+
+
+class _EnergyAccount:
+    """Adds up energy over time. A late node's work is known before the cloud's clock reaches it."""
+
+    def __init__(self) -> None:
+        self._finished_joules = 0.0
+        self._open_periods: list[tuple[float, float, float]] = []
+
+    def add_period(self, watts: float, start: float, seconds: float) -> None:
+        if seconds:
+            self._open_periods.append((watts, start, seconds))
+
+    def sum_joules_until(self, now: float) -> float:
+        """Return the energy used until a time, which is not before that of an earlier call."""
+        periods = self._open_periods
+        self._open_periods = []
+        open_joules = 0.0
+        for watts, start, seconds in periods:
+            if start + seconds <= now:
+                self._finished_joules += watts * seconds
+            else:
+                open_joules += watts * max(now - start, 0.0)
+                self._open_periods.append((watts, start, seconds))
+        return self._finished_joules + open_joules
+
 
 class SimulatedEnergyMeter:
-    """Adds up the energy of the nodes that have `watts` or `radio_watts`. Waiting costs nothing."""
+    """Adds up the energy of the nodes that have `watts` or `radio_watts`. Waiting costs nothing.
 
-    def __init__(self, config: Config) -> None:
+    Args:
+        config: the resolved configuration.
+        get_time: returns the cloud's simulated time in seconds.
+    """
+
+    def __init__(self, config: Config, get_time: Callable[[], float]) -> None:
         self._config = config
-        self._cpus: list[tuple[float, Callable[[], float]]] = []
-        self._radios: list[tuple[float, OneWayLinkModel]] = []
+        self._get_time = get_time
+        self._computing = _EnergyAccount()
+        self._radio = _EnergyAccount()
         self._metered_nodes: set[str] = set()
 
-    def add_cpu(self, name: str, get_busy_s: Callable[[], float]) -> None:
-        """Count a node's `watts` for the seconds for which it has computed so far."""
+    def add_cpu(self, name: str) -> BusyRecorder:
+        """Return the recorder of the periods in which a node computes, with its `watts`."""
         watts = lookup_by_node_pattern(self._config.watts, name)
-        if watts is not None:
-            self._cpus.append((watts, get_busy_s))
-            self._metered_nodes.add(name)
+        if watts is None:
+            return ignore_busy_period
+        self._metered_nodes.add(name)
+        return partial(self._computing.add_period, watts)
 
-    def add_radio(self, name: str, down: OneWayLinkModel, up: OneWayLinkModel) -> None:
-        """Count a node's `radio_watts` while its link to a parent is busy."""
+    def add_radio(self, name: str) -> tuple[BusyRecorder, BusyRecorder]:
+        """Return the recorders of the periods in which a node receives, and in which it sends."""
         watts = lookup_by_node_pattern(self._config.radio_watts, name)
-        if watts is not None:
-            self._radios += [(watts.receive, down), (watts.send, up)]
-            self._metered_nodes.add(name)
+        if watts is None:
+            return ignore_busy_period, ignore_busy_period
+        self._metered_nodes.add(name)
+        add_period = self._radio.add_period
+        return partial(add_period, watts.receive), partial(add_period, watts.send)
 
     def summarize_energy(self) -> dict[str, Any]:
         """Return the energy so far like `RunCosts.summarize_energy`, with its two parts."""
         if not self._metered_nodes:
             return {}
-        computing = sum((watts * get_busy_s() for watts, get_busy_s in self._cpus), 0.0)
-        radio = sum((watts * link.busy_s for watts, link in self._radios), 0.0)
+        computing = self._computing.sum_joules_until(self._get_time())
+        radio = self._radio.sum_joules_until(self._get_time())
         return {
             "joules": round(computing + radio, JOULE_DECIMALS),
             "computing_joules": round(computing, JOULE_DECIMALS),

@@ -20,9 +20,13 @@ from typing import TypeVar
 from flwr.app import Message
 
 from hierfl.clients.device import TrainingDevice
-from hierfl.config import Config
-from hierfl.config.quantities import resolve_gradient_time_s
-from hierfl.deploy.launcher.simulated_energy import SimulatedEnergyMeter
+from hierfl.config import CLOUD, Config
+from hierfl.deploy.launcher.simulated_energy import (
+    BusyRecorder,
+    SimulatedEnergyMeter,
+    ignore_busy_period,
+)
+from hierfl.deploy.launcher.simulated_gradients import GradientTimer
 from hierfl.edge.executors import LazyExecutor
 from hierfl.link.base_grid import MessageBatch, PendingReplies
 from hierfl.link.frames import WireFrame
@@ -32,7 +36,6 @@ from hierfl.link.quorum_waiter import ExchangePace
 from hierfl.link.responder import RequestResponder
 from hierfl.link.roster import ChildRecord
 from hierfl.planning.cost import MEASURED_CPU_COSTS
-from hierfl.planning.gradient_times import compute_gradient_waits_s
 from hierfl.planning.link_timing import OneWayLinkModel
 
 T = TypeVar("T")
@@ -43,13 +46,13 @@ class SimulatedInbox(CallInbox):
 
     Attributes:
         time: the parent's simulated time in seconds.
-        busy_s: the part of this time in which the parent has computed.
+        record_busy: receives the periods in which the parent computes.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.time = 0.0
-        self.busy_s = 0.0
+        self.record_busy: BusyRecorder = ignore_busy_period
         self._scheduled_calls: list[tuple[float, int, QueuedCall]] = []  # a heap
         self._serial = count()
 
@@ -59,8 +62,8 @@ class SimulatedInbox(CallInbox):
 
     def add_work(self, seconds: float) -> None:
         """Advance the time by a computation of the parent."""
+        self.record_busy(self.time, seconds)
         self.time += seconds
-        self.busy_s += seconds
 
     def call(self, function: Callable[..., object], *args: object) -> None:
         self.call_at(self.time, function, *args)
@@ -98,12 +101,14 @@ class SimulatedNodeClock(LazyExecutor):
         time: the simulated time at which the node's last answer was ready, in seconds.
         get_gradient_seconds: returns the simulated seconds that the node has spent on gradients so
             far.
+        record_gradients: called after each request with the time at which the node began it.
     """
 
     def __init__(self, events: SimulatedInbox | None = None, overlaps: bool = False) -> None:
         super().__init__()
         self.time = 0.0
         self.get_gradient_seconds: Callable[[], float] = lambda: 0.0
+        self.record_gradients: Callable[[float], None] = lambda start: None
         self._events = events
         self._overlaps = overlaps
 
@@ -114,6 +119,7 @@ class SimulatedNodeClock(LazyExecutor):
         if self._events is not None and not self._overlaps:
             return self.submit(function)()
         result = function()
+        self.record_gradients(self.time)
         self.time += self.get_gradient_seconds() - before
         return result
 
@@ -155,16 +161,17 @@ class FederationSimulation:
         self.node_clocks = {
             name: SimulatedNodeClock(self.inboxes.get(name), overlaps) for name in config.tree.roles
         }
-        self.energy = SimulatedEnergyMeter(config)
-        self._gradient_waits_s = compute_gradient_waits_s(config)
+        self.energy = SimulatedEnergyMeter(config, self.inboxes[CLOUD].now)
+        self._hosts = {name: host for host, names in config.hosts.items() for name in names}
+        self._timers_by_host: dict[str, list[GradientTimer]] = {host: [] for host in config.hosts}
 
     def track_gradient_time(self, name: str, device: TrainingDevice) -> None:
         """Advance a device's clock by its configured time for each gradient that it computes."""
-        seconds = resolve_gradient_time_s(self.config.speeds, name)
-        wait_s = self._gradient_waits_s[name]
-        replica = device.replica
-        self.node_clocks[name].get_gradient_seconds = lambda: wait_s * replica.gradient_count
-        self.energy.add_cpu(name, lambda: seconds * replica.gradient_count)
+        host = self._timers_by_host[self._hosts[name]] if name in self._hosts else []
+        timer = GradientTimer(device, host, self.energy.add_cpu(name))
+        host.append(timer)
+        self.node_clocks[name].get_gradient_seconds = timer.get_seconds
+        self.node_clocks[name].record_gradients = timer.record_gradients
 
 
 class SimulatedGrid(MemoryGrid):
@@ -209,13 +216,13 @@ class SimulatedGrid(MemoryGrid):
         self._links: dict[str, tuple[OneWayLinkModel, OneWayLinkModel]] = {}
         for child in self.roster:
             link = config.links.of("device" if is_edge else "edge", child.name)
+            record_receiving, record_sending = simulation.energy.add_radio(child.name)
             self._links[child.name] = (
-                OneWayLinkModel(link, link.down),
-                OneWayLinkModel(link, link.up),
+                OneWayLinkModel(link, link.down, record_receiving),
+                OneWayLinkModel(link, link.up, record_sending),
             )
-            simulation.energy.add_radio(child.name, *self._links[child.name])
             child.outbox = _SimulatedOutbox(self, child)
-        simulation.energy.add_cpu(parent, lambda: self._simulated_inbox.busy_s)
+        self._simulated_inbox.record_busy = simulation.energy.add_cpu(parent)
 
     def stream(
         self,

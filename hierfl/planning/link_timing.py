@@ -7,6 +7,7 @@ testbed's token bucket, a link lets no burst pass.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from hierfl.config import Link
 from hierfl.config.quantities import parse_bit_rate, parse_delay_us
@@ -78,13 +79,16 @@ class OneWayLinkModel:
     Args:
         link: the link's delay and loss.
         rate: the link's bit rate in this direction; None for no limit.
-
-    Attributes:
-        busy_s: the seconds for which the messages so far occupy the link.
+        record_busy: called with the start and the duration of each transmission, in seconds.
     """
 
-    def __init__(self, link: Link, rate: str | None) -> None:
-        self.busy_s = 0.0
+    def __init__(
+        self,
+        link: Link,
+        rate: str | None,
+        record_busy: Callable[[float, float], None] = lambda start, seconds: None,
+    ) -> None:
+        self._record_busy = record_busy
         self._rate_bps = parse_link_rate(rate)
         self._delay_s = parse_link_delay(link)
         self._loss = link.loss or 0.0
@@ -100,8 +104,9 @@ class OneWayLinkModel:
             acknowledged_bytes: see `compute_transmission_s`.
         """
         seconds = compute_transmission_s(size, acknowledged_bytes, self._rate_bps, self._loss)
-        self.busy_s += seconds
-        self._idle_at = max(self._idle_at, sent_at) + seconds
+        start = max(self._idle_at, sent_at)
+        self._record_busy(start, seconds)
+        self._idle_at = start + seconds
         # TCP keeps the order, so a message never arrives before the previous message.
         self._last_arrival_at = max(
             self._last_arrival_at,

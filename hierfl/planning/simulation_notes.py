@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hierfl.config import Config
+from hierfl.planning.gradient_times import compute_gradient_waits_s
 
 CHANNEL_NOTE = (
     "channel: it changes what arrives, but not the time: each ballot is timed as a message on its "
@@ -28,11 +29,17 @@ def describe_simulation_gaps(config: Config) -> list[str]:
 
 def describe_plan_gaps(config: Config) -> list[str]:
     """Return notes on the keys that change a run's time, but not the estimate of `hierfl plan`."""
+    # The estimate waits for the slowest device, which is not drawn in every round.
+    has_unequal_speeds = len({*compute_gradient_waits_s(config).values()}) > 1
     is_set = {
         "links.nodes": bool(config.links.nodes),
         "quorum": any(config.quorum_of(parent) < 1 for parent in config.tree.children),
         "overlap": bool(config.overlap.rounds),
         "algorithm.round_time": bool(config.algorithm.round_time),
+        "algorithm.participation": config.algorithm.participation < 1 and has_unequal_speeds,
+        "algorithm.selection": config.algorithm.selection is not None,
+        "the keys of secure-sum": config.is_masked,
+        "the results of evaluations on devices": config.devices_evaluate,
         "mobility": config.mobility is not None,
         "regions": any(entry.node.edges for entry in config.tree.inner),
         "unequal edges": len({*map(len, config.tree.clusters.values())}) > 1,

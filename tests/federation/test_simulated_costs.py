@@ -90,6 +90,46 @@ def test_devices_of_a_host_compute_in_turn_and_use_no_more_energy(tmp_path):
     assert result.summary["node_costs"]["joules"] == pytest.approx(3 * 2 * ROUNDS * STEPS)
 
 
+def choose_first(*, devices, **others):
+    return [devices[0].name]
+
+
+@pytest.mark.parametrize(
+    ("sets", "gradients"),
+    [
+        (["algorithm.participation=0.1"], 2 * STEPS),
+        pytest.param([f"algorithm.selection={__name__}:choose_first"], 2 * STEPS, marks=SLOW),
+        pytest.param(
+            ["algorithm.participation=0.4", "algorithm.name=dc-hier-signsgd"],
+            4 * (STEPS + 4),
+            marks=SLOW,
+        ),
+    ],
+)
+def test_a_host_computes_only_for_the_devices_that_take_part(tmp_path, sets, gradients):
+    host = "hosts={pc: [a-0, a-1, a-2, b-0, b-1, b-2]}"
+    result = run(tmp_path, *TREE, "speeds={'*': 1s}", host, *sets)
+    simulated, planned = time_round(result)
+    assert simulated == pytest.approx(gradients, rel=0.01)
+    if result.config.algorithm.selection is None:
+        assert planned == pytest.approx(gradients, rel=0.01)
+
+
+def test_a_late_edge_has_used_only_the_energy_until_now(tmp_path):
+    sets = ["speeds={'*': 1s, b-*: 100x}", "quorum.edges=0.5", "quorum.round_timeout=5"]
+    result = run(tmp_path, *TREE, *sets, "watts={b-*: 2}")
+    # The three slow devices compute all the time.
+    expected = [3 * 2 * seconds for seconds in result.axis("time")]
+    assert result.axis("joules") == pytest.approx(expected, rel=0.01)
+
+
+def test_a_slow_device_that_moves_has_lost_no_state(tmp_path, caplog):
+    sets = ["speeds={'*': 10ms, b-2: 50x}", "quorum.devices=0.5", "quorum.step_timeout=0.1"]
+    run(tmp_path, *TREE, *sets, "algorithm.name=dc-hier-signsgd", "mobility={probability: 1}")
+    assert "is late" in caplog.text
+    assert "started again" not in caplog.text
+
+
 def test_energy_is_power_times_busy_time(tmp_path):
     power = ["watts={a-*: 2, a-0: 5}", "radio_watts={b-*: {send: 3, receive: 1}}"]
     links = "links.device={up: 10kbit, down: 20kbit, delay: 1s}"
@@ -116,3 +156,17 @@ def test_the_plan_names_what_only_a_simulated_run_follows():
     assert describe_plan_gaps(load_config(None)) == []
     (note,) = describe_plan_gaps(load_config(None, ["overlap.rounds=1", "quorum.devices=0.5"]))
     assert note.endswith("quorum, overlap")
+
+
+@pytest.mark.parametrize(
+    ("sets", "word"),
+    [
+        (["algorithm.selection=mine:choose"], "selection"),
+        (["algorithm.participation=0.5", "speeds={a-0: 5x}"], "participation"),
+        (["privacy.kind=secure-sum"], "secure-sum"),
+        (["evaluate.at=devices"], "on devices"),
+    ],
+)
+def test_the_plan_names_who_and_what_it_cannot_foresee(sets, word):
+    (note,) = describe_plan_gaps(load_config(None, [*TREE, *sets]))
+    assert note.endswith(word)
