@@ -129,7 +129,10 @@ def log_failure(error: Exception | SystemExit, what: str) -> str:
     """Log why a request failed, and return the reason for the parent."""
     if isinstance(error, HierflError):
         log.error("%s", error)
-        return f"{error} ({error.hint})" if error.hint else str(error)
+        if not error.hint:
+            return str(error)
+        unwrapped_hint = " ".join(line.strip() for line in error.hint.splitlines())
+        return f"{error} ({unwrapped_hint})"
     if _find_raising_module(error) == ClientApp.__module__:  # raised by Flower's `ClientApp` itself
         log.error("the app has no function for %s", what)
     else:
