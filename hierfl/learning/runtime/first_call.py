@@ -7,12 +7,14 @@ import logging
 import os
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 
 from filelock import lock_descriptor
 
 from hierfl.learning.runtime.dataset_sources import find_writable_cache
 from hierfl.loader import get_search_folders
+from hierfl.process.idleness import IdlenessDetector
+from hierfl.process.periodic import PeriodicThread
 
 log = logging.getLogger(__name__)
 
@@ -21,6 +23,9 @@ LOCK_POLL_INTERVAL_S = 0.1
 
 POLLS_BEFORE_WARNING = 100
 """The number of failed attempts after which a process logs what it is waiting for."""
+
+MAX_IDLE_S = 30.0
+"""The seconds for which the first process may be idle before the others stop waiting for it."""
 
 _completed_calls: set[str] = set()
 """The descriptions of the user code that this process has already run."""
@@ -35,7 +40,8 @@ def first_call_lock(description: str) -> Iterator[None]:
 
     Processes that arrive in the meantime wait. They continue together when the first one has
     succeeded; if it fails, the next one goes first. A success counts for as long as that process
-    lives. On file systems without locks, no process waits.
+    lives. They also continue if the first one is idle for `MAX_IDLE_S`: it is not downloading then,
+    and may be waiting for one of them. On file systems without locks, no process waits.
 
     Args:
         description: names the user's code that the block calls. Processes share a lock if they have
@@ -51,10 +57,22 @@ def first_call_lock(description: str) -> Iterator[None]:
         is_first = has_turn and _acquire_file_lock(f"{name}.done", done)
         if not is_first:
             turn.close()
-        yield
+        with _release_when_idle(turn) if is_first else nullcontext():
+            yield
         _completed_calls.add(description)
         if is_first:
             done.pop_all()  # hold the "done" lock until this process ends
+
+
+def _release_when_idle(turn: ExitStack) -> PeriodicThread:
+    """Return a context in which the lock `turn` is released if this process becomes idle."""
+    detector = IdlenessDetector()
+
+    def release_if_idle() -> None:
+        if detector.has_been_idle():
+            turn.close()
+
+    return PeriodicThread(release_if_idle, MAX_IDLE_S, "first call")
 
 
 def _acquire_file_lock(name: str, stack: ExitStack, waits_for: str = "") -> bool:

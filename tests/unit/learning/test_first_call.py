@@ -57,6 +57,65 @@ def test_others_wait_until_the_first_has_the_file(
     assert sum("fetches" in line for line in lines) == 1 + fails
 
 
+WAITING_PROGRAM = """
+import subprocess, sys, time
+from pathlib import Path
+from hierfl.learning.runtime import first_call
+from hierfl.process import idleness
+
+first_call.MAX_IDLE_S = 0.5
+first_call.POLLS_BEFORE_WARNING = 20
+idleness.MAX_IDLE_BYTES_PER_S *= 60  # the same bytes in the shorter time
+activity = sys.argv[1]
+
+with first_call.first_call_lock("load"):
+    if activity == "second":
+        Path("second").touch()
+        sys.exit()
+    print("inside", flush=True)
+    if activity == "child":
+        subprocess.run([sys.executable, "-c", "input()"], check=True)
+    while not (Path("second").exists() or Path("stop").exists()):
+        if activity == "write":
+            Path("download").write_bytes(bytes(10_000))
+        if activity != "compute":
+            time.sleep(0.1)
+    print("overtaken" if Path("second").exists() else "first")
+"""
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS does not count a process's bytes")
+@pytest.mark.parametrize(
+    "activity",
+    [
+        "wait",
+        "write",
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("compute", "child")),
+    ],
+)
+def test_others_stop_waiting_only_for_an_idle_process(
+    activity: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
+    command = [sys.executable, "-c", WAITING_PROGRAM]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([*command, activity], cwd=tmp_path, text=True, **pipes) as first:
+        try:
+            assert first.stdout.readline() == "inside\n"
+            with subprocess.Popen([*command, "second"], cwd=tmp_path, text=True, **pipes) as second:
+                try:
+                    if activity != "wait":
+                        assert "waiting for another process" in second.stderr.readline()
+                        (tmp_path / "stop").touch()
+                    result, _ = first.communicate("\n", timeout=60)
+                    assert second.wait(60) == 0
+                finally:
+                    second.kill()
+        finally:
+            first.kill()
+    assert result == ("overtaken\n" if activity == "wait" else "first\n")
+
+
 def test_without_a_cache_folder_nobody_waits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
