@@ -183,8 +183,10 @@ def _check_task_fits_data(data: DetectedData | str | None, task: str) -> None:
 
 
 def _print_decisions(data: DetectedData, task: str) -> None:
-    """Print what will be learnt, which files are not used, and what the user must decide."""
+    """Print what will be learnt, what is not used, and what the user must decide."""
     print(escape_unprintable(f"learns: {_describe_learning(data, task)}"))
+    if columns := _describe_excluded_columns(data, task):
+        print(escape_unprintable(f"not inputs: {join_names(columns, 3)}"))
     if unused := _find_unused_files(data):
         print(escape_unprintable(describe_unused_files(data.root, unused)))
     if data.proposal.question:
@@ -234,6 +236,16 @@ def _describe_learning(data: DetectedData, task: str) -> str:
     if data.reader_class.has_class_folders:
         return f"predict the name of the folder from {inputs}"
     return f"predict the targets in {inputs} from their inputs"
+
+
+def _describe_excluded_columns(data: DetectedData, task: str) -> list[str]:
+    """Return each column that is neither an input nor the target, with the reason."""
+    if data.columns is None:
+        return []
+    options = _build_reader_settings(data, task, [], _choose_encoder(data, []) is not None)
+    used = [*options.get("features", ()), options.get("target")]
+    reasons = data.columns.excluded
+    return [f"{name} ({reason})" for name, reason in reasons.items() if name not in used]
 
 
 def _find_data_questions(data: DetectedData, task: str) -> Iterator[str]:

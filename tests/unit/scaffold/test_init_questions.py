@@ -64,7 +64,19 @@ def test_a_clear_label_is_no_question(init):
     output, _ = init({"a.csv": make_table(weather=lambda i: "ab"[i % 2]), "notes.bin": "?"})
     assert "learns: predict `weather` from 2 columns (x, z)\n" in output
     assert "1 file is not used: pi/notes.bin" in output
-    assert "to decide" not in output
+    assert "to decide" not in output and "not inputs" not in output
+
+
+def test_columns_that_are_no_inputs_are_named_with_the_reason(init):
+    table = make_table(
+        id=lambda i: i, weather=lambda i: "ab"[i % 2], last=lambda i: f"{i / 7:.3f};"
+    )
+    output, topology = init({"a.csv": table})
+    assert get_options(topology)["features"] == ["x", "z"]
+    assert (
+        "not inputs: id (it is a row number or a timestamp), "
+        "last (its numbers end in a semicolon; remove that from the files to use it)\n"
+    ) in output
 
 
 @pytest.mark.parametrize(

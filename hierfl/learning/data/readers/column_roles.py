@@ -244,6 +244,8 @@ def _inspect_column(
         if all(are_plausible_categories(*one) for one in categories_by_table):
             classes = deduplicate_class_names(chain(*(words for words, _ in categories_by_table)))
         if is_text and not classes:
+            if _are_numbers_with_semicolon(filled):
+                return (), "its numbers end in a semicolon; remove that from the files to use it"
             return (), _FREE_TEXT_REASON
         if max(len(words) for words, _ in categories_by_table) == 1 and not has_label_name:
             return (), "it is the same in all rows of a file"
@@ -262,6 +264,12 @@ def _inspect_column(
     ):
         return classes, "it is a row number or a timestamp"
     return classes, ""
+
+
+def _are_numbers_with_semicolon(cells: Sequence[str]) -> bool:
+    """Return whether most cells are a number and `;`, with which some loggers end their lines."""
+    numbers = (cell.rstrip()[:-1] for cell in cells if cell.rstrip().endswith(";"))
+    return 2 * sum(parse_number_any_decimal(number) is not None for number in numbers) > len(cells)
 
 
 def _is_monotonic(cells: Sequence[str]) -> bool:
