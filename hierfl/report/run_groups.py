@@ -26,7 +26,7 @@ def label_seed_groups(runs: Sequence[RunResult]) -> list[RunResult]:
     Runs with equal configurations and equal seeds stay apart: a repetition is not another sample.
     """
     groups = _group_by_configuration(runs)
-    settings = [_parse_folder_name(group[0].label) for group in groups]
+    settings = [_read_setting(group[0]) for group in groups]
     labels = [_name_group(group) for group in groups]
     if all(settings) and all(short_labels := label_settings(settings)):
         labels = short_labels
@@ -80,6 +80,24 @@ def _group_by_configuration(runs: Sequence[RunResult]) -> list[list[RunResult]]:
         else:
             result += [[run] for _, run in group]
     return result
+
+
+def _read_setting(run: RunResult) -> dict[str, str]:
+    """Return the setting in a run's folder name, with the keys of a mapping in place of it.
+
+    A folder name has `_` for the braces and colons of a mapping, so its keys are taken from the
+    run's configuration.
+    """
+    leaves = flatten_public_config(run.config)
+    setting = {}
+    for key, text in _parse_folder_name(run.label).items():
+        inner = {
+            name: str(value)
+            for name, value in leaves.items()
+            if text.startswith("_") and name.startswith(f"{key}.") and value is not None
+        }
+        setting |= inner or {key: text}
+    return setting
 
 
 def _parse_folder_name(label: str) -> dict[str, str]:

@@ -15,7 +15,7 @@ from hierfl.errors import ConfigError
 from hierfl.experiments.figure import write_sweep_plot
 from hierfl.experiments.table import build_comparison_table, build_sweep_table
 from hierfl.experiments.table_targets import parse_target
-from hierfl.experiments.trials import ExperimentTrial
+from hierfl.experiments.trials import ExperimentTrial, make_folder_name
 from hierfl.report.plot import PlotCurve, PlotPanel, build_runs_panel, draw_panels, plot_runs
 from hierfl.report.run_groups import label_seed_groups
 from hierfl.runs.results import load_run_results
@@ -60,6 +60,25 @@ def test_seeds_become_a_mean_and_a_band_with_a_short_label(tmp_path: Path) -> No
         np.testing.assert_allclose(curve.xs, [2, 4, 6, 8])
         np.testing.assert_allclose(curve.ys, expected.mean(axis=0))
         np.testing.assert_allclose(curve.spread, expected.std(axis=0, ddof=1))
+
+
+def test_a_mapping_of_a_sweep_is_labelled_by_its_keys_that_vary(tmp_path: Path) -> None:
+    def label(*values):
+        settings = [f"channel={value}" for value in values]
+        parent = tmp_path / str(len(values))
+        folders = [
+            write_run(parent / make_folder_name(one), [0.5], one, "runtime=memory")
+            for one in settings
+        ]
+        return [run.label for run in label_seed_groups(load_run_results(folders))]
+
+    errors = [f"{{kind: errors, bit_error_rate: {rate}}}" for rate in (0.01, 0.1)]
+    assert label(*errors) == ["bit_error_rate=0.01", "bit_error_rate=0.1"]
+    assert label(errors[0], "{kind: fsk, snr_db: 3}", "null") == [
+        "kind=errors, bit_error_rate=0.01",
+        "kind=fsk, snr_db=3.0",
+        "channel=null",
+    ]
 
 
 def test_only_other_seeds_of_one_configuration_are_grouped(tmp_path: Path) -> None:
