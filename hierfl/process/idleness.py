@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import time
+from contextlib import suppress
 
 import psutil
 
@@ -46,13 +48,14 @@ class IdlenessDetector:
 
 def _count_transferred_bytes() -> int | None:
     """Return the bytes that this process has read and written so far; None if that is unknown."""
-    try:
-        counters = psutil.Process().io_counters()._asdict()
-    except (AttributeError, NotImplementedError, psutil.Error, OSError):
-        return None
+    counters: dict[str, int] = {}
+    if sys.platform != "darwin":
+        # psutil lacks the method if the kernel does not count, and a sandbox may hide /proc.
+        with suppress(AttributeError, psutil.Error, OSError):
+            counters = psutil.Process().io_counters()._asdict()
     # Linux's `chars` include what has not reached a disk yet; Windows' `other` includes sockets.
     names = ("read_bytes", "write_bytes", "read_chars", "write_chars", "other_bytes")
-    return sum(counters.get(name, 0) for name in names)
+    return sum(counters.get(name, 0) for name in names) if counters else None
 
 
 def _may_have_children() -> bool:

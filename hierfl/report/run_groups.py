@@ -89,7 +89,7 @@ def _read_setting(run: RunResult) -> dict[str, str]:
     run's configuration.
     """
     leaves = flatten_public_config(run.config)
-    setting = {}
+    setting: dict[str, str] = {}
     for key, text in _parse_folder_name(run.label).items():
         inner = {
             name: str(value)
