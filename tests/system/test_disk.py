@@ -26,6 +26,7 @@ from tests.system.harness import (
     nodes,
     started,
     summary,
+    wait_until,
 )
 
 pytestmark = pytest.mark.system
@@ -66,7 +67,9 @@ class Disk:
         self._mount("-t", "tmpfs", "-o", f"size={size}", "tmpfs")
 
     def read_only(self, yes: bool) -> None:
-        self._mount("-o", f"remount,{'ro' if yes else 'rw'}")
+        """Remount, which is refused until killed processes have closed their files."""
+        command = ["mount", "-o", f"remount,{'ro' if yes else 'rw'}", str(self.place)]
+        wait_until(lambda: subprocess.run(command, capture_output=True).returncode == 0)
 
     def fill(self) -> None:
         """Leave no room."""
