@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
 import threading
@@ -111,6 +112,12 @@ class Engine:
         """Return the address of a SuperLink."""
         config = tomllib.loads((self.home / "config.toml").read_text())
         return str(config["superlink"][superlink]["address"])
+
+    def is_listening(self, superlink: str) -> bool:
+        """Return whether a SuperLink accepts connections."""
+        host, _, port = self.address_of(superlink).rpartition(":")
+        with socket.socket() as probe:
+            return probe.connect_ex((host, int(port))) == 0
 
     def status(self, superlink: str) -> list[str]:
         """Return the states of the runs at a SuperLink."""

@@ -138,6 +138,7 @@ def test_a_run_whose_cloud_is_gone_is_continued_by_the_same_command(tmp_path: Pa
             os.kill(cloud, signal.SIGKILL)
             assert run.wait(LIMIT_S) != 0
         done = len(metrics(tmp_path / "run"))
+        wait_until(lambda: here.is_listening("cloud"))  # `flower up` has restarted it
         with here.run(**long, out=out) as run:
             assert expected in seen(run, "model ")
             run.wait(LIMIT_S)
