@@ -59,6 +59,7 @@ def test_device_models_have_their_scaling_and_others_warn(topology, tmp_path, ca
     assert caplog.text.count("data.standardize: device") == 2
 
 
+@pytest.mark.slow
 def test_a_personal_batch_norm_keeps_the_mean_of_its_device(topology, tmp_path):
     topology["data"]["standardize"] = "none"
     topology |= {

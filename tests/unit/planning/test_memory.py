@@ -17,6 +17,7 @@ memory = lambda: estimate_process_memory("device")
 """
 
 
+@pytest.mark.slow
 def test_the_estimate_is_that_of_the_pytorch_of_here() -> None:
     measured, estimated = (
         int(subprocess.check_output([sys.executable, "-c", f"{code}\nprint(memory())"]))

@@ -50,6 +50,7 @@ def ssh_config(tmp_path: Path) -> Iterator[Path]:
         server.terminate()
 
 
+@pytest.mark.slow
 def test_a_jump_host_lets_in_all_after_a_while(
     ssh_config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
