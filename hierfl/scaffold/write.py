@@ -184,15 +184,17 @@ def _check_task_fits_data(data: DetectedData | str | None, task: str) -> None:
 
 def _print_decisions(data: DetectedData, task: str) -> None:
     """Print what will be learnt, what is not used, and what the user must decide."""
-    print(escape_unprintable(f"learns: {_describe_learning(data, task)}"))
-    if columns := _describe_excluded_columns(data, task):
+    has_encoder = _choose_encoder(data, []) is not None
+    options = _build_reader_settings(data, task, [], has_encoder)
+    print(escape_unprintable(f"learns: {_describe_learning(data, task, options)}"))
+    if columns := _describe_excluded_columns(data, options):
         print(escape_unprintable(f"not inputs: {join_names(columns, 3)}"))
     if unused := _find_unused_files(data):
         print(escape_unprintable(describe_unused_files(data.root, unused)))
     if data.proposal.question:
         print(escape_unprintable(f"to decide: {data.proposal.question}"))
     if data.columns is not None:
-        for question in _find_data_questions(data, task):
+        for question in _find_data_questions(data, task, options, has_encoder):
             print(f"to decide: {question}")
     if is_user_reference(data.format):
         module = data.format.partition(":")[0]
@@ -211,12 +213,11 @@ def _find_unused_files(data: DetectedData) -> list[Path]:
     return find_unused_files(data.root, used)
 
 
-def _describe_learning(data: DetectedData, task: str) -> str:
+def _describe_learning(data: DetectedData, task: str, options: dict[str, Any]) -> str:
     """Return what the topology learns from what, such as "predict `state` from 3 columns"."""
     if data.proposal.summary:
         return data.proposal.summary
     inputs = data.reader_class.description
-    options = _build_reader_settings(data, task, [], _choose_encoder(data, []) is not None)
     target = options.get("target") or data.proposal.target
     if data.columns is not None:
         usable = [name for name in data.columns.features if name != options.get("target")]
@@ -238,20 +239,19 @@ def _describe_learning(data: DetectedData, task: str) -> str:
     return f"predict the targets in {inputs} from their inputs"
 
 
-def _describe_excluded_columns(data: DetectedData, task: str) -> list[str]:
+def _describe_excluded_columns(data: DetectedData, options: dict[str, Any]) -> list[str]:
     """Return each column that is neither an input nor the target, with the reason."""
     if data.columns is None:
         return []
-    options = _build_reader_settings(data, task, [], _choose_encoder(data, []) is not None)
     used = [*options.get("features", ()), options.get("target")]
     reasons = data.columns.excluded
     return [f"{name} ({reason})" for name, reason in reasons.items() if name not in used]
 
 
-def _find_data_questions(data: DetectedData, task: str) -> Iterator[str]:
+def _find_data_questions(
+    data: DetectedData, task: str, options: dict[str, Any], has_encoder: bool
+) -> Iterator[str]:
     """Read each device's tables as a run would; yield the errors that the user must resolve."""
-    has_encoder = _choose_encoder(data, []) is not None
-    options = _build_reader_settings(data, task, [], has_encoder)
     reader = data.reader_class(data.reader_class.Settings(**options))
     targets: TargetKind = "classes" if task == "classification" else "values"
     keys = data.proposal.data
