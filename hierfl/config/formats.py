@@ -18,7 +18,7 @@ names of keys, which are the former ones.
 `RUN_FORMAT_VERSION` by one and add a function to `UPGRADE_STEPS` that writes the former meaning
 into a configuration of the previous format:
 
-    def _upgrade_from_format_3(tree: RawConfig) -> None:
+    def _upgrade_from_format_4(tree: RawConfig) -> None:
         if "algorithm" in tree:  # Flower apps have none
             tree["algorithm"].setdefault("schedule", "cosine")  # since then: constant
 
@@ -55,7 +55,7 @@ from hierfl.config.types import ConfigSection
 from hierfl.errors import ConfigError, IncompatibleReleaseError
 from hierfl.version import __version__
 
-RUN_FORMAT_VERSION = 3
+RUN_FORMAT_VERSION = 4
 """The format of the run folders that this release writes."""
 
 RawConfig = dict[str, Any]
@@ -108,9 +108,14 @@ def _upgrade_from_format_2(tree: RawConfig) -> None:
         csv.setdefault("na", "word")
 
 
+def _upgrade_from_format_3(tree: RawConfig) -> None:
+    """Keep the ways in which 0.3.0 read and split data."""
+
+
 UPGRADE_STEPS: tuple[Callable[[RawConfig], None], ...] = (
     _upgrade_from_format_1,
     _upgrade_from_format_2,
+    _upgrade_from_format_3,
 )
 """Item n - 1 upgrades a raw configuration from format n to format n + 1, in place."""
 
