@@ -438,8 +438,9 @@ class Data(ConfigSection):
         partition: how a data set that all nodes have is divided among the devices.
         validation: the share of the training samples that is held out, and used for evaluation
             instead of the test set: at the cloud or, with `partition: {kind: own}`, on each device.
-        split: which samples `validation` holds out. `stable`, or null: a sample keeps its side when
-            the data change. `shuffled`, as up to 0.2.0: a permutation of all samples decides.
+        split: which samples `validation` holds out. `groups`, or null: whole series, recordings or
+            blocks of time. `latest`: the newest series or rows, for logs that lose their oldest
+            ones. `stable` is the split of 0.3.0, row by row, and `shuffled` that of 0.2.0.
         standardize: with whose mean and deviation inputs are standardized; null: `federation` for
             readers and images of bytes, `none` for your own code.
         constant: which features count as constant, and are not scaled; null: also those that vary
@@ -457,8 +458,7 @@ class Data(ConfigSection):
             training: a name on Hugging Face's hub such as `timm/resnet18.a1_in1k`, a folder with a
             model from there, or `module:function`. The model learns from these vectors.
         window: each CSV file is a series, and the last so many rows predict the target of the next
-            one; without a target, they are a sample. The latest samples, or whole recordings of
-            classes, are held out.
+            one; without a target, they are a sample.
         stride: a window begins every so many rows. With classes, a window then has the class of
             its own rows, and never spans a change of class; null: a window begins at each row.
     """
@@ -476,7 +476,7 @@ class Data(ConfigSection):
     max_damaged_share: Annotated[Float, Field(ge=0, le=1)] = 0.1
     encoder: NonEmptyText | None = None
     window: Annotated[Int, Field(ge=1, le=65536)] | None = None
-    split: Literal["stable", "shuffled"] | None = None
+    split: Literal["groups", "latest", "stable", "shuffled"] | None = None
     stride: Annotated[Int, Field(ge=1, le=2**31)] | None = None
 
     @model_validator(mode="after")
@@ -524,7 +524,7 @@ class Data(ConfigSection):
             )
         if self.split == "shuffled" and holds_out_recordings:
             raise make_validation_error(
-                "split: should be stable for sound, and with stride or class_from, so that whole "
+                "split: should be groups for sound, and with stride or class_from, so that whole "
                 "recordings are held out"
             )
         return self

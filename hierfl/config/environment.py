@@ -134,7 +134,8 @@ def suggest_difference_fix(difference: str) -> str:
     if "data set" in difference:
         return (
             "copy the same files to all machines, and split them alike: with a fixed seed, or by "
-            "data.validation; if their releases or their rounding differ, set data.split: shuffled"
+            "data.validation; if their releases or their rounding differ, set data.split: shuffled "
+            "(stable suffices for 0.3.0)"
         )
     return "copy the same files to all machines, or set allow_differences: true at the cloud"
 

@@ -108,8 +108,17 @@ def _upgrade_from_format_2(tree: RawConfig) -> None:
         csv.setdefault("na", "word")
 
 
+_GROUP_SPLIT_MARK = "split_by_groups"
+"""A null key that `convert_for_nodes` adds to `data`; without it, a null `split` is 0.3.0's."""
+
+
 def _upgrade_from_format_3(tree: RawConfig) -> None:
     """Keep the ways in which 0.3.0 read and split data."""
+    data = tree.get("data")
+    if isinstance(data, dict) and _GROUP_SPLIT_MARK in data:
+        del data[_GROUP_SPLIT_MARK]
+    elif isinstance(data, dict) and data.get("validation", "a model folder does not store it"):
+        data["split"] = data.get("split") or "stable"
 
 
 UPGRADE_STEPS: tuple[Callable[[RawConfig], None], ...] = (
@@ -284,13 +293,16 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
             del csv[key]
     elif csv.get("brackets") == "codes":
         del csv["brackets"]
+    data = tree.get("data", {})
+    if data.get("validation") and data.get("split") in (None, "groups"):
+        data[_GROUP_SPLIT_MARK] = None
     for settings, key, former in (
         (csv, "filling", "two-sided"),
-        (tree.get("data", {}), "split", "shuffled"),
+        (data, "split", "shuffled"),
     ):
         if settings.get(key) == former:
             del settings[key]
-        elif key in settings:
+        elif settings.get(key) in ("causal", "stable", "groups"):
             settings[key] = None  # the same meaning, in the form that earlier releases ignore
     return make_format_header() | {"format": 2} | tree
 
