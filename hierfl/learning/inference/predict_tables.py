@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,11 +18,19 @@ from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.files import find_matching_files
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.inference.table_input import TableInput
+from hierfl.learning.inference.unanswered_rows import UnansweredRows
 from hierfl.learning.tabular.columns import Array, TableColumns
-from hierfl.learning.tabular.csv_file import ColumnGroups, CsvFile, CsvRowBlock
+from hierfl.learning.tabular.csv_file import (
+    ColumnGroups,
+    CsvFile,
+    CsvRowBlock,
+)
 from hierfl.learning.tabular.log_names import get_format_suffix
 from hierfl.learning.tabular.series import TimeSeriesIndex
 from hierfl.learning.tabular.table_files import TABLE_SUFFIXES, TEXT_SUFFIXES, is_csv_text
+from hierfl.quoting import escape_unprintable
+
+log = logging.getLogger(__name__)
 
 STDIN_PATH = Path("-")
 """Stands for the rows of a table on standard input."""
@@ -112,6 +121,8 @@ class CsvScorer:
         self._input = TableInput(self._settings, self._select_columns)
         self._has_times: bool | None = None
         self._last_lines: dict[Path, int] = {}
+        self._unanswered = UnansweredRows(model.columns, model.window)
+        self._reported_unanswered = 0
 
     def score_files(self, paths: Sequence[Path], follow: bool) -> FileScores:
         """Yield the model's outputs for files or standard input; `follow` awaits new rows."""
@@ -123,9 +134,20 @@ class CsvScorer:
                 for blocks in self._input.read_stdin(follow):
                     scored = self._score_blocks(blocks)
                     yield from ((str(STDIN_PATH), scores) for _, scores in scored)
+                    if follow:
+                        self._report_unanswered_rows(is_last=False)
+            self._report_unanswered_rows(is_last=not follow or STDIN_PATH in paths)
             if not follow or STDIN_PATH in paths:
                 return
             time.sleep(FOLLOW_POLL_INTERVAL_S)
+
+    def _report_unanswered_rows(self, is_last: bool) -> None:
+        """Warn about rows without an answer; while more can come, when their number has doubled."""
+        count = self._unanswered.count
+        is_due = is_last or count >= max(2 * self._reported_unanswered, self._model.window - 1)
+        if is_due and count > self._reported_unanswered:
+            self._reported_unanswered = count
+            log.warning("%s", escape_unprintable(self._unanswered.describe()))
 
     def _select_columns(self, file: CsvFile) -> tuple[TableColumns, ColumnGroups]:
         """Return what is read of a new file."""
@@ -173,7 +195,9 @@ class CsvScorer:
         self, block: CsvRowBlock, rows: Array, start: int, previous_rows: Array
     ) -> tuple[str, SampleScores]:
         """Return the file of a block that begins at `rows[start]`, and its scores and times."""
-        scores = self._model.score_rows(rows, start + np.arange(len(block.rows)), previous_rows)
+        chosen = start + np.arange(len(block.rows))
+        scores = self._model.score_rows(rows, chosen, previous_rows)
+        self._unanswered.add_rows(rows, chosen, previous_rows)
         if self._has_times is None:  # all files get the columns of the first
             self._has_times = any(block.texts[0]) and "time" not in scores
         if self._model.threshold is not None:
