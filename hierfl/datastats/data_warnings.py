@@ -10,6 +10,7 @@ from __future__ import annotations
 import hmac
 from collections.abc import Iterable, Mapping, Sequence
 
+from hierfl.datastats.data_notes import condense_remarks
 from hierfl.errors import sanitize_peer_message
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.units import join_names
@@ -64,4 +65,4 @@ def collect_data_warnings(
     warnings = [sanitize_peer_message(line) for name in enrolled for line in requests[name].remarks]
     warnings += describe_duplicate_data(({"cloud": [*cloud_marks]} if cloud_marks else {}) | marks)
     unique_marks = dict.fromkeys(mark for found in marks.values() for mark in found)
-    return warnings[:MAX_DATA_WARNINGS], list(unique_marks)
+    return condense_remarks(warnings, MAX_DATA_WARNINGS), list(unique_marks)

@@ -89,6 +89,8 @@ def describe_device_data(
     width = max(map(len, (*shown, ALL_DEVICES_LABEL)))
     for name in shown:
         yield f"{name:{width}}  {_format_sample_counts(counts_by_device[name])}"
+        if config.data.is_own or name == shown[-1]:  # a shared data set is read once
+            yield from (f"{'':{width}}  {line}" for line in counts_by_device[name].left_out)
     if more := len(counts_by_device) - len(shown):
         yield f"and {format_count(more, 'more device')}"
     if len(counts_by_device) > 1:

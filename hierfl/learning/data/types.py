@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from hierfl.config import Role
+from hierfl.datastats.data_notes import DataNote
 from hierfl.datastats.name_matching import normalize_nfc
 from hierfl.learning.data.preprocessing import InputStandardizer
 
@@ -58,6 +59,7 @@ class Data:
             watches the run; with `privacy`, only their existence is shown.
         groups: a name or number for each training sample, such as its recording or patient.
             `data.validation` holds out whole groups. None: a sample is known by its inputs.
+        notes: what a built-in reader has left out or could not check.
     """
 
     train: Any
@@ -70,6 +72,7 @@ class Data:
     standard: InputStandardizer | None = None
     remarks: Sequence[str] = ()
     groups: Sequence[object] | None = None
+    notes: Sequence[DataNote] = ()
 
     def __post_init__(self) -> None:
         """Normalize class and column names to Unicode NFC, so that they match between nodes."""

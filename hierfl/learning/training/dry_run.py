@@ -15,6 +15,8 @@ import numpy as np
 import torch
 
 from hierfl.config import CLOUD, Config
+from hierfl.datastats.data_notes import condense_remarks
+from hierfl.datastats.data_warnings import MAX_DATA_WARNINGS
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.errors import DataError
 from hierfl.learning.data.datasets import is_dataset_available
@@ -64,10 +66,12 @@ class DeviceSampleCounts:
         samples: the number of samples.
         classes: the number of samples of each class; empty if samples have no classes, or if all
             samples would have to be read to count them.
+        left_out: what the reader has left out, if that is too little for a warning.
     """
 
     samples: int
     classes: Mapping[str, int]
+    left_out: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -145,6 +149,7 @@ def _check_data_and_model(config: Config) -> DryRunResult:
     }
     all_data = {**node_data, CLOUD: cloud}
     data_warnings = collect_node_data_warnings(all_data) if config.data.is_own else []
+    data_warnings = condense_remarks(data_warnings, MAX_DATA_WARNINGS)
     data_warnings += collect_class_warnings(config, all_data)
     smallest_device = min(sample_counts, key=lambda name: sample_counts[name].samples)
     trainer = make_trainer(config, smallest_device, node_data[smallest_device], facts)
@@ -164,7 +169,8 @@ def _count_device_samples(loaded: NodeData, splits: Sequence[SampleSet]) -> Devi
             labels, label_counts = np.unique(read_class_labels(split), return_counts=True)
             for label, count in zip(labels, label_counts, strict=True):
                 counts[str(names[label]) if names else str(label)] += int(count)
-    return DeviceSampleCounts(sum(map(len, splits)), counts)
+    left_out = [note.details for note in loaded.data.notes if not note.remarks]
+    return DeviceSampleCounts(sum(map(len, splits)), counts, left_out)
 
 
 def _try_evaluation(

@@ -217,8 +217,10 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
             logged = tuple(f"{node.name}: {line}" for line in found)
             for line in logged if config.data.is_own else found:
                 log.warning("%s", line)
+            noted = [line for note in data.notes for line in note.remarks]
+            logged += tuple(f"{node.name}: {line}" for line in noted)
             loaded = replace(loaded, logged_remarks=logged)
-            data_warnings = [*loaded.data.remarks, *filter(None, left_out)]
+            data_warnings = [*noted, *loaded.data.remarks, *filter(None, left_out)]
             if data_warnings and config.privacy is not None:  # details stay on the device
                 data_warnings = ["something is unusual about its data; see its log"]
             return replace(loaded, remarks=tuple(f"{node.name}: {line}" for line in data_warnings))
