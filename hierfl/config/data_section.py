@@ -166,7 +166,7 @@ class LongTable(ConfigSection):
     """Turns files with a row for each reading into one table with a column for each sensor.
 
     Attributes:
-        time: the column of the times, or those of the date and the time of day.
+        time: the column of the times, or those of their parts, such as `[date, hour]`.
         sensor: the column or columns that name the sensor.
         value: the column of the readings.
         step: the time between two rows of the result, such as 5min.
@@ -232,9 +232,13 @@ class Csv(ConfigSection):
         series: the columns that tell the series of a file apart, such as that of the station; by
             default, they are no features. `[]`: all rows of a file are one series, whatever their
             times say.
+        dates: how 01/02/2024 is read: `day-first`, `month-first` or `year-first`; null: the whole
+            column decides.
+        rules: `0.3.0`, as in runs of that release and earlier ones: times, durations and hidden
+            sheets are read as they were then; `current`, or null: as the manual says.
         rotated: whether `files` and `test` also match what log rotation has made of their files,
             such as `air.csv.1` and `air.csv.2.gz`.
-        sheet: the sheet of workbooks; null: the first one with cells.
+        sheet: the sheet of workbooks; null: the first visible one with cells.
         long: for files with a row for each reading: makes a column of each sensor, on a grid of
             times. The other keys then name sensors as their columns.
         class_from: in place of `target`, each file is a recording of one class, which is the name
@@ -260,6 +264,8 @@ class Csv(ConfigSection):
     categories: ColumnNames | None = None
     series: OptionalColumnNames | None = None
     filling: Literal["causal", "two-sided"] | None = None
+    dates: Literal["day-first", "month-first", "year-first"] | None = None
+    rules: Literal["0.3.0", "current"] | None = None
     rotated: bool | None = None
     sheet: NonEmptyText | None = None
     long: LongTable | None = None
@@ -278,6 +284,11 @@ class Csv(ConfigSection):
                 "sensor as the target"
             )
         return self
+
+    @property
+    def has_former_rules(self) -> bool:
+        """Whether files are read as by hierfl 0.3.0; see the key `rules`."""
+        return self.rules == "0.3.0"
 
     def of_device(self, name: str) -> Csv:
         """Return the keys with only the `columns` of one device."""

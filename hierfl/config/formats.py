@@ -114,6 +114,8 @@ _GROUP_SPLIT_MARK = "split_by_groups"
 
 def _upgrade_from_format_3(tree: RawConfig) -> None:
     """Keep the ways in which 0.3.0 read and split data."""
+    if isinstance(csv := get_dotted_value(tree, _CSV_KEY), dict):
+        csv.setdefault("rules", "0.3.0")
     data = tree.get("data")
     if isinstance(data, dict) and _GROUP_SPLIT_MARK in data:
         del data[_GROUP_SPLIT_MARK]
@@ -135,6 +137,7 @@ INHERITED_READER_KEYS = (
     f"{_CSV_KEY}.brackets",
     f"{_CSV_KEY}.missing_words",
     f"{_CSV_KEY}.filling",
+    f"{_CSV_KEY}.rules",
     "data.split",
 )
 """The keys that keep a former way to read or split data; null is the way of new runs."""
@@ -146,6 +149,8 @@ READER_CHANGES_BY_FORMAT = {
     3: "the names, rows and times of unusual CSV files are found by other rules than in 0.1.0 and "
     "the first edition of 0.2.0, and tables in gzip, JSON Lines, Parquet and .xlsx that match the "
     "pattern are read, and no longer count as damaged",
+    4: "long tables leave out only the readings of a clock that was not yet set, and find the "
+    "order of day and month by other rules",
 }
 """What has changed in reading or splitting data without a key, by the first format after it."""
 
@@ -298,6 +303,7 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
         data[_GROUP_SPLIT_MARK] = None
     for settings, key, former in (
         (csv, "filling", "two-sided"),
+        (csv, "rules", "0.3.0"),
         (data, "split", "shuffled"),
     ):
         if settings.get(key) == former:

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hierfl.datastats.name_matching import is_missing_value, normalize_nfc
-from hierfl.learning.tabular.times import is_date_or_time
+from hierfl.learning.tabular.time_cells import is_date_or_time
 
 OTHER_DECIMAL_SIGN = {".": ",", ",": "."}
 """Each decimal sign -> the other sign, which then groups thousands."""

@@ -23,7 +23,7 @@ from hierfl.learning.tabular.cells import (
     parse_number,
     parse_number_any_decimal,
 )
-from hierfl.learning.tabular.times import is_date_or_time
+from hierfl.learning.tabular.time_cells import is_date_or_time
 from hierfl.units import format_count
 
 SEPARATOR_NAMES = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "'|'", " ": "spaces"}

@@ -6,16 +6,16 @@ The row of the time t has each sensor's last reading before t + step, as in pand
 
 from __future__ import annotations
 
-import re
 from collections.abc import Generator, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TextIO
 
 import numpy as np
 
 from hierfl.config.data_section import Csv, LongTable
+from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import DataError
 from hierfl.learning.tabular.columns import Array, CategoryEncoder, TableColumns
 from hierfl.learning.tabular.csv_file import (
@@ -32,7 +32,7 @@ from hierfl.learning.tabular.table_source import (
     format_csv_rows,
     open_generated_text,
 )
-from hierfl.learning.tabular.times import parse_timestamps
+from hierfl.learning.tabular.times import find_unset_clock, parse_timestamps
 from hierfl.limits import (
     MAX_GRID_ROWS_PER_READING,
     MAX_SPARSE_COLUMNS,
@@ -42,7 +42,7 @@ from hierfl.limits import (
 from hierfl.units import format_count, format_duration
 
 GRID_TIME_COLUMN = "time"
-"""The name of the first column of the wide table."""
+"""The name of the first column of the wide table; it has none if a sensor is named so."""
 
 NO_VALUE_WORDS = ("unavailable", "unknown")
 """What Home Assistant writes for a sensor without a value, also among words such as `on`."""
@@ -62,9 +62,6 @@ _MICROSECONDS = 1_000_000
 _CELLS_PER_PIECE = 1 << 16
 _TEXT = np.dtypes.StringDType()
 
-_ZONE_PATTERN = re.compile(r"(.*:\d\d(?:[.,]\d+)?) ?(?:UTC|GMT)?([-+])(\d\d?):?(\d\d)?(?: [A-Z]+)?")
-_ISO_TIME_PATTERN = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d+)?)?")
-
 
 def get_reading_settings(settings: Csv) -> Csv:
     """Return the settings with which a long table's files are read, before they are pivoted."""
@@ -78,26 +75,6 @@ def select_reading_columns(file: CsvFile, long: LongTable) -> tuple[TableColumns
     file.locate_columns([*long.time, *long.sensor, long.value])
     groups = [file.locate_columns(names) for names in (long.time, long.sensor, [long.value])]
     return TableColumns(long.sensor[:1], {0: CategoryEncoder()}), groups
-
-
-def parse_reading_times(cells: Sequence[str]) -> Array:
-    """Return times in seconds since 1970, in UTC if they name their zone; NaN for other cells.
-
-    >>> np.diff(parse_reading_times(["2024-10-27T02:59:00+02:00", "2024-10-27T02:00:00+01:00"]))
-    array([60.])
-    """
-    local = [cell.removesuffix("Z") for cell in cells]
-    offsets = np.zeros(len(cells))
-    if re.search(r":\d\d(?:[.,]\d+)? ?(?:UTC|GMT)?[-+]", "\n".join(cells)):
-        for row, cell in enumerate(cells):
-            if zone := _ZONE_PATTERN.fullmatch(cell):
-                local[row], sign, hours, minutes = zone.groups("0")
-                offsets[row] = int(f"{sign}1") * (3600 * int(hours) + 60 * int(minutes))
-    if all(map(_ISO_TIME_PATTERN.fullmatch, local)):
-        with suppress(ValueError):
-            microseconds = np.array(local, "datetime64[us]").astype(np.int64)
-            return np.asarray(microseconds / _MICROSECONDS - offsets)
-    return parse_timestamps(local) - offsets
 
 
 @dataclass(frozen=True)
@@ -158,14 +135,14 @@ class ReadingGrid:
             if dates or not stamps[0][:4].isdecimal():
                 dates += stamps
             else:
-                times.append(parse_reading_times(stamps))
+                times.append(parse_timestamps(stamps, self._settings))
             lines.append(np.array(block.lines))
             found = [sensors.setdefault(name, len(sensors)) for name in names]
             numbers.append(np.array(found, np.int32))
             values.append(_make_value_array(cells))
         if not lines:
             return
-        seconds = np.concatenate([*times, parse_reading_times(dates)])
+        seconds = np.concatenate([*times, parse_timestamps(dates, self._settings)])
         sensor_numbers = np.concatenate(numbers)
         is_valid = np.isfinite(seconds) & (sensor_numbers != sensors.get("", -1))
         if skipped := int((~is_valid).sum()):
@@ -187,7 +164,7 @@ class ReadingGrid:
             part_times = self._parts[-1].times
             self._day_or_month_first.append((texts, part_times[len(part_times) - len(texts) :]))
 
-    def _unify_date_order(self) -> None:
+    def _unify_date_order(self, path: Path) -> None:
         """Read dates such as 03/04/2025 alike in all files, and in all that a file has got.
 
         A file of one day, or a single new line, does not show which number is the month.
@@ -195,13 +172,26 @@ class ReadingGrid:
         pending = self._day_or_month_first
         self._day_or_month_first = []
         cells = [*self._earlier_dates, *(cell for texts, _ in pending for cell in texts.tolist())]
-        if pending and len(pending) + len(self._earlier_dates) > 1:
-            seconds = parse_reading_times(cells)[len(self._earlier_dates) :]
+        if pending:
+            warn = partial(warn_once_per_folder, path)
+            seconds = parse_timestamps(cells, self._settings, warn)[len(self._earlier_dates) :]
             for texts, times in pending:
                 own_seconds, seconds = np.split(seconds, [len(texts)])
                 is_date = np.isfinite(own_seconds)
                 times[is_date] = np.round(own_seconds[is_date] * _MICROSECONDS)
         self._earlier_dates = cells[:1] + cells[-1:]
+
+    def _drop_unset_clock(self, path: Path) -> None:
+        """Leave out readings whose clock was not set, which may show only beside other files."""
+        times = np.concatenate([part.times for part in self._parts])
+        is_unset = find_unset_clock(times / _MICROSECONDS)
+        if count := int(is_unset.sum()):
+            self.skipped_lines += count
+            lines = format_count(count, "line")
+            warn_once_per_folder(path, f"without {lines} from a clock that was not yet set")
+            ends = np.cumsum([len(part.times) for part in self._parts])
+            pairs = zip(self._parts, np.split(~is_unset, ends[:-1]), strict=True)
+            self._parts = [part.select(is_set) for part, is_set in pairs if is_set.any()]
 
     def _warn_about_late_readings(self, path: Path) -> None:
         """Warn if readings that were added after the last `take_rows` belong to its rows."""
@@ -223,7 +213,8 @@ class ReadingGrid:
         """
         if not self._parts:
             return None
-        self._unify_date_order()
+        self._unify_date_order(path)
+        self._drop_unset_clock(path)
         self._warn_about_late_readings(path)
         readings = self._sort_readings()
         first_row = self._next_row
@@ -333,7 +324,8 @@ class WideTableSource(TableSource):
     def __init__(
         self, columns: dict[str, _ReadingArrays], rows: range, step: int, hold_s: float | None
     ) -> None:
-        self.names = (GRID_TIME_COLUMN, *columns)
+        is_name_free = find_column_positions([GRID_TIME_COLUMN], [*columns]) == [ABSENT_COLUMN]
+        self.names = (GRID_TIME_COLUMN if is_name_free else "", *columns)
         self._columns = [*columns.values()]
         self._rows = rows
         self._step = step

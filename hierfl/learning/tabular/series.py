@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Iterable, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,19 +26,12 @@ from hierfl.learning.tabular.columns import Array, CategoryEncoder
 from hierfl.learning.tabular.csv_file import CSV_KEY, ColumnGroups, warn_once_per_folder
 from hierfl.learning.tabular.dialect import find_column_positions
 from hierfl.learning.tabular.log_names import get_original_path
-from hierfl.learning.tabular.times import is_date_or_time, is_time_of_day, parse_timestamps
+from hierfl.learning.tabular.time_columns import SampleCells, find_time_columns, parse_time_columns
+from hierfl.learning.tabular.times import DAY_S, HOUR_S, parse_timestamps
 from hierfl.units import format_count
-
-HOUR_S = 3600.0
-"""One hour in seconds, by which times jump when daylight saving time begins or ends."""
-
-DAY_S = 24 * HOUR_S
 
 MAX_CONTINUED_FILES = 50
 """The number of followed files whose last rows are kept for the windows of rows to come."""
-
-SampleCells = Sequence[Sequence[str]]
-"""The cells of each column in the first rows of a table."""
 
 _DUPLICATE_TIMES_WARNING = (
     f"many rows have the same time, such as {{1}}: for several series, set {CSV_KEY}.series"
@@ -62,50 +56,6 @@ class Recording(NamedTuple):
     file: Path = Path()
 
 
-def find_time_columns(sample: SampleCells) -> list[int]:
-    """Return the positions of a table's date column and separate time-of-day column, if any."""
-    date_column = _find_date_column(sample)
-    if date_column is None:
-        return []
-    dates = parse_timestamps(sample[date_column])
-    if (dates % DAY_S == 0).all():  # all at midnight: the time of day may be in another column
-        for position, cells in enumerate(sample):
-            if _are_hours(cells, dates) or all(map(is_time_of_day, cells)):
-                return [date_column, position]
-    return [date_column]
-
-
-def _find_date_column(sample: SampleCells) -> int | None:
-    """Return the position of the column of dates or times that is most steadily ordered."""
-    best_position = None
-    best_weight = -1
-    for position, cells in enumerate(sample):
-        first = next(filter(None, cells), "")
-        if not is_date_or_time(first) and not np.isfinite(parse_timestamps([first])).all():
-            continue
-        # A plain number may be an ID or a counter, so it counts as a time only if it increases.
-        is_date = is_date_or_time(first) or not first.replace(".", "", 1).isdecimal()
-        steps = np.diff(parse_timestamps(cells))
-        back = int((steps < 0).sum())
-        forward = int((steps > 0).sum())
-        is_plausible = is_date or forward > 4 * back or len(cells) == 1
-        weight = abs(forward - back) * (2 if is_date else 1)
-        if not is_time_of_day(first):
-            weight += 1
-        if is_plausible and weight > best_weight:
-            best_position = position
-            best_weight = weight
-    return best_position
-
-
-def _are_hours(cells: Sequence[str], dates: Array) -> bool:
-    """Return whether cells are the hours of hourly rows, given the rows' dates in seconds."""
-    if len(cells) < 2 or not all(map(str.isdecimal, cells)):
-        return False
-    times = dates + HOUR_S * np.array(cells, float)
-    return bool((np.diff(times) == HOUR_S).mean() > 0.95)
-
-
 class TimeSeriesIndex:
     """Collects the timestamps of rows, and groups the rows into time series.
 
@@ -122,6 +72,7 @@ class TimeSeriesIndex:
     """
 
     def __init__(self, settings: Csv, window: int | None) -> None:
+        self._settings = settings
         self._series_columns = settings.series or ()
         self._is_one_series_per_file = settings.series == ()
         self._joins_files = settings.class_from is None  # else each file is a recording
@@ -148,11 +99,11 @@ class TimeSeriesIndex:
             DataError: if the newest row comes first, or if rows of several series alternate that
                 `settings.series` does not distinguish.
         """
-        times = find_time_columns(sample)
+        times = find_time_columns(sample, names, self._settings)
         named = find_column_positions(self._series_columns, names)
         named = [] if ABSENT_COLUMN in named else named
         if self._is_strict and times:
-            _check_oldest_first(table, names[times[0]], sample[times[0]])
+            _check_oldest_first(table, names, sample, times, self._settings)
             _check_series_not_interleaved(table, names, sample, times, named)
         return times, named
 
@@ -217,9 +168,7 @@ class TimeSeriesIndex:
             return [], np.zeros(0, bool)
         files = np.array(self._files)
         groups = np.nan_to_num(self._groups, nan=-1)
-        # Recordings often have no times, and parsing millions of empty cells takes much memory.
-        has_times = any(self._timestamps)
-        times = parse_timestamps(self._timestamps) if has_times else np.full(len(files), np.nan)
+        times = self._parse_times(paths)
         self._times = times
 
         # The arrays below are sorted by file, then by series, and then as the rows were read.
@@ -234,6 +183,8 @@ class TimeSeriesIndex:
         usual_step, max_step = self._measure_steps(steps, times)
         goes_back = (steps < -HOUR_S) & (not self._is_one_series_per_file)
         after_gap = steps > max_step
+        if not (self._settings.has_former_rules or self._is_one_series_per_file):
+            after_gap |= _find_hidden_gaps(times[order], begins, max_step)
         skips_one_hour = steps[after_gap] == usual_step + HOUR_S
         is_clock_change = skips_one_hour & _is_daylight_saving_start(times[order[after_gap]])
         after_gap[after_gap] = ~is_clock_change
@@ -263,6 +214,22 @@ class TimeSeriesIndex:
             alternatives.append(_join_consecutive_pieces(pieces, kinds, times, max_step))
         return min(alternatives, key=len), after_gap[np.argsort(order)]
 
+    def _parse_times(self, paths: Sequence[Path]) -> Array:
+        """Return the time of each row in seconds since 1970, [n]; NaN for rows without one."""
+        # Recordings often have no times, and parsing millions of empty cells takes much memory.
+        if not any(self._timestamps):
+            return np.full(len(self._timestamps), np.nan)
+        warn = partial(warn_once_per_folder, paths[0])
+        times = parse_timestamps(self._timestamps, self._settings, warn)
+        unknown = (row for row in np.flatnonzero(np.isnan(times)) if self._timestamps[row].strip())
+        if np.isfinite(times).any() and (row := next(unknown, None)) is not None:
+            warn_once_per_folder(
+                paths[self._files[row]],
+                f"{self._timestamps[row]} is no time, or that of a clock that was not yet set: "
+                "such rows keep their place in the file",
+            )
+        return times
+
     def _measure_steps(self, steps: Array, times: Array) -> tuple[float, float]:
         """Return the usual step between rows and the longest step that is no gap, in seconds."""
         forward = steps[steps > 0]
@@ -275,6 +242,25 @@ class TimeSeriesIndex:
             return usual_step, 1.5 * usual_step
         # Trading days and events have no usual step, so no step counts as a gap.
         return usual_step, float(forward.max(initial=0))
+
+
+def _find_hidden_gaps(times: Array, begins: Array, max_step: float) -> Array:
+    """Return which rows follow a gap that rows without a time hide, as after a power cut; bool [n].
+
+    Args:
+        times: the time of each row in seconds, or NaN; [n].
+        begins: whether each row begins a series; [n].
+        max_step: the longest step that is no gap, in seconds.
+    """
+    known = np.flatnonzero(np.isfinite(times))
+    distances = np.diff(known)
+    is_gap = (distances > 1) & (np.diff(times[known]) > distances * max_step)
+    is_gap &= np.diff(np.cumsum(begins)[known]) == 0
+    after_gap = np.zeros(len(times), bool)
+    # The gap can be on either side of the rows without a time.
+    after_gap[known[:-1][is_gap] + 1] = True
+    after_gap[known[1:][is_gap]] = True
+    return after_gap
 
 
 def _join_consecutive_pieces(
@@ -311,12 +297,16 @@ def _is_daylight_saving_start(times: Array) -> Array:
     )
 
 
-def _check_oldest_first(table: object, name: str, cells: Sequence[str]) -> None:
+def _check_oldest_first(
+    table: object, names: Sequence[str], sample: SampleCells, times: list[int], settings: Csv
+) -> None:
     """Raise a DataError if the newest row comes first, as in the exports of many portals."""
-    steps = np.diff(parse_timestamps(cells))
+    steps = np.diff(parse_time_columns(sample, times, settings))
     if (steps < 0).sum() > max(4 * (steps > 0).sum(), len(steps) / 10):  # others go both ways
+        first, second = (" ".join(sample[at][row] for at in times) for row in (0, 1))
         raise DataError(
-            f"{table}: its rows go back in time, as column {name} says: {cells[0]}, {cells[1]}",
+            f"{table}: its rows go back in time, as column {names[times[0]]} says: "
+            f"{first}, {second}",
             "Sort them: data.window needs the oldest row first.",
         )
 

@@ -32,7 +32,6 @@ from hierfl.learning.tabular.long_table import (
     get_reading_settings,
     select_reading_columns,
 )
-from hierfl.learning.tabular.series import find_time_columns
 from hierfl.learning.tabular.table_source import (
     GZIP_SIGNATURE,
     SIGNATURE_BYTES,
@@ -40,6 +39,7 @@ from hierfl.learning.tabular.table_source import (
     TextSource,
     UnreadableTableError,
 )
+from hierfl.learning.tabular.time_columns import find_time_columns, parse_time_columns
 from hierfl.learning.tabular.times import parse_timestamps
 from hierfl.limits import report_memory_error
 
@@ -116,24 +116,27 @@ def open_tables(paths: Sequence[Path], settings: Csv, unreadable: dict[str, str]
     files = read_skipping_unreadable(
         paths, partial(open_table, settings=settings, similar_file=largest), unreadable
     )
-    return _sort_rotated_files(files) if settings.rotated else files
+    return _sort_rotated_files(files, settings) if settings.rotated else files
 
 
-def _sort_rotated_files(files: Sequence[CsvFile]) -> list[CsvFile]:
+def _sort_rotated_files(files: Sequence[CsvFile], settings: Csv) -> list[CsvFile]:
     """Sort the files of each log by their first times or, without times, by their names."""
     files = sorted(files, key=lambda file: rank_by_rotation(file.path))
     with_rows = [file for file in files if file.sample_cells[0]]
-    stamps = [
-        " ".join(file.sample_cells[column][0] for column in find_time_columns(file.sample_cells))
-        for file in with_rows
-    ]
-    times = parse_timestamps(stamps)
+    times = parse_timestamps([_find_first_time(file, settings) for file in with_rows], settings)
     if not np.isfinite(times).all():
         return files
     first_times = dict(zip(with_rows, times.tolist(), strict=True))
     return sorted(
         files, key=lambda file: (get_original_path(file.path), first_times.get(file, np.inf))
     )
+
+
+def _find_first_time(file: CsvFile, settings: Csv) -> str:
+    """Return the text of a file's first time from a clock that was set; "" if it has no times."""
+    columns = find_time_columns(file.sample_cells, file.names, settings)
+    is_known = np.isfinite(parse_time_columns(file.sample_cells, columns, settings))
+    return " ".join(file.sample_cells[column][int(is_known.argmax())] for column in columns)
 
 
 def _open_long_table(paths: Sequence[Path], settings: Csv, unreadable: dict[str, str]) -> CsvFile:

@@ -1,150 +1,180 @@
-"""Recognizes dates and times in cells, and converts them to seconds since 1970."""
+"""Converts a column of dates and times to seconds since 1970, for all readers of tables."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import numpy as np
 import numpy.typing as npt
 
+from hierfl.config.data_section import Csv
+from hierfl.learning.tabular.former_times import parse_former_timestamps
+from hierfl.learning.tabular.time_cells import (
+    COMPACT_DATE_PATTERN,
+    add_century,
+    count_days_since_epoch,
+    split_time_fields,
+)
+
 SecondsArray = npt.NDArray[np.float64]
 
-_TIME_OF_DAY_PATTERN = re.compile(
-    r"(\d{1,2}):(\d\d)(?::(\d\d(?:[.,]\d+)?))?(?: ?([ap])\.?m\.?)?", re.IGNORECASE
-)
-_DATETIME_PATTERN = re.compile(
-    rf"(\d{{1,4}})([-./])(\d{{1,2}})\2(\d{{1,4}})(?:[T ,]+{_TIME_OF_DAY_PATTERN.pattern}"
-    r" ?(?:Z|UTC|GMT)?(?:[-+]\d\d?(?::?\d\d)?)?)?",
-    re.IGNORECASE,
-)
+HOUR_S = 3600.0
+DAY_S = 24 * HOUR_S
 
-_MONTH_ABBREVIATIONS = (
-    "jan",
-    "feb",
-    "mar",
-    "apr",
-    "may",
-    "jun",
-    "jul",
-    "aug",
-    "sep",
-    "oct",
-    "nov",
-    "dec",
-)
-_MONTH_NAME_PATTERN = (
-    r"(?:jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?"
-    r"|sept?(?:ember)?|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)\b"
-)
-_WRITTEN_DATE_PATTERN = re.compile(
-    rf"(?:.*[\d\W])?(?:{_MONTH_NAME_PATTERN}[-., ]+'?\d{{1,4}}\b.*"
-    rf"|\d[-., ]+{_MONTH_NAME_PATTERN}.*)",
-    re.IGNORECASE,
-)
-"""A date with the name of its month beside a number: Jan 5, 2024 and Jan-24."""
-_DAY_AND_MONTH_NAME_PATTERN = re.compile(
-    rf"(\d{{1,2}})([- ])({'|'.join(_MONTH_ABBREVIATIONS)})[a-z]*\2(?=\d)", re.IGNORECASE
-)
-"""The month in 05-Jan-2024, as MATLAB and Oracle write it."""
+_UNIX_RANGE_S = (3.2e8, 4e9)
+"""From 1980 to 2096. The range is narrow enough for a number's size to show its unit."""
 
-_COMPACT_DATE_PATTERN = re.compile(
-    r"((?:19|20)\d\d)([01]\d)([0-3]\d)(?:[ T]?([0-2]\d)([0-5]\d)?([0-5]\d)?)?"
-)
-"""20240131 and 2024013123, as weather services write dates."""
+_CLOCK_START_YEARS = (1, 1601, 1900, 1970, 1980, 2000)
+"""The years in which clocks start: of .NET, Windows, NTP, Unix, GPS, and most clock chips."""
 
-_ISO_DATE_PATTERN = re.compile(r"\d{4}-\d\d(-\d\d([T ]\d\d:\d\d(:\d\d)?)?)?")
+_ISO_TIME_PATTERN = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?Z?)?")
+_NUMBER_PATTERN = re.compile(r"\d+(?:[.,]\d*)?(?:[eE]\+?\d+)?")
 
-_DATE_FIELD_ORDERS = ((0, 1, 2), (2, 1, 0), (2, 0, 1))
-"""Where year, month and day are: 2024-01-31, 31.01.2024 and 01/31/2024."""
+_DATE_ORDERS = {"day-first": (2, 1, 0), "month-first": (2, 0, 1), "year-first": (0, 1, 2)}
+"""Where year, month and day are: 31.01.24, 01/31/24 and 24-01-31."""
+
+_MAX_UNEVENNESS = 5
+"""Times count as evenly spaced if their mean step is at most this many median steps."""
 
 
-def is_date_or_time(cell: str) -> bool:
-    """Return whether a cell begins with a date, or has a time of day.
+def parse_timestamps(
+    cells: Sequence[str],
+    settings: Csv | None = None,
+    warn: Callable[[str], None] = lambda _: None,
+) -> SecondsArray:
+    """Return a column's times in seconds since 1970, [n]; in UTC if they have an offset.
 
-    >>> cells = ("1.2.2024 10:30", "Fri, 5 Jan 2024", "10:30", "May", "20-24")
-    >>> [is_date_or_time(cell) for cell in cells]
-    [True, True, True, False, False]
-    """
-    return bool(
-        _DATETIME_PATTERN.match(cell)
-        or is_time_of_day(cell)
-        or _WRITTEN_DATE_PATTERN.fullmatch(cell)
-    )
+    Cells without a date, and the times of a clock that was not yet set, are NaN. Numbers are dates
+    such as 20240131, or Unix times in s, ms, us or ns.
 
-
-def is_time_of_day(cell: str) -> bool:
-    """Return whether a cell has a time of day, and no date."""
-    return _TIME_OF_DAY_PATTERN.fullmatch(cell) is not None
-
-
-def parse_timestamps(cells: Sequence[str]) -> SecondsArray:
-    """Return the dates, with their times, in seconds since 1970; NaN for cells without one.
-
-    Numbers are dates if they begin with a date, or if all are seconds since 1970 (or milliseconds,
-    and so on) from 2001 to 2030.
-
-    01/02/2024 is read in the way in which the rows lie closest to each other. Time zones are left
-    out: they only differ where the clocks change.
+    Args:
+        cells: the whole column, which decides about 01/02/2024. The cells of a time that is spread
+            over columns are joined with spaces; see `find_time_columns`.
+        settings: the settings of the reader; None: the defaults.
+        warn: is called with a message if the column leaves the order of day and month open.
 
     >>> (parse_timestamps(["31.01.2024 23:00", "1.2.2024 0:30", "21.5"]) - 1706742000).tolist()
     [0.0, 5400.0, nan]
-    >>> np.diff(parse_timestamps(["01/02/2024 11:59 PM", "01/03/2024 12:00 AM"])).tolist()
-    [60.0]
-    >>> np.diff(parse_timestamps(["31-Jan-2024 23:59:30", "01-Feb-2024 00:00:00"])).tolist()
-    [30.0]
-    >>> np.diff(parse_timestamps(["2024013123", "2024020100"])).tolist()
-    [3600.0]
-    >>> np.diff(parse_timestamps(["1700000000500", "1700000001000"])).tolist()
-    [0.5]
+    >>> (parse_timestamps(["7", "1700000000500", "1700000001000"]) - 1700000000).tolist()
+    [nan, 0.5, 1.0]
     """
-    # NumPy parses uniform ISO dates ten times as fast as the general code below.
-    if cells and _ISO_DATE_PATTERN.fullmatch(cells[0]) and len({*map(len, cells)}) == 1:
+    settings = settings or Csv()
+    if settings.has_former_rules and settings.long is None:
+        return parse_former_timestamps(cells)
+    times = _parse_iso_times(cells)
+    if times is None:
+        times = parse_unix_times(cells)
+        if len(others := np.flatnonzero(np.isnan(times))):
+            times[others] = _parse_dates([cells[row] for row in others], settings, warn)
+    times[find_unset_clock(times)] = np.nan
+    return times
+
+
+def parse_unix_times(cells: Sequence[str]) -> SecondsArray:
+    """Return the seconds of the cells that are Unix times in s, ms, us or ns, [n]; else NaN."""
+    times = np.full(len(cells), np.nan)
+    some_cells = [*filter(None, cells[:: 1 + len(cells) // 100])]
+    if 2 * sum(bool(COMPACT_DATE_PATTERN.fullmatch(cell)) for cell in some_cells) > len(some_cells):
+        return times  # 2024013123 is an hour of 2024, and no second of 2034
+    try:
+        counts = np.array(cells, np.float64)
+    except ValueError:
+        numbers = (c.replace(",", ".") if _NUMBER_PATTERN.fullmatch(c) else "nan" for c in cells)
+        counts = np.fromiter(map(float, numbers), np.float64)
+    low, high = _UNIX_RANGE_S
+    for unit in (1, 1e3, 1e6, 1e9):
+        fits = (counts >= low * unit) & (counts < high * unit)
+        times[fits] = counts[fits] / unit
+    return times
+
+
+def find_unset_clock(times: SecondsArray) -> npt.NDArray[np.bool_]:
+    """Return which times, in seconds since 1970, are from a clock that was not yet set; [n].
+
+    Such times lie more than a year and a hundred usual steps before the next ones. They are all in
+    the January of a year in which clocks start, or they are a few on any New Year's Day.
+    """
+    is_unset = np.zeros(len(times), bool)
+    distinct = np.unique(times[np.isfinite(times)])
+    steps = np.diff(distinct)
+    usual_step = np.median(np.sort(steps)[:-1]) if len(steps) > 1 else 0
+    jumps = np.flatnonzero(steps > max(366 * DAY_S, 100 * usual_step))
+    for period in np.split(distinct, jumps + 1)[:-1]:
+        # West of Greenwich, a clock starts on the last day of the year before.
+        year = np.datetime64(int(period[0] + DAY_S), "s").astype("datetime64[Y]")
+        days = (period[-1] - year.astype("datetime64[s]").astype(float)) / DAY_S
+        is_start_year = year.astype(int) + 1970 in _CLOCK_START_YEARS
+        if days < (31 if is_start_year else 1):
+            rows = (times >= period[0]) & (times <= period[-1])
+            if is_start_year or rows.mean() < 0.1:
+                is_unset |= rows
+    return is_unset
+
+
+def _parse_iso_times(cells: Sequence[str]) -> SecondsArray | None:
+    """Parse ISO times with NumPy, which is several times as fast; None if there are others."""
+    if all(map(_ISO_TIME_PATTERN.fullmatch, cells)):
         with suppress(ValueError):
-            return np.array(cells, "datetime64[s]").astype(np.float64)
-    if cells and cells[0].startswith(("1", "2")):
-        with suppress(ValueError):
-            counts = np.array([cell or "nan" for cell in cells], np.float64)
-            for unit in (1, 1e3, 1e6, 1e9):
-                if not ((counts < 1e9 * unit) | (counts >= 1.9e9 * unit)).any():
-                    return np.asarray(counts / unit)
-    parts = np.array([*map(_parse_date_fields, cells)]).reshape(-1, 4)
-    dates = parts[:, :3].astype(np.int64)
-    clocks = parts[:, 3]
-    # A first field above 31 can only be the year, whichever order is tried.
-    orders = (np.where(dates[:, :1] > 31, dates, dates[:, order]) for order in _DATE_FIELD_ORDERS)
-    candidates = [_count_days_since_epoch(*order.T) * 86400 + clocks for order in orders]
-    return min(candidates, key=_rate_disorder)
+            times = np.array([cell.removesuffix("Z") for cell in cells], "datetime64[us]")
+            return np.asarray(times.astype(np.int64) / 1e6)
+    return None
 
 
-def _rate_disorder(times: SecondsArray) -> tuple[int, float]:
-    """Return the number of invalid dates, and the total distance between consecutive valid ones."""
-    is_invalid = np.isnan(times)
-    return int(is_invalid.sum()), float(abs(np.diff(times[~is_invalid])).sum())
+def _parse_dates(cells: Sequence[str], settings: Csv, warn: Callable[[str], None]) -> SecondsArray:
+    """Return the seconds of written dates, with one order of day, month and year for all."""
+    fields = np.fromiter(map(split_time_fields, cells), np.dtype((np.float64, 4)), len(cells))
+    dates = fields[:, :3].astype(np.int64)
+
+    def read_in_order(order: str) -> SecondsArray:
+        # A first number above 31 can only be the year.
+        years, months, days = np.where(dates[:, :1] > 31, dates, dates[:, _DATE_ORDERS[order]]).T
+        return count_days_since_epoch(add_century(years), months, days) * DAY_S + fields[:, 3]
+
+    is_open = (dates[:, 0] <= 31) & (dates[:, 1] > 0)
+    if settings.dates or not is_open.any():
+        return read_in_order(settings.dates or "year-first")
+    readings = {order: read_in_order(order) for order in _DATE_ORDERS}
+    example = cells[int(np.argmax(is_open * (1 + (dates[:, 0] != dates[:, 1]))))]
+    best, *others = _list_possible_orders(readings, example)
+    if {"day-first", "month-first"} <= {best, *others}:
+        shifts = readings["day-first"] - readings["month-first"]
+        shifts = shifts[np.isfinite(shifts)].round()
+        # Only a long table's rows are labelled with converted times; elsewhere the steps matter.
+        if (shifts != (0 if settings.long else shifts[:1])).any():
+            warn(
+                f"its dates do not show which number is the month, and are read {best}: set "
+                "data.dataset.csv.dates to day-first or month-first"
+            )
+    return readings[best]
 
 
-def _parse_date_fields(cell: str) -> tuple[float, ...]:
-    """Return the three numbers of a date as they are written, and the seconds since midnight."""
-    if digits := _COMPACT_DATE_PATTERN.fullmatch(cell):
-        cell = "{}-{}-{} {}:{}:{}".format(*digits.groups("00"))
-    elif named := _DAY_AND_MONTH_NAME_PATTERN.match(cell):
-        cell = (
-            f"{named[1]}-{1 + _MONTH_ABBREVIATIONS.index(named[3].lower())}-{cell[named.end() :]}"
-        )
-    if (match := _DATETIME_PATTERN.fullmatch(cell)) is None:
-        return 0, 0, 0, 0
-    first, _, second, third, hours, minutes, seconds_text, am_pm = match.groups("0")
-    hour = int(hours) if am_pm == "0" else int(hours) % 12 + 12 * (am_pm in "pP")
-    clock = hour * 3600 + int(minutes) * 60 + float(seconds_text.replace(",", "."))
-    return int(first), int(second), int(third), clock
+def _list_possible_orders(readings: dict[str, SecondsArray], example: str) -> list[str]:
+    """Return the orders of a date's numbers that a column allows, with the likeliest first.
+
+    Args:
+        readings: the column's times in each order.
+        example: one of its cells.
+    """
+    valid = {order: times[np.isfinite(times)] for order, times in readings.items()}
+    orders = [order for order in valid if len(valid[order]) == max(map(len, valid.values()))]
+    if "day-first" in orders and re.match(r"\D*\d+\.", example):
+        orders = [order for order in orders if order != "month-first"]
+    elif re.match(r"\D*\d+-", example):
+        orders.sort(key=lambda order: order != "year-first")
+    if len(orders) == 1:
+        return orders
+    valid = {order: valid[order][~find_unset_clock(valid[order])] for order in orders}
+    unevenness = {order: _measure_unevenness(valid[order]) for order in orders}
+    if (lowest := min(unevenness.values())) <= _MAX_UNEVENNESS:
+        orders = [order for order in orders if unevenness[order] <= 3 * lowest]
+    distances = {order: abs(np.diff(valid[order])).sum() for order in orders}
+    # The margin keeps a leap day from overruling the customary order.
+    return sorted(orders, key=lambda order: distances[order] > 1.1 * min(distances.values()))
 
 
-def _count_days_since_epoch(
-    years: npt.NDArray[np.int64], months: npt.NDArray[np.int64], days: npt.NDArray[np.int64]
-) -> SecondsArray:
-    """Return the days since 1970; NaN for what is no date."""
-    are_dates = (months >= 1) & (months <= 12) & (days >= 1) & (days <= 31)
-    years = np.where(years < 100, years + 2000, years)
-    begins = np.where(are_dates, (years - 1970) * 12 + months - 1, 0).astype("datetime64[M]")
-    return np.where(are_dates, begins.astype("datetime64[D]").astype(float) + days - 1, np.nan)
+def _measure_unevenness(times: SecondsArray) -> float:
+    """Return the mean step between distinct times, in median steps; at least 1."""
+    steps = np.diff(np.unique(times))
+    return max(1.0, float(steps.mean() / np.median(steps))) if len(steps) else 1.0

@@ -33,6 +33,7 @@ from hierfl.learning.tabular.csv_file import (
 )
 from hierfl.learning.tabular.dialect import find_column_positions
 from hierfl.learning.tabular.table_files import open_tables
+from hierfl.learning.tabular.time_columns import find_date_columns
 
 UNNAMED_COLUMN_PATTERN = re.compile(r"(Unnamed: \d+(\.\d+)?)?")
 """Matches an empty column name, as of row numbers, and pandas' replacement, `Unnamed: 0`."""
@@ -144,10 +145,15 @@ def classify_table_columns(root: Path, tables: Sequence[CsvFile]) -> ColumnRoles
         else:
             kinds[name] = _is_text(name, similar_tables)
     words_by_column = _read_words(kinds, similar_tables)
+    longest = max(similar_tables, key=lambda table: len(table.sample_cells[0]))
+    dates = [longest.names[at] for at in find_date_columns(longest.sample_cells, longest.names)]
     for name, is_text in kinds.items():
         found, reason = _inspect_column(
             name, similar_tables, is_text, words_by_column.get(name, ())
         )
+        if name in dates and not reason:
+            found = ()
+            reason = "it is the date of a row, which new rows do not share"
         cells = collect_sample_cells(similar_tables, name)
         classes |= {name: found} if found else {}
         left_out |= {name: reason} if reason else {}

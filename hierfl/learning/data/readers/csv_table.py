@@ -72,10 +72,11 @@ from hierfl.learning.tabular.series import (
     Recording,
     TimeSeriesIndex,
     fill_series,
-    find_time_columns,
 )
 from hierfl.learning.tabular.table_files import TABLE_SUFFIXES, open_tables
 from hierfl.learning.tabular.table_source import UnreadableTableError
+from hierfl.learning.tabular.time_cells import is_part_of_time
+from hierfl.learning.tabular.time_columns import find_time_columns
 from hierfl.units import format_count
 
 MAX_FLOAT32 = float(np.finfo(np.float32).max)
@@ -373,10 +374,11 @@ def _choose_feature_names(
 def _find_excluded_time_columns(file: CsvFile, settings: Csv) -> list[int]:
     """Return the positions of the time columns that are no features by default."""
     excluded = []
-    for rank, position in enumerate(find_time_columns(file.sample_cells)):
-        is_number = file.sample_cells[position][0].isdecimal()
-        if is_number and rank > 0:
-            continue  # a number after the date, such as the hour, can be a feature
+    for rank, position in enumerate(find_time_columns(file.sample_cells, file.names, settings)):
+        cells = file.sample_cells[position]
+        is_number = cells[0].isdecimal()
+        if (is_number and rank > 0) or all(map(is_part_of_time, cells)):
+            continue  # a number such as the month or the hour can be a feature
         excluded.append(position)
         if is_number and settings.features is None:
             warn_once_per_folder(

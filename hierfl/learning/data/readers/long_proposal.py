@@ -15,9 +15,9 @@ from hierfl.learning.data.readers.column_roles import LABEL_COLUMN_NAMES, UNNAME
 from hierfl.learning.tabular.cells import is_word_column
 from hierfl.learning.tabular.columns import Array, is_text_column
 from hierfl.learning.tabular.csv_file import CsvFile, join_text_columns
-from hierfl.learning.tabular.long_table import parse_reading_times
-from hierfl.learning.tabular.series import find_time_columns
-from hierfl.learning.tabular.times import is_date_or_time
+from hierfl.learning.tabular.time_cells import is_date_or_time
+from hierfl.learning.tabular.time_columns import find_time_columns
+from hierfl.learning.tabular.times import parse_timestamps
 
 SENSOR_COLUMN_PATTERN = re.compile(
     r"(sensor|entity|device|station|node|statistic)([ _]?(id|name))?|_?field|_?measurement"
@@ -63,7 +63,9 @@ def propose_long_table(tables: Sequence[CsvFile]) -> dict[str, Any] | None:
     first = max(tables, key=lambda table: len(table.sample_cells[0]))
     if len(first.sample_cells[0]) < 2:
         return None
-    time = [first.names[position] for position in find_time_columns(first.sample_cells)]
+    time = [
+        first.names[position] for position in find_time_columns(first.sample_cells, first.names)
+    ]
     others = {
         name: cells
         for name, cells in zip(first.names, first.sample_cells, strict=True)
@@ -82,7 +84,7 @@ def propose_long_table(tables: Sequence[CsvFile]) -> dict[str, Any] | None:
         return None
     row_count = len(cells[value])
     names = join_text_columns([cells[name] for name in sensor], row_count)
-    times = parse_reading_times(join_text_columns([cells[name] for name in time], row_count))
+    times = parse_timestamps(join_text_columns([cells[name] for name in time], row_count))
     has_value_name = _VALUE_COLUMN_PATTERN.fullmatch(value) is not None
     has_sensor_name = any(map(SENSOR_COLUMN_PATTERN.fullmatch, sensor))
     is_named_so = has_value_name and has_sensor_name

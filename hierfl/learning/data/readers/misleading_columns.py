@@ -12,7 +12,7 @@ from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.long_proposal import SENSOR_COLUMN_PATTERN, sample_first_blocks
 from hierfl.learning.tabular.csv_file import CsvFile, join_text_columns
-from hierfl.learning.tabular.series import find_time_columns
+from hierfl.learning.tabular.time_columns import find_time_columns
 
 MIN_ROWS_PER_CLASS = 5
 """The minimum mean number of rows for each value of a column that may be a label."""
@@ -29,7 +29,9 @@ def find_sensor_words(tables: Sequence[CsvFile], names: Sequence[str]) -> list[s
     others = [name for name in names if name in table.names and name not in named]
     if not others or not table.sample_cells[0]:
         return named
-    times = [table.names[position] for position in find_time_columns(table.sample_cells)]
+    times = [
+        table.names[position] for position in find_time_columns(table.sample_cells, table.names)
+    ]
     cells = dict(zip(table.names, table.sample_cells, strict=True))
     if times:  # the second sensor of an export can begin far down
         cells = {**sample_first_blocks([table])}

@@ -32,8 +32,7 @@ from hierfl.learning.data.readers.file_classes import (
 from hierfl.learning.tabular.cells import is_missing, parse_number_any_decimal
 from hierfl.learning.tabular.columns import Array
 from hierfl.learning.tabular.csv_file import CsvFile, collect_sample_cells
-from hierfl.learning.tabular.series import find_time_columns
-from hierfl.learning.tabular.times import parse_timestamps
+from hierfl.learning.tabular.time_columns import find_time_columns, parse_time_columns
 from hierfl.units import format_count, join_names
 
 USUAL_WINDOW = 100
@@ -357,9 +356,8 @@ def _parse_numbers(cells: Sequence[str]) -> Array:
 def _measure_sampling(table: CsvFile) -> _RowTiming:
     """Inspect a table's timestamps, or else a column with a name such as `time_ms`."""
     times = np.zeros(0)
-    if positions := find_time_columns(table.sample_cells):
-        parts = zip(*(table.sample_cells[position] for position in positions), strict=True)
-        times = parse_timestamps([*map(" ".join, parts)])
+    if positions := find_time_columns(table.sample_cells, table.names):
+        times = parse_time_columns(table.sample_cells, positions)
     is_in_seconds = np.isfinite(times).sum() > 1
     if not is_in_seconds:
         clock = next((name for name in table.names if _CLOCK_PATTERN.fullmatch(name)), None)

@@ -350,8 +350,8 @@ def test_a_wrong_time_in_a_long_table(tmp_path):
     content = to_long_csv([(60 * i, "t", i) for i in range(6)])
     data = load(tmp_path, {"a.csv": content + b"t,7,never\r\n"}, long=LONG)
     assert (len(get_inputs(data)), [*data.remarks]) == (6, ["1 line of its files cannot be read"])
-    with pytest.raises(DataError, match=r"from 1970-01-01T00:00:00 to .* the limit is 1,000,000"):
-        load(tmp_path, {"a.csv": content + b"t,7,1970-01-01 00:00:00\r\n"}, long=LONG)
+    with pytest.raises(DataError, match=r"from 1997-01-01T00:00:00 to .* the limit is 1,000,000"):
+        load(tmp_path, {"a.csv": content + b"t,7,1997-01-01 00:00:00\r\n"}, long=LONG)
 
 
 def test_the_long_tables_of_two_folders_are_not_merged(tmp_path):
