@@ -28,6 +28,7 @@ from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.datastats.data_warnings import compute_data_marks
 from hierfl.datastats.facts import Facts
+from hierfl.datastats.node_comparison import describe_own_mismatch
 from hierfl.errors import (
     ConfigError,
     HierflError,
@@ -437,6 +438,10 @@ def _make_trainers(
             for name, data in own_data.items()
         ]
     )
+    for (name, data), merged in zip(own_data.items(), replies, strict=True):
+        if merged is not None:
+            for warning in describe_own_mismatch(config, name, require_facts(data), merged):
+                log.warning("%s", warning)
     trainers = {
         name: make_trainer(config, name, own_data[name], global_facts)
         for name, global_facts in zip(own_data, replies, strict=True)

@@ -28,6 +28,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.responder import VoteHandler
 from hierfl.protocol.vectors import FLOAT32_LE
+from hierfl.rounds.enrolment import encode_full_facts
 from hierfl.secure import MIN_MASKED_BALLOTS, compute_min_ballots
 from hierfl.secure.keys import (
     bitmap_to_positions,
@@ -236,7 +237,12 @@ def enrol_masked(
         words = encode_statistics(own_facts, Facts.from_bytes(asked.facts))
         return mask_ballot([], words, 0, 0, added, subtracted)
 
+    open_facts = strip_statistics(own_facts)
     reply = client.enrol(
-        strip_statistics(own_facts).to_bytes(), keys.signed_key, mask_statistics, remarks
+        open_facts.to_bytes(),
+        keys.signed_key,
+        mask_statistics,
+        remarks,
+        full_facts=encode_full_facts(open_facts),
     )
     return Facts.from_bytes(reply)

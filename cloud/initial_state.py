@@ -22,6 +22,7 @@ from hierfl.datastats.data_warnings import (
 )
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.datastats.name_matching import format_spelling_warning, group_similar_names
+from hierfl.datastats.node_comparison import describe_mismatched_nodes
 from hierfl.errors import NodeSkipsRun, RunFailed
 from hierfl.learning.data.constant_features import remove_merged_rounding_variance
 from hierfl.learning.data.samples import SampleSet
@@ -230,10 +231,10 @@ def prepare_initial_state(
                 observers.report_waiting(f"warning: {remark}")
             for remark in describe_outvoted_children(config, facts_by_edge):
                 observers.report_waiting(f"warning: {remark}")
-            merged = merge_facts(
-                facts_by_edge | ({CLOUD: cloud_data.facts} if cloud_data.facts else {})
-            )
-            return remove_merged_rounding_variance(config, merged)
+            facts_by_node = facts_by_edge | ({CLOUD: cloud_data.facts} if cloud_data.facts else {})
+            for remark in describe_mismatched_nodes(config, facts_by_node):
+                observers.report_waiting(f"warning: {remark}")
+            return remove_merged_rounding_variance(config, merge_facts(facts_by_node))
 
         initial = CloudInitialState.from_run_folder(config, out, enrol)
         for names in group_similar_names(map(str, initial.task.facts.labels)):

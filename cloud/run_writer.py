@@ -98,7 +98,8 @@ class RunWriter:
                 out / "config.yaml", config.to_yaml().encode(), mode=choose_file_mode(config)
             )
         self._metrics_file = MetricsFile(out / "metrics.jsonl")
-        write_file(out / "facts.json", self._facts.to_bytes() + b"\n")  # needed to load the model
+        # The facts are needed to load the model.
+        write_file(out / "facts.json", self._facts.to_bytes(with_profile=True) + b"\n")
 
     @property
     def last_written_round(self) -> int:

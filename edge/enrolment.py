@@ -12,6 +12,7 @@ from hierfl.algorithms.outvoted_classes import describe_outvoted_children
 from hierfl.config import Config
 from hierfl.datastats.data_warnings import collect_data_warnings
 from hierfl.datastats.facts import Facts, merge_facts
+from hierfl.datastats.node_comparison import describe_mismatched_nodes
 from hierfl.edge.forwarding import ProgressForwarder
 from hierfl.errors import NodeSkipsRun
 from hierfl.learning.inference.model_folder import read_model_facts
@@ -133,7 +134,11 @@ def _enrol_at_parent(
 ) -> Facts:
     """Send the children's merged summaries and warnings; return the summary of all nodes' data."""
     remarks, marks = collect_data_warnings(enrolment, child_facts)
-    remarks = [*describe_outvoted_children(config, child_facts), *remarks]
+    remarks = [
+        *describe_outvoted_children(config, child_facts),
+        *describe_mismatched_nodes(config, child_facts),
+        *remarks,
+    ]
     for remark in remarks:
         log.warning("%s", remark)
     # Only devices mask their statistics; a region receives the sums of clusters.

@@ -13,6 +13,7 @@ import tempfile
 import threading
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from safetensors.numpy import load_file
@@ -29,6 +30,7 @@ from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
 from hierfl.datastats.data_warnings import compute_data_marks
+from hierfl.datastats.profile import DataProfile
 from hierfl.errors import (
     ConfigError,
     DataError,
@@ -113,7 +115,9 @@ class BoardSession:
         try:
             marks = compute_data_marks(client.query_parent().key, data.digest)
             warnings = [f"{self._name}: {line}" for line in data.warnings]
-            facts = enrol_with_facts(client, data.facts, warnings, marks)
+            # A board measures no ranges; with an empty profile, its moments are compared instead.
+            own_facts = replace(data.facts, profile=DataProfile())
+            facts = enrol_with_facts(client, own_facts, warnings, marks)
         except RunAlreadyFinished:
             if not self._deliver_edge_model():
                 raise

@@ -24,6 +24,7 @@ from hierfl.datastats.name_matching import (
     merge_columns,
     normalize_class_name,
 )
+from hierfl.datastats.profile import DataProfile, merge_profiles
 from hierfl.errors import DataError, PayloadError
 from hierfl.protocol.typed_json import (
     MAX_COUNT,
@@ -179,6 +180,8 @@ class Facts:
             default, and in summaries of earlier releases, it is inferred from `shape` and
             `highest`.
         encoding: the encoder that has turned inputs into vectors; None: there is no encoder.
+        profile: the columns' usual ranges and the time step; None for other data than readings,
+            and up to release 0.3.0.
     """
 
     examples: JsonCount
@@ -194,6 +197,7 @@ class Facts:
     counts: TupleOf[JsonCount] = ()
     input_kind: InputKind | None = None
     encoding: EncoderInfo | None = None
+    profile: DataProfile | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
         """Infer `input_kind` if it is not given."""
@@ -228,6 +232,11 @@ class Facts:
     def deviation(self) -> Float64 | None:
         """The standard deviation of each of the inputs' features, float64 [f]."""
         return None if self.inputs is None else self.inputs.deviation()
+
+    @property
+    def time_step_s(self) -> float | None:
+        """The seconds between two rows of a window on most devices; None if unknown."""
+        return self.profile.time_steps[0][0] if self.profile and self.profile.time_steps else None
 
     def without_samples(self) -> Facts:
         """Return a copy without counts and statistics, for a node that only evaluates."""
@@ -300,14 +309,16 @@ class Facts:
         unknown = [label for label in other.labels if normalize_class_name(str(label)) not in known]
         return sorted(unknown, key=str)
 
-    def to_bytes(self) -> bytes:
-        """Serialize this summary of a data set as JSON."""
+    def to_bytes(self, with_profile: bool = False) -> bytes:
+        """Serialize this summary as JSON; releases up to 0.3.0 read it only without `profile`."""
         tree = {name: value for name, value in vars(self).items() if value is not None}
         for key in ("categories", "counts"):  # the first release does not know them
             if not tree[key]:
                 del tree[key]
         if self.input_kind == _infer_input_kind(self):  # earlier releases refuse keys that are new
             tree.pop("input_kind", None)
+        if not with_profile:
+            tree.pop("profile", None)
         return json.dumps(tree, separators=(",", ":"), allow_nan=False, default=vars).encode()
 
     @classmethod
@@ -421,7 +432,8 @@ def merge_facts(facts: Mapping[str, Facts]) -> Facts:
         )
         if len(merged.labels) > MAX_LABELS:
             raise FactsConflict(name, first, f"there are more than {MAX_LABELS} classes in all")
-    return merged
+    profiles = [facts[name].profile for name in sorted(facts) if facts[name].examples]
+    return replace(merged, profile=merge_profiles(profiles))
 
 
 def _merge_optional(one: Any, other: Any, merge_both: Any) -> Any:

@@ -1,9 +1,9 @@
 """Encodes data statistics (counts, means, variances) so that an edge learns only their sum.
 
-Each device openly sends the names of its columns and classes and the shape of its data, but no
-statistic. Statistics are fixed-point numbers, wide enough for the sums of squares of any features
-that occur. A number is sent as `LIMBS_PER_NUMBER` limbs of 32 bits, each in a 64-bit word, so that
-words can be added without a carry.
+Each device openly sends the names of its columns and classes and the shape and time step of its
+data, but no statistic. Statistics are fixed-point numbers, wide enough for the sums of squares of
+any features that occur. A number is sent as `LIMBS_PER_NUMBER` limbs of 32 bits, each in a 64-bit
+word, so that words can be added without a carry.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ def strip_statistics(facts: Facts) -> Facts:
         inputs=_make_zero_moments(facts.inputs),
         targets=_make_zero_moments(facts.targets),
         counts=tuple(1 for _ in facts.counts),
+        profile=facts.profile and replace(facts.profile, ranges={}),
     )
 
 

@@ -35,6 +35,7 @@ class EnrolmentClient(ParentConnector):
         mask_statistics: Callable[[pb.Sum], bytes] | None = None,
         remarks: Sequence[str] = (),
         marks: Sequence[bytes] = (),
+        full_facts: bytes = b"",
     ) -> bytes:
         """Send the summary of this node's data, and wait for the summary of all nodes' data.
 
@@ -45,6 +46,7 @@ class EnrolmentClient(ParentConnector):
                 the sum is not for the node's present key; None: the node sends no statistics.
             remarks: human-readable warnings about the data.
             marks: see `EnrolRequest.marks`.
+            full_facts: see `EnrolRequest.full_facts`.
 
         Returns:
             The summary of all nodes' data. If `facts` is b"" and there is none yet, b"".
@@ -58,7 +60,12 @@ class EnrolmentClient(ParentConnector):
             DataError: the summary is too long.
         """
         request = pb.EnrolRequest(
-            hello=self.make_hello(), facts=facts, key=key, remarks=remarks, marks=marks
+            hello=self.make_hello(),
+            facts=facts,
+            key=key,
+            remarks=remarks,
+            marks=marks,
+            full_facts=full_facts,
         )
         if request.ByteSize() > MAX_CALL_BYTES:
             raise DataError(
@@ -140,6 +147,7 @@ class EnrolmentClient(ParentConnector):
             retry_policy.reset_timeout()
         reply: pb.EnrolReply = call.result()
         if not reply.goodbye.code:
+            reply.facts = reply.full_facts or reply.facts
             return reply
         if was_received and reply.goodbye.reason != frames.ALREADY_CONNECTED.format(name=self.name):
             retry_policy.reset_timeout()

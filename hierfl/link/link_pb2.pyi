@@ -28,7 +28,7 @@ class Place(_message.Message):
     def __init__(self, config: _Optional[str] = ..., name: _Optional[str] = ...) -> None: ...
 
 class EnrolRequest(_message.Message):
-    __slots__ = ("hello", "facts", "progress", "sits_out", "key", "figures", "sum", "remarks", "marks")
+    __slots__ = ("hello", "facts", "progress", "sits_out", "key", "figures", "sum", "remarks", "marks", "full_facts")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     FACTS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
@@ -38,6 +38,7 @@ class EnrolRequest(_message.Message):
     SUM_FIELD_NUMBER: _ClassVar[int]
     REMARKS_FIELD_NUMBER: _ClassVar[int]
     MARKS_FIELD_NUMBER: _ClassVar[int]
+    FULL_FACTS_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     facts: bytes
     progress: _containers.RepeatedScalarFieldContainer[bytes]
@@ -47,7 +48,8 @@ class EnrolRequest(_message.Message):
     sum: bytes
     remarks: _containers.RepeatedScalarFieldContainer[str]
     marks: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., facts: _Optional[bytes] = ..., progress: _Optional[_Iterable[bytes]] = ..., sits_out: _Optional[str] = ..., key: _Optional[_Union[SignedKey, _Mapping]] = ..., figures: _Optional[bytes] = ..., sum: _Optional[bytes] = ..., remarks: _Optional[_Iterable[str]] = ..., marks: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    full_facts: bytes
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., facts: _Optional[bytes] = ..., progress: _Optional[_Iterable[bytes]] = ..., sits_out: _Optional[str] = ..., key: _Optional[_Union[SignedKey, _Mapping]] = ..., figures: _Optional[bytes] = ..., sum: _Optional[bytes] = ..., remarks: _Optional[_Iterable[str]] = ..., marks: _Optional[_Iterable[bytes]] = ..., full_facts: _Optional[bytes] = ...) -> None: ...
 
 class Sum(_message.Message):
     __slots__ = ("id", "voters", "keys", "facts")
@@ -92,21 +94,23 @@ class ModelPart(_message.Message):
     def __init__(self, file: _Optional[str] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class EnrolReply(_message.Message):
-    __slots__ = ("facts", "goodbye", "sum", "common", "key")
+    __slots__ = ("facts", "goodbye", "sum", "common", "key", "full_facts")
     FACTS_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     SUM_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    FULL_FACTS_FIELD_NUMBER: _ClassVar[int]
     facts: bytes
     goodbye: Goodbye
     sum: Sum
     common: str
     key: bytes
-    def __init__(self, facts: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., sum: _Optional[_Union[Sum, _Mapping]] = ..., common: _Optional[str] = ..., key: _Optional[bytes] = ...) -> None: ...
+    full_facts: bytes
+    def __init__(self, facts: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., sum: _Optional[_Union[Sum, _Mapping]] = ..., common: _Optional[str] = ..., key: _Optional[bytes] = ..., full_facts: _Optional[bytes] = ...) -> None: ...
 
 class Tunnelled(_message.Message):
-    __slots__ = ("config", "run", "frame", "over", "token", "name", "facts", "payloads")
+    __slots__ = ("config", "run", "frame", "over", "token", "name", "facts", "payloads", "reads_profile")
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
@@ -115,6 +119,7 @@ class Tunnelled(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     FACTS_FIELD_NUMBER: _ClassVar[int]
     PAYLOADS_FIELD_NUMBER: _ClassVar[int]
+    READS_PROFILE_FIELD_NUMBER: _ClassVar[int]
     config: str
     run: str
     frame: bytes
@@ -123,7 +128,8 @@ class Tunnelled(_message.Message):
     name: str
     facts: bytes
     payloads: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, config: _Optional[str] = ..., run: _Optional[str] = ..., frame: _Optional[bytes] = ..., over: _Optional[bool] = ..., token: _Optional[str] = ..., name: _Optional[str] = ..., facts: _Optional[bytes] = ..., payloads: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    reads_profile: bool
+    def __init__(self, config: _Optional[str] = ..., run: _Optional[str] = ..., frame: _Optional[bytes] = ..., over: _Optional[bool] = ..., token: _Optional[str] = ..., name: _Optional[str] = ..., facts: _Optional[bytes] = ..., payloads: _Optional[_Iterable[bytes]] = ..., reads_profile: _Optional[bool] = ...) -> None: ...
 
 class Bundle(_message.Message):
     __slots__ = ("parts",)

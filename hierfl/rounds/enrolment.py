@@ -26,6 +26,7 @@ from hierfl.datastats.facts import (
 from hierfl.datastats.summed_facts import decode_statistics, encode_statistics
 from hierfl.errors import NodeSkipsRun, PayloadError, RunFailed
 from hierfl.link import link_pb2 as pb
+from hierfl.link.channel_options import MAX_CALL_BYTES
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.rounds.attendance import AttendancePolicy
@@ -226,8 +227,16 @@ def sum_masked_statistics(
 def publish_facts(enrolment: EnrolmentServer, merged: Facts) -> None:
     """Send the summary of all nodes' data to all children, also to those that enrol later."""
     enrolment.publish_summary(
-        merged.to_bytes(), lambda name, data: describe_incompatibility(name, data, merged)
+        merged.to_bytes(),
+        lambda name, data: describe_incompatibility(name, data, merged),
+        encode_full_facts(merged),
     )
+
+
+def encode_full_facts(facts: Facts) -> bytes:
+    """Return a summary with its profile; b"" if it has none, or is too long to be sent twice."""
+    data = b"" if facts.profile is None else facts.to_bytes(with_profile=True)
+    return data if len(data) <= MAX_CALL_BYTES // 16 else b""
 
 
 def enrol_with_facts(
@@ -248,7 +257,10 @@ def enrol_with_facts(
         HierflError: as `EnrolmentClient.enrol`.
         PayloadError: if the parent's reply is malformed.
     """
-    merged = Facts.from_bytes(client.enrol(own_facts.to_bytes(), remarks=remarks, marks=marks))
+    reply = client.enrol(
+        own_facts.to_bytes(), remarks=remarks, marks=marks, full_facts=encode_full_facts(own_facts)
+    )
+    merged = Facts.from_bytes(reply)
     log.info("enrolled with %d samples of %d in all", own_facts.examples, merged.examples)
     return merged
 
@@ -286,7 +298,7 @@ def save_global_facts(files: RunCheckpoints, run: str, facts: Facts) -> None:
     Raises:
         CheckpointError: if the file cannot be written.
     """
-    files.write(Checkpoint(run, 1, {}, {"data": facts.to_bytes().decode()}))
+    files.write(Checkpoint(run, 1, {}, {"data": facts.to_bytes(with_profile=True).decode()}))
 
 
 def load_global_facts(files: RunCheckpoints) -> Facts | None:

@@ -12,6 +12,7 @@ from flwr.serverapp import Grid
 
 from hierfl.config import read_config
 from hierfl.datastats.facts import Facts
+from hierfl.datastats.node_comparison import describe_mismatched_nodes
 from hierfl.deploy.flower.invitation import JoinInvitation
 from hierfl.deploy.flower.node_dispatcher import wait_for_nodes
 from hierfl.deploy.flower.polling.grid import (
@@ -92,14 +93,17 @@ class DiscoveredChildren:
         """
         messages = [
             make_request_message(
-                pb.Tunnelled(config=config_yaml, token=self._token, name=name), node_id
+                pb.Tunnelled(config=config_yaml, token=self._token, name=name, reads_profile=True),
+                node_id,
             )
             for name, node_id in self.node_ids.items()
         ]
-        replies = query_all_nodes(
-            self._grid, messages, read_config(config_yaml).quorum.round_timeout
-        )
-        return {name: Facts.from_bytes(replies[one]) for name, one in self.node_ids.items()}
+        config = read_config(config_yaml)
+        replies = query_all_nodes(self._grid, messages, config.quorum.round_timeout)
+        facts = {name: Facts.from_bytes(replies[one]) for name, one in self.node_ids.items()}
+        for warning in describe_mismatched_nodes(config, facts):
+            print(f"warning: {warning}", flush=True)  # Flower shows what a ServerApp prints
+        return facts
 
     @contextmanager
     def open_tunnel(self, config_yaml: str, run: str, facts: bytes) -> Iterator[TunnelGrid]:

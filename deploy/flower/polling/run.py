@@ -172,7 +172,9 @@ class _PollingEdge:
             self.run_ended.set()
             return b""
         if not request.frame:  # a request for the data summary
-            return merge_facts(children.collect_facts(request.config)).to_bytes()
+            return merge_facts(children.collect_facts(request.config)).to_bytes(
+                request.reads_profile
+            )
         if self._responder is None:  # the first frame has the configuration
             self._responder = self._start_node(children, request)
         return _answer_frame(self._responder, request)
@@ -232,7 +234,7 @@ def handle_device_frame(node: FlowerNode, request: pb.Tunnelled) -> bytes:
     config: Config = node.localize_config(request.config)
     data = load_node_data(config, node.name)
     if not request.frame:  # a request for the data summary
-        return require_facts(data).to_bytes()
+        return require_facts(data).to_bytes(request.reads_profile)
     facts = Facts.from_bytes(request.facts) if request.facts else require_facts(data)
     trainer = make_trainer(config, node.name, data, facts)
     folder = get_state_folder(config)

@@ -203,6 +203,7 @@ class WindowSamples(SampleSet):
         forecasts: whether the target is that of the next row; otherwise that of the last one.
 
     Attributes:
+        rows: the rows of all series.
         horizon: how many rows after a window's last row its target is: 1 or 0.
 
     Raises:
@@ -220,7 +221,7 @@ class WindowSamples(SampleSet):
         forecasts: bool = True,
     ) -> None:
         self.recordings = recordings or [Recording("", sum(parts)) for parts in lengths]
-        self._rows = rows
+        self.rows = rows
         self._lengths = lengths
         self.length = length
         self.has_targets = len(rows.tensors) > 1
@@ -256,7 +257,7 @@ class WindowSamples(SampleSet):
     def get_batch(self, where: torch.Tensor | slice) -> Batch:
         ends = self.ends[where]
         before = (ends[:, None] + torch.arange(-self.length, 0)).flatten()
-        rows = self._rows.get_batch(before)
+        rows = self.rows.get_batch(before)
         inputs = rows[0] if self.has_targets else rows
         inputs = inputs.reshape(len(ends), self.length, -1)
         return (inputs, self._select_targets(ends)) if self.has_targets else inputs
@@ -264,7 +265,7 @@ class WindowSamples(SampleSet):
     def take_subset(self, indices: torch.Tensor) -> WindowSamples:
         ends = self.ends[indices]
         return WindowSamples(
-            self._rows,
+            self.rows,
             self._lengths,
             self.length,
             ends,
@@ -274,7 +275,7 @@ class WindowSamples(SampleSet):
 
     def with_classes(self, classes: torch.Tensor) -> WindowSamples:
         """Return the same windows with the class of their rows, given for all rows, int64 [m]."""
-        rows = TableSamples(self._rows.tensors[0], classes, self._rows.category_counts)
+        rows = TableSamples(self.rows.tensors[0], classes, self.rows.category_counts)
         return WindowSamples(
             rows, self._lengths, self.length, self.ends, self.recordings, forecasts=False
         )
@@ -284,7 +285,7 @@ class WindowSamples(SampleSet):
         return self._select_targets(self.ends) if self.has_targets else None
 
     def _select_targets(self, ends: torch.Tensor) -> torch.Tensor:
-        return self._rows.tensors[1][ends + (self.horizon - 1)]
+        return self.rows.tensors[1][ends + (self.horizon - 1)]
 
     def find_series(self) -> npt.NDArray[np.int64]:
         """Return the number of each window's series, [n]."""

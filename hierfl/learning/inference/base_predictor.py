@@ -15,8 +15,10 @@ import numpy as np
 from hierfl.compat.warning import warn
 from hierfl.config.data_section import Csv
 from hierfl.datastats.facts import Facts
+from hierfl.datastats.mismatches import name_numeric_inputs
 from hierfl.datastats.name_matching import ABSENT_COLUMN, is_missing_value, match_column_names
 from hierfl.errors import DataError
+from hierfl.learning.inference.input_checker import IN_MEMORY_SOURCE, InputChecker
 from hierfl.learning.tabular.columns import Array, TableColumns, get_column_names, one_hot_encode
 from hierfl.learning.tabular.csv_file import DIALECT_SAMPLE_LINES, join_text_columns
 from hierfl.learning.tabular.dialect import find_column_positions
@@ -38,12 +40,14 @@ class BasePredictor(ABC):
     Attributes:
         columns: the table columns that the model needs.
         threshold: the reconstruction error above which a row is an anomaly, if known.
+        checker: warns of inputs that are unlike the training data.
     """
 
     def __init__(self, facts: Facts, csv_settings: Csv | None = None) -> None:
         self.facts = facts
         self.csv_settings = csv_settings or Csv()
         self.threshold: float | None = None
+        self.checker = InputChecker(facts)
         self.columns = TableColumns.from_facts(facts)
         self._reported_category_counts = {
             place: len(words.names) for place, words in self.columns.encoders.items()
@@ -87,7 +91,9 @@ class BasePredictor(ABC):
                 f"Use dicts, or an array with the columns {', '.join(facts.columns)}.",
             )
         if columns is None or not facts.columns:
-            return self.score_unnamed_inputs(data)
+            scores = self.score_unnamed_inputs(data)
+            self._check_unnamed_inputs(data)
+            return scores
         positions = find_column_positions(facts.sources, [*columns])
         if ABSENT_COLUMN in positions:
             raise DataError(
@@ -104,6 +110,14 @@ class BasePredictor(ABC):
             self.fill_missing_cells(rows, series)
             previous_rows = series.find_previous_rows()
         return self.score_rows(rows, np.arange(len(rows)), previous_rows)
+
+    def _check_unnamed_inputs(self, inputs: Any) -> None:
+        """Compare an array or a tensor [n, ..., f] with the training data."""
+        if self.facts.profile is None or getattr(inputs, "shape", ())[1:] != self.facts.shape:
+            return
+        values = inputs.detach().cpu().double().numpy() if hasattr(inputs, "detach") else inputs
+        rows = np.asarray(values, np.float64).reshape(-1, inputs.shape[-1])
+        self.checker.check_rows(IN_MEMORY_SOURCE, name_numeric_inputs(self.facts), rows)
 
     @property
     def needs_earlier_rows(self) -> bool:
@@ -137,7 +151,9 @@ class BasePredictor(ABC):
         )
         return series
 
-    def score_rows(self, rows: Array, chosen: Array, previous_rows: Array) -> SampleScores:
+    def score_rows(
+        self, rows: Array, chosen: Array, previous_rows: Array, source: str = IN_MEMORY_SOURCE
+    ) -> SampleScores:
         """Return the scores of the chosen rows; NaN or None for rows that lack a needed number.
 
         With `data.window`, a row's scores predict the next row from this row and its predecessors.
@@ -146,8 +162,13 @@ class BasePredictor(ABC):
             rows: float64 [n, f], as `columns` encodes them.
             chosen: the indices of the rows to score, [k].
             previous_rows: the index of each row's predecessor in its series, [n]; -1: none.
+            source: the file of the chosen rows, for warnings.
         """
         facts = self.facts
+        numeric = {
+            i: name for i, name in enumerate(self.columns.names) if i not in self.columns.encoders
+        }
+        self.checker.check_rows(source, numeric, rows[chosen])
         columns, rows = self.embed_text_columns(rows)
         window_rows = [chosen]
         for place, words in columns.encoders.items():

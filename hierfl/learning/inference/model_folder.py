@@ -1,8 +1,8 @@
 """A model folder: a trained model, and all that is needed to use it, in one form everywhere.
 
 It has the weights in `model.safetensors`; in `model.json` the task, the model, the kind of its
-inputs, the columns in their order, the constants of standardization, the names of the classes, and
-from which run it is; and the user's own modules, if the run has some.
+inputs, the columns in their order, the constants of standardization, the names of the classes, the
+usual ranges and time step, and from which run it is; and the user's own modules, if there are any.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
         facts: the facts about all nodes' data.
         run_info: what else is known of the run, with the keys `RUN_INFO_KEYS`.
     """
-    stored_facts = json.loads(facts.to_bytes())
+    stored_facts = json.loads(facts.to_bytes(with_profile=True))
     for key in ("inputs", "targets"):
         if (moments := getattr(facts, key)) is not None:
             stored_facts[key] = {"mean": moments.mean, "deviation": moments.deviation().tolist()}

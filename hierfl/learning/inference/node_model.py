@@ -39,7 +39,9 @@ def save_device_model(folder: Path, config: Config, trainer: DeviceTrainer, roun
     if config.data.standardize == "device" and isinstance(trainer.samples, PreparedSamples):
         standard = trainer.samples.standard
         if isinstance(standard, InputStandardizer):
-            facts = replace(facts, inputs=standard.moments(trainer.examples))
+            facts = replace(
+                facts, inputs=standard.moments(trainer.examples), profile=trainer.profile
+            )
     # The files that this model will score are written like those that it was trained on.
     config = add_device_dialect(config, folder.stem, facts)
     anomaly_threshold = compute_anomaly_threshold(trainer.task, trainer.model, [trainer.samples])

@@ -14,6 +14,7 @@ import numpy as np
 
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.inference.device_scaling import warn_of_missing_scaling
+from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.tabular.columns import Array
 
@@ -54,6 +55,7 @@ class OnnxPredictor(BasePredictor):
         options.log_severity_level = 3
         self._session = onnxruntime.InferenceSession(folder / ONNX_SCORES_FILE, options)
         self.output_names = [output.name for output in self._session.get_outputs()]
+        self.checker = InputChecker(facts, config, finds_anomalies="mse" in self.output_names)
 
     def score_array(self, inputs: Array) -> SampleScores:
         rows = np.ascontiguousarray(inputs, np.float64)

@@ -307,6 +307,7 @@ def make_trainer(
         test = prepare_evaluation_samples(config, data, facts)
         trainer = kind(data.task, model, samples, config.algorithm.batch_size, test)
         trainer.clip = config.algorithm.clip
+    trainer.profile = data.facts.profile if data.facts else None
     if (device := select_compute_device(config, name)).type != "cpu":
         trainer.model.to(device)
     trainer.check_gradient(name)

@@ -15,6 +15,7 @@ from torch import nn
 from torch.utils import _pytree as pytree
 
 from hierfl.config.sections import Evaluate
+from hierfl.datastats.profile import DataProfile
 from hierfl.errors import CheckpointError, ConfigError, HierflError
 from hierfl.learning.data.samples import Batch, SampleSet
 from hierfl.learning.models.builder import (
@@ -97,6 +98,7 @@ class DeviceTrainer:
         self.former_test: SampleSet | None = None
         self.batch_size = min(batch_size, len(samples))
         self.clip: float | None = None
+        self.profile: DataProfile | None = None  # of this device's data alone
         self.metrics_bytes = 0
         self._prefetched: DrawnMinibatch | None = None
 

@@ -1,0 +1,158 @@
+"""The rules by which ranges of values show another unit, swapped columns or a stuck sensor.
+
+Sensors in other places and seasons have other ranges too, so a mere difference is no mismatch.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import combinations, permutations
+
+from hierfl.config import Config
+from hierfl.datastats.facts import Facts
+from hierfl.datastats.profile import MAX_PROFILED_COLUMNS, ColumnRange, ColumnRanges
+
+MIN_UNIT_FACTOR = 6.0
+"""The smallest factor that counts as another unit; that between g and m/s² is 9.8."""
+
+MIN_STUCK_ROWS = 64
+STUCK_FACTOR = 8
+"""A stuck sensor repeats a value at least this many times as long as a working one."""
+
+MAX_CLIMATE_DIFFERENCE = 5.0
+"""The degrees by which converted temperatures may miss the range of the others."""
+
+MAX_NAMED = 3
+"""The number of columns or nodes that a warning names; further ones are counted."""
+
+_TEMPERATURE_SCALES = {"Celsius": (1.0, 0.0), "Fahrenheit": (1.8, 32.0), "Kelvin": (1.0, 273.15)}
+"""The factor and the offset from degrees Celsius."""
+
+
+def name_numeric_inputs(facts: Facts) -> dict[int, str]:
+    """Return the names of the inputs that can have a range, by position on the last axis."""
+    if not facts.shape or len(facts.shape) > 2:
+        return {}
+    if facts.columns:
+        numeric = set(facts.sources)
+        names = {i: name for i, name in enumerate(facts.columns) if name in numeric}
+    elif facts.input_kind == "readings" and facts.encoding is None:
+        names = {i: f"feature {i}" for i in range(min(facts.shape[-1], MAX_PROFILED_COLUMNS + 1))}
+    else:
+        return {}
+    is_last_axis = len(facts.columns) in (0, facts.shape[-1])
+    return names if is_last_axis and len(names) <= MAX_PROFILED_COLUMNS else {}
+
+
+def name_numeric_targets(config: Config, facts: Facts) -> dict[int, str]:
+    """Return the names of the real-valued targets, by position."""
+    count = math.prod(facts.target_shape or ())
+    if facts.target_shape is None or facts.labels or count > MAX_PROFILED_COLUMNS:
+        return {}
+    csv = config.data.dataset.csv
+    if csv is not None and csv.target and len(csv.target) == count:
+        return dict(enumerate(csv.target))
+    return {i: f"target {i}" for i in range(count)}
+
+
+def find_usual_ranges(config: Config, facts: Facts) -> ColumnRanges:
+    """Return the ranges of a summary's profile, or else those that its moments suggest."""
+    if facts.profile is not None and facts.profile.ranges:
+        return facts.profile.ranges
+    ranges = {}
+    for names, moments in (
+        (name_numeric_inputs(facts), facts.inputs),
+        (name_numeric_targets(config, facts), facts.targets),
+    ):
+        if moments is None or not any(moments.m2):  # with secure sums, a device sends zeros
+            continue
+        for i, pair in enumerate(zip(moments.mean, moments.deviation().tolist(), strict=True)):
+            if i in names:
+                ranges[names[i]] = ColumnRange.from_moments(*pair)
+    return ranges
+
+
+def describe_other_unit(
+    found: ColumnRange, usual: ColumnRange, min_factor: float = MIN_UNIT_FACTOR
+) -> str:
+    """Return how a column's unit seems to differ, like "about 1000 times smaller"; "" if not."""
+    if scales := _describe_temperature_scales(found, usual):
+        return scales
+    for word, larger, smaller in (("larger", found, usual), ("smaller", usual, found)):
+        if (factor := _measure_factor(larger, smaller)) >= min_factor:
+            return f"about {float(f'{factor:.1g}'):g} times {word}"
+    return ""
+
+
+def _describe_temperature_scales(found: ColumnRange, usual: ColumnRange) -> str:
+    """Name two temperature scales if the ranges fit only after that conversion; otherwise ""."""
+    if usual.contains(found.middle, MAX_CLIMATE_DIFFERENCE) or found.contains(usual.middle):
+        return ""
+    for own, other in permutations(_TEMPERATURE_SCALES, 2):
+        own_factor, own_offset = _TEMPERATURE_SCALES[own]
+        factor, offset = _TEMPERATURE_SCALES[other]
+        celsius = (found.middle - own_offset) / own_factor
+        fits = usual.contains(celsius * factor + offset, MAX_CLIMATE_DIFFERENCE * factor)
+        is_as_narrow = found.width / own_factor <= 3 * usual.width / factor
+        # Values near 0 are fractions or kilowatts far more often than a steady frost.
+        is_plausible = -90 < celsius < 200 and min(found.max_level, usual.max_level) > 2.5
+        if fits and is_as_narrow and is_plausible:
+            return f"like {own} instead of {other}"
+    return ""
+
+
+def _measure_factor(larger: ColumnRange, smaller: ColumnRange) -> float:
+    """Return the factor between two columns' levels; 1 unless low and high values all differ."""
+    if not (smaller.min_level and smaller.max_level):
+        return 1.0
+    if 0 < larger.low < 2 * smaller.low:  # the same idle value: one machine is just on more often
+        return 1.0
+    factors = (larger.min_level / smaller.min_level, larger.max_level / smaller.max_level)
+    return math.sqrt(math.prod(factors)) if min(factors) >= MIN_UNIT_FACTOR / 2 else 1.0
+
+
+def is_stuck(found: ColumnRange, usual: ColumnRange) -> bool:
+    """Return whether a column has one value, for far longer than it usually keeps one."""
+    is_long = found.repeats >= max(MIN_STUCK_ROWS, STUCK_FACTOR * usual.repeats)
+    return is_long and not found.width and usual.width > 0 and usual.repeats > 0
+
+
+def is_far_outside(found: ColumnRange, usual: ColumnRange) -> bool:
+    """Return whether all values miss the usual range by its width, or are a 20th of its start."""
+    gap = max(found.low - usual.high, usual.low - found.high)
+    is_far = gap > max(usual.width, usual.max_level / 4) or 0 < 20 * found.high < usual.low
+    # The percentiles leave out rare events, but the levels include them.
+    has_known_level = found.min_level <= usual.max_level and found.max_level >= usual.min_level
+    return is_far and (not has_known_level or found.middle * usual.middle < 0)
+
+
+def find_swapped_columns(found: ColumnRanges, usual: ColumnRanges) -> tuple[str, ...]:
+    """Return two columns of which each has the other's usual range and not its own, or ()."""
+
+    def has_range_of(name: str, other: str) -> bool:
+        width = usual[other].width
+        is_as_wide = width / 4 < found[name].width < 2 * width
+        return is_as_wide and usual[other].contains(found[name].middle)
+
+    moved = [
+        name
+        for name, one in found.items()
+        if name in usual and not usual[name].contains(one.middle)
+    ]
+    for one, other in combinations(moved, 2):
+        is_distinct = not found[one].contains(usual[one].middle)
+        if is_distinct and has_range_of(one, other) and has_range_of(other, one):
+            return one, other
+    return ()
+
+
+def format_time_step(seconds: float) -> str:
+    """Format the time between two rows.
+
+    >>> [format_time_step(seconds) for seconds in (0.02, 1, 90, 600, 86400)]
+    ['0.02 s (50 Hz)', '1 s', '1.5 min', '10 min', '1 d']
+    """
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60), ("s", 1)):
+        if seconds >= size:
+            return f"{seconds / size:.3g} {unit}"
+    return f"{seconds:.3g} s ({1 / seconds:.5g} Hz)"

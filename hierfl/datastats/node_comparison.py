@@ -1,0 +1,219 @@
+"""Compares the data profiles of nodes, and words the warnings about those that do not fit.
+
+The warnings travel up to the cloud, so they name devices and columns, but none of their values.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import reduce
+from itertools import pairwise
+from operator import or_
+from statistics import median_low
+
+import numpy as np
+
+from hierfl.config import Config
+from hierfl.datastats.facts import OTHER_NODES_LABEL, Facts, FeatureMoments
+from hierfl.datastats.mismatches import (
+    MAX_NAMED,
+    describe_other_unit,
+    find_swapped_columns,
+    find_usual_ranges,
+    format_time_step,
+    is_stuck,
+    name_numeric_targets,
+)
+from hierfl.datastats.profile import (
+    ColumnRange,
+    ColumnRanges,
+    count_time_steps,
+    is_same_time_step,
+    select_ranges,
+)
+from hierfl.units import join_names
+
+RESAMPLING_REMEDY = "record or resample all files at one rate"
+
+
+def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> list[str]:
+    """Return at most one warning each about time steps, swapped columns, stuck sensors and units.
+
+    Args:
+        config: the configuration.
+        facts: the summaries of devices, or of a parent's children, by name. Of two groups of nodes
+            that disagree, the smaller is reported; of equal groups, the later.
+    """
+    if len(facts) < 2 or not any(one.profile for one in facts.values()):
+        return []
+    facts = {_name_data_holder(config, name): one for name, one in facts.items()}
+    known = {node: found for node in facts if (found := find_usual_ranges(config, facts[node]))}
+    columns = [*next(iter(known.values()), ())]
+    ranges = {node: select_ranges(found, columns) for node, found in known.items()}
+    targets = [*name_numeric_targets(config, next(iter(facts.values()))).values()]
+    swaps, swap_warning = _find_swaps(config, ranges)
+    by_column = {
+        column: {
+            node: found[column]
+            for node, found in ranges.items()
+            if column in found and column not in swaps.get(node, ())
+        }
+        for column in columns
+    }
+    warnings = (
+        _describe_time_steps(facts),
+        swap_warning,
+        _describe_stuck_sensors(config, by_column),
+        _describe_units(config, by_column, targets),
+    )
+    return [*filter(None, warnings)]
+
+
+def describe_own_mismatch(config: Config, name: str, own: Facts, merged: Facts) -> list[str]:
+    """Return the warnings about a device that its edge could not compare: a late or masked one.
+
+    Args:
+        config: the configuration.
+        name: the device.
+        own: the summary of the device's data.
+        merged: the summary of all nodes' data. Its ranges cover each device that was compared.
+    """
+    own = own.arranged(merged.columns)
+    # With `start_from`, the merged moments can be those of the earlier model's data.
+    if config.is_masked and config.start_from is None:
+        inputs = _subtract_moments(merged.inputs, own.inputs)
+        targets = _subtract_moments(merged.targets, own.targets)
+        merged = replace(merged, inputs=inputs, targets=targets)
+    return describe_mismatched_nodes(config, {OTHER_NODES_LABEL: merged, name: own})
+
+
+def _subtract_moments(
+    total: FeatureMoments | None, part: FeatureMoments | None
+) -> FeatureMoments | None:
+    """Return the moments that give `total` when `part` is added; `total` if there are none."""
+    if total is None or part is None or total.count <= part.count:
+        return total
+    count = total.count - part.count
+    delta = np.subtract(total.mean, part.mean) * (total.count / count)
+    m2 = np.subtract(total.m2, part.m2) - np.square(delta) * (count * part.count / total.count)
+    return FeatureMoments(count, tuple((delta + part.mean).tolist()), tuple(m2.clip(0).tolist()))
+
+
+def _name_data_holder(config: Config, node: str) -> str:
+    """Return the device of an edge that has only one; otherwise the node itself."""
+    devices = config.tree.clusters.get(node, ())
+    return devices[0] if len(devices) == 1 else node
+
+
+def _describe_time_steps(facts: Mapping[str, Facts]) -> str:
+    # A node with several steps has been reported already, by itself.
+    steps = {
+        node: one.profile.time_steps[0]
+        for node, one in facts.items()
+        if one.profile and len(one.profile.time_steps) == 1
+    }
+    parts = []
+    for step, _ in reversed(count_time_steps(steps.values())[:MAX_NAMED]):
+        nodes = [node for node, (own, _) in steps.items() if is_same_time_step(own, step)]
+        parts.append(f"{format_time_step(step)} apart at {join_names(nodes, MAX_NAMED)}")
+    if len(parts) < 2:
+        return ""
+    return f"rows are {', but '.join(parts)}, so windows differ in duration: {RESAMPLING_REMEDY}"
+
+
+def _find_swaps(
+    config: Config, ranges: Mapping[str, ColumnRanges]
+) -> tuple[dict[str, tuple[str, ...]], str]:
+    """Return the swapped columns by node, and the warning about them."""
+
+    def compare_with(reference: str) -> dict[str, tuple[str, ...]]:
+        pairs = {node: find_swapped_columns(one, ranges[reference]) for node, one in ranges.items()}
+        return {node: pair for node, pair in pairs.items() if pair}
+
+    reference = next(iter(ranges), "")
+    swaps = compare_with(reference)
+    if 2 * len(swaps) > len(ranges):  # the first node is the odd one
+        reference = next(iter(swaps))
+        swaps = compare_with(reference)
+    if not swaps:
+        return {}, ""
+    node, (one, other) = next(iter(swaps.items()))
+    swaps = {name: pair for name, pair in swaps.items() if pair == (one, other)}
+    warning = (
+        f"{one!r} and {other!r} seem swapped at {join_names([*swaps], MAX_NAMED)}, compared with "
+        f"{reference}. If so, exchange them in the data"
+    )
+    if config.data.dataset.csv is not None and config.tree.roles.get(node) == "device":
+        names = json.dumps({node: {one: other, other: one}}, ensure_ascii=False)
+        warning += f", or set data.dataset.csv.columns: {names}"
+    return swaps, warning
+
+
+def _describe_stuck_sensors(
+    config: Config, by_column: Mapping[str, Mapping[str, ColumnRange]]
+) -> str:
+    parts = []
+    for column, ranges in by_column.items():
+        if not (varying := [one for one in ranges.values() if one.width]):
+            continue
+        usual = replace(varying[0], repeats=median_low(one.repeats for one in varying))
+        if nodes := [node for node, one in ranges.items() if is_stuck(one, usual)]:
+            parts.append(f"{column!r} at {join_names(nodes, MAX_NAMED)}")
+    if not parts:
+        return ""
+    key = " of data.dataset.csv.features" if config.data.dataset.csv else ""
+    return (
+        f"a column that varies elsewhere has only one value: {_join_findings(parts)}. If the "
+        f"sensor is stuck or absent, leave the column out{key}, or train without the device"
+    )
+
+
+def _describe_units(
+    config: Config, by_column: Mapping[str, Mapping[str, ColumnRange]], targets: Sequence[str]
+) -> str:
+    findings = [
+        (column, text)
+        for column in sorted(by_column, key=lambda column: column not in targets)
+        if column in targets or config.data.standardize != "device"
+        for text in _describe_unit_groups(column, by_column[column])
+    ]
+    if not findings:
+        return ""
+    remedy = "If the units differ, convert the data to one unit"
+    # Targets are always scaled alike on all devices, and privacy by noise allows no scaling.
+    if findings[0][0] not in targets and not config.is_noisy:
+        remedy += ", or set data.standardize: device"
+    return f"{_join_findings([text for _, text in findings])}. {remedy}"
+
+
+def _describe_unit_groups(column: str, ranges: Mapping[str, ColumnRange]) -> Iterator[str]:
+    """Describe each group of nodes whose unit of a column is not that of the largest group.
+
+    Only neighbours in size are compared: if there are nodes of all sizes in between, a small and a
+    large one merely differ. So do constants, such as the altitude of a station.
+    """
+    places = {node: i for i, (node, one) in enumerate(ranges.items()) if one.width or not one.high}
+    nodes = [node for node in places if ranges[node].max_level]
+    nodes.sort(key=lambda node: ranges[node].min_level * ranges[node].max_level)
+    groups = [nodes[:1]]
+    for previous, node in pairwise(nodes):
+        if describe_other_unit(ranges[node], ranges[previous]):
+            groups.append([])
+        groups[-1].append(node)
+    if len(groups) < 2:
+        return
+    groups.sort(key=lambda group: (-len(group), min(places[node] for node in group)))
+    usual, *others = (reduce(or_, (ranges[node] for node in group)) for group in groups)
+    for group, found in zip(groups[1:], others, strict=True):
+        if unit := describe_other_unit(found, usual):
+            yield (
+                f"{column!r} at {join_names(sorted(group), MAX_NAMED)} is {unit}, compared with "
+                f"{join_names(sorted(groups[0]), 1)}"
+            )
+
+
+def _join_findings(findings: Sequence[str]) -> str:
+    rest = len(findings) - MAX_NAMED
+    return "; ".join(findings[:MAX_NAMED]) + (f"; and {rest} more like these" if rest > 0 else "")

@@ -1,0 +1,216 @@
+"""A data profile: the usual range of each numeric column, and the time between two rows.
+
+A profile never influences training. It shows when other data are in other units, or were recorded
+at another rate; see `hierfl.datastats.mismatches`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+
+import numpy as np
+import numpy.typing as npt
+from pydantic import Field
+
+from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
+from hierfl.protocol.typed_json import (
+    MAX_COUNT,
+    FiniteNumber,
+    JsonCount,
+    NonNegativeNumber,
+    StrictText,
+    TupleOf,
+)
+
+BLOCK_ROWS = 64
+"""The number of consecutive values whose median magnitude is one level of a column."""
+
+MAX_PROFILED_COLUMNS = 256
+"""Wider inputs are spectra or pixels rather than sensors, and get no ranges."""
+
+MAX_TIME_STEPS = 16
+"""The number of different time steps that a profile keeps."""
+
+MAX_STEP_RATIO = 1.15
+"""Time steps up to this ratio are the same: the lengths of months are, 50 and 60 Hz are not."""
+
+_NORMAL_99TH_PERCENTILE = 2.33
+
+TimeStepCount = tuple[Annotated[FiniteNumber, Field(gt=0)], JsonCount]
+
+
+@dataclass(frozen=True)
+class ColumnRange:
+    """The usual values of a column, in the column's unit.
+
+    A level is the median magnitude of `BLOCK_ROWS` consecutive values other than 0. Another unit
+    moves both the lowest and the highest level, whereas a quiet or a busy period moves only one.
+
+    Attributes:
+        low: the 1st percentile.
+        high: the 99th percentile.
+        min_level: the lowest level; 0 if all values are 0.
+        max_level: the highest level, likewise.
+        repeats: the longest run of equal values, rounded up to a power of 2; 0: unknown.
+    """
+
+    low: FiniteNumber
+    high: FiniteNumber
+    min_level: NonNegativeNumber
+    max_level: NonNegativeNumber
+    repeats: JsonCount = 0
+
+    @classmethod
+    def from_values(cls, column: npt.NDArray[Any]) -> ColumnRange | None:
+        """Measure a column [n] in the order of its rows; None if it has no finite value."""
+        values = column[np.isfinite(column)].astype(np.float64)
+        if not len(values):
+            return None
+        sizes = np.abs(values[values != 0]) if values.any() else np.zeros(1)
+        length = min(BLOCK_ROWS, len(sizes))
+        levels = np.median(sizes[len(sizes) % length :].reshape(-1, length), axis=1)
+        changes = np.flatnonzero(values[1:] != values[:-1])
+        repeats = int(np.diff(changes, prepend=-1, append=len(values) - 1).max())
+        low, high = np.quantile(values, [0.01, 0.99]).tolist()
+        # Rounded to about a hundredth of the width, so that no exact reading leaves a device.
+        digits = 1 - math.floor(math.log10(high - low or abs(high) / 100 or 1))
+        return cls(
+            _round_bound(low, digits),
+            _round_bound(high, digits),
+            float(f"{levels.min():.2g}"),
+            float(f"{levels.max():.2g}"),
+            1 << (repeats - 1).bit_length(),
+        )
+
+    @classmethod
+    def from_moments(cls, mean: float, deviation: float) -> ColumnRange:
+        """Estimate a range from mean and standard deviation, as for a normal distribution."""
+        reach = _NORMAL_99TH_PERCENTILE * deviation
+        max_level = abs(mean) + reach
+        return cls(mean - reach, mean + reach, max(abs(mean) - reach, max_level / 200), max_level)
+
+    @property
+    def middle(self) -> float:
+        """The value halfway between `low` and `high`."""
+        return self.low / 2 + self.high / 2
+
+    @property
+    def width(self) -> float:
+        """The distance from `low` to `high`."""
+        return self.high - self.low
+
+    def contains(self, value: float, margin: float = 0.0) -> bool:
+        """Return whether a value is in the range, or at most `margin` outside."""
+        return self.low - margin <= value <= self.high + margin
+
+    def __or__(self, other: ColumnRange) -> ColumnRange:
+        """Return the range that covers both."""
+        return ColumnRange(
+            min(self.low, other.low),
+            max(self.high, other.high),
+            min(self.min_level or other.min_level, other.min_level or self.min_level),
+            max(self.max_level, other.max_level),
+            max(self.repeats, other.repeats),
+        )
+
+    def __str__(self) -> str:
+        return f"{self.low:g} to {self.high:g}" if self.width else f"{self.low:g}"
+
+
+ColumnRanges = Mapping[str, ColumnRange]
+
+
+@dataclass(frozen=True)
+class DataProfile:
+    """The usual ranges and the time steps of the data of one or several nodes.
+
+    Attributes:
+        ranges: the range of each numeric input and target by name; empty if a node has not told
+            its ranges, as with `privacy`.
+        time_steps: the seconds between two rows of a window, each with the number of devices that
+            have this step, the most common first; empty without windows or regular times.
+    """
+
+    ranges: Annotated[
+        Mapping[StrictText, ColumnRange], Field(max_length=2 * MAX_PROFILED_COLUMNS)
+    ] = field(default_factory=dict)
+    time_steps: Annotated[TupleOf[TimeStepCount], Field(max_length=MAX_TIME_STEPS)] = ()
+
+    def has_time_step(self, seconds: float) -> bool:
+        """Return whether some of the data have about this time step."""
+        return any(is_same_time_step(seconds, step) for step, _ in self.time_steps)
+
+
+def merge_profiles(profiles: Sequence[DataProfile | None]) -> DataProfile | None:
+    """Return the profile that covers those of several nodes; None if no node has one."""
+    known = [profile for profile in profiles if profile is not None]
+    if not known:
+        return None
+    # Ranges that leave out a node would make this node's ordinary data look unusual.
+    ranges = known[0].ranges if len(known) == len(profiles) else {}
+    for profile in known[1:]:
+        matched = select_ranges(profile.ranges, [*ranges])
+        ranges = {name: ranges[name] | one for name, one in matched.items()}
+    return DataProfile(ranges, count_time_steps(pair for one in known for pair in one.time_steps))
+
+
+def select_ranges(ranges: ColumnRanges, names: Sequence[str]) -> dict[str, ColumnRange]:
+    """Return the ranges of those of the named columns that have one, in the given spelling."""
+    values = [*ranges.values()]
+    places = zip(names, match_column_names(tuple(names), tuple(ranges)), strict=True)
+    return {name: values[place] for name, place in places if place != ABSENT_COLUMN}
+
+
+def measure_ranges(columns: Iterable[tuple[str, npt.NDArray[Any]]]) -> dict[str, ColumnRange]:
+    """Return the range of each column, given as name and values [n], that has a finite value."""
+    return {name: one for name, values in columns if (one := ColumnRange.from_values(values))}
+
+
+def count_time_steps(counts: Iterable[tuple[float, int]]) -> tuple[tuple[float, int], ...]:
+    """Add up the counts of time steps that are about the same; the most common comes first.
+
+    >>> count_time_steps([(1.0, 2), (60.0, 2), (59.0, 1)])
+    ((60.0, 3), (1.0, 2))
+    """
+    totals = Counter[float]()
+    for step, count in sorted(counts, key=lambda pair: -pair[1]):
+        totals[next((one for one in totals if is_same_time_step(one, step)), step)] += count
+    return tuple((step, min(n, MAX_COUNT)) for step, n in totals.most_common(MAX_TIME_STEPS))
+
+
+def is_same_time_step(one: float, other: float) -> bool:
+    """Return whether two positive time steps differ by no more than `MAX_STEP_RATIO`."""
+    return max(one, other) <= MAX_STEP_RATIO * min(one, other)
+
+
+def measure_time_step(times: npt.NDArray[np.float64]) -> float | None:
+    """Return the usual seconds between rows with these times [n]; None if too few or irregular.
+
+    >>> measure_time_step(np.array([0.0, 60, 120, 180, 900, 960]))
+    60.0
+    >>> measure_time_step(np.arange(400) // 50 * 1.0)  # a clock of whole seconds
+    0.02
+    """
+    differences = np.diff(times)
+    ticks = np.flatnonzero(differences > 0)
+    if len(ticks) < 3:
+        return None
+    steps = differences[ticks]
+    if np.mean(differences == 0) > 0.25:
+        steps = steps / np.diff(ticks).mean()
+    step = float(np.median(steps))
+    jitter = float(np.median(abs(steps - step))) / step
+    # The fewer the rows, the less jitter leaves the median certain to a few percent.
+    if jitter > min(0.5, 0.015 * math.sqrt(len(steps))):
+        return None
+    # Seconds since 1970 resolve only 0.2 microseconds in float64.
+    return round(step, 6) or None
+
+
+def _round_bound(value: float, digits: int) -> float:
+    """Round to `digits` decimals, but keep two significant digits of a value near 0."""
+    return round(value, digits) if abs(value) >= 10.0 ** (1 - digits) else float(f"{value:.2g}")
