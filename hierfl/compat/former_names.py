@@ -1282,7 +1282,7 @@ hierfl.learning.readers.dialect:places_of hierfl.learning.tabular.dialect:find_c
 hierfl.learning.readers.dialect:records_in hierfl.learning.tabular.dialect:parse_records
 hierfl.learning.readers.doubts hierfl.learning.tabular.data_warnings
 hierfl.learning.readers.doubts:about_faults hierfl.learning.tabular.data_warnings:warn_about_sentinel_values
-hierfl.learning.readers.doubts:about_gaps hierfl.learning.tabular.data_warnings:warn_about_dropped_rows
+hierfl.learning.readers.doubts:about_gaps hierfl.compat.adapters.dropped_rows:warn_about_dropped_rows
 hierfl.learning.readers.doubts:about_restart hierfl.learning.tabular.data_warnings:warn_about_counter_restart
 hierfl.learning.readers.doubts:about_total hierfl.learning.tabular.data_warnings:warn_about_total_row
 hierfl.learning.readers.doubts:about_words hierfl.learning.tabular.data_warnings:warn_about_suspicious_categories

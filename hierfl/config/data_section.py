@@ -221,6 +221,8 @@ class Csv(ConfigSection):
         filling: `causal`, or null: `previous` and windows use no later rows, and `predict` fills in
             values as training does. `two-sided`, as up to 0.2.0: they do, and `predict` fills in
             nothing.
+        made_up: rows of an outage, and those whose target only repeats an earlier reading, are
+            `skipped`, or learnt and `scored` like others; null: skipped, unless `rules` is 0.3.0.
         missing_values: cells that stand for a missing value, too, such as `[-999, M]`.
         missing_words: whether `missing: drop` leaves out rows that only lack a word of a feature:
             `keep` or `drop`; null: it does.
@@ -266,6 +268,7 @@ class Csv(ConfigSection):
     filling: Literal["causal", "two-sided"] | None = None
     dates: Literal["day-first", "month-first", "year-first"] | None = None
     rules: Literal["0.3.0", "current"] | None = None
+    made_up: Literal["skipped", "scored"] | None = None
     rotated: bool | None = None
     sheet: NonEmptyText | None = None
     long: LongTable | None = None
@@ -289,6 +292,11 @@ class Csv(ConfigSection):
     def has_former_rules(self) -> bool:
         """Whether files are read as by hierfl 0.3.0; see the key `rules`."""
         return self.rules == "0.3.0"
+
+    @property
+    def scores_made_up_rows(self) -> bool:
+        """Whether rows of an outage are samples like others; see the key `made_up`."""
+        return self.made_up == "scored" if self.made_up else self.has_former_rules
 
     def of_device(self, name: str) -> Csv:
         """Return the keys with only the `columns` of one device."""

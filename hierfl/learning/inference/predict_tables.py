@@ -24,8 +24,10 @@ from hierfl.learning.tabular.csv_file import (
     ColumnGroups,
     CsvFile,
     CsvRowBlock,
+    warn_once_per_folder,
 )
 from hierfl.learning.tabular.log_names import get_format_suffix
+from hierfl.learning.tabular.long_table import WideTableSource
 from hierfl.learning.tabular.series import TimeSeriesIndex
 from hierfl.learning.tabular.table_files import TABLE_SUFFIXES, TEXT_SUFFIXES, is_csv_text
 from hierfl.quoting import escape_unprintable
@@ -123,6 +125,7 @@ class CsvScorer:
         self._last_lines: dict[Path, int] = {}
         self._unanswered = UnansweredRows(model.columns, model.window)
         self._reported_unanswered = 0
+        self._reported_checks = {""}
 
     def score_files(self, paths: Sequence[Path], follow: bool) -> FileScores:
         """Yield the model's outputs for files or standard input; `follow` awaits new rows."""
@@ -156,6 +159,12 @@ class CsvScorer:
             file.default_decimal = self._decimal
         file.has_decimal_commas = self._decimal == ","
         file.locate_columns(self._model.columns.names)
+        if isinstance(file.source, WideTableSource) and (count := file.source.count_outage_rows()):
+            warn_once_per_folder(
+                file.path,
+                f"{count:,} rows have no reading of any input (an outage), so answers there are "
+                "from earlier readings",
+            )
         return self._model.columns, self._series.select_columns(file, file.names, file.sample_cells)
 
     def _score_blocks(self, blocks: Iterable[CsvRowBlock]) -> FileScores:
@@ -171,6 +180,9 @@ class CsvScorer:
                 self._series.add_rows(block.path, *block.texts)
             self._model.fill_missing_cells(rows, self._series)
             previous_rows = self._series.find_previous_rows()
+            if self._model.window > 1 and self._series.skipped_check not in self._reported_checks:
+                self._reported_checks.add(self._series.skipped_check)
+                log.warning("%s", self._series.skipped_check)
             start = len(self._earlier_rows)
             for block in blocks:
                 yield self._score_block(block, rows, start, previous_rows)

@@ -70,18 +70,6 @@ def warn_about_sentinel_values(path: Path, columns: TableColumns, rows: Array) -
             )
 
 
-def warn_about_dropped_rows(
-    path: Path, columns: TableColumns, missing: Array, share: float
-) -> None:
-    """Warn if more than `share` of the rows have missing values; `missing` is bool [n, f]."""
-    if (count := int(missing.any(1).sum())) > share * len(missing):
-        warn_once_per_folder(
-            path,
-            f"without {count} of {format_count(len(missing), 'row')} of this device, which have "
-            f"missing values, most of them in column {columns.names[missing.sum(0).argmax()]}",
-        )
-
-
 def warn_about_suspicious_categories(
     path: Path, categories: Mapping[str, Sequence[str]], labels: Sequence[str], rows: int
 ) -> None:

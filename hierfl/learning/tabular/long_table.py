@@ -26,6 +26,7 @@ from hierfl.learning.tabular.csv_file import (
     warn_once_per_folder,
 )
 from hierfl.learning.tabular.dialect import find_column_positions
+from hierfl.learning.tabular.made_up import CellOrigin, classify_held_cells, find_total_outages
 from hierfl.learning.tabular.table_source import (
     TableSource,
     UnreadableTableError,
@@ -235,7 +236,7 @@ class ReadingGrid:
         source.skipped_lines = self.skipped_lines
         source.check_size(path, len(readings.times))
         if self._next_row is None:
-            self._warn_about_readings(path, readings, len(rows))
+            self._warn_about_readings(path, readings, source)
         self._next_row = end_row
         # Later rows need the readings after these rows, and each sensor's last one before them.
         is_needed = readings.times >= end_row * self._step
@@ -276,7 +277,9 @@ class ReadingGrid:
                 selected[wanted] = next(iter(by_sensor.values())).select(slice(0))
         return selected
 
-    def _warn_about_readings(self, path: Path, readings: _ReadingArrays, row_count: int) -> None:
+    def _warn_about_readings(
+        self, path: Path, readings: _ReadingArrays, source: WideTableSource
+    ) -> None:
         """Warn about sensors that share a name, and about a long time without any reading."""
         is_repeated = (np.diff(readings.times) == 0) & (np.diff(readings.sensors) == 0)
         rows = np.flatnonzero(is_repeated)
@@ -289,7 +292,9 @@ class ReadingGrid:
                 f"another column tells them apart, add it to {CSV_KEY}.long.sensor",
             )
         silent_rows = int(np.diff(np.unique(readings.times // self._step)).max(initial=0))
-        if self._hold_s is None and silent_rows > max(10, MAX_SILENT_SHARE * row_count):
+        is_long = silent_rows > max(10, MAX_SILENT_SHARE * source.row_count)
+        # Outages are reported where rows are used, but switches alone do not show one.
+        if self._hold_s is None and is_long and not source.count_outage_rows():
             duration = format_duration(silent_rows * self._step / _MICROSECONDS)
             warn_once_per_folder(
                 path,
@@ -328,6 +333,7 @@ class WideTableSource(TableSource):
         self.names = (GRID_TIME_COLUMN if is_name_free else "", *columns)
         self._columns = [*columns.values()]
         self._rows = rows
+        self.row_count = len(rows)
         self._step = step
         self._hold = np.inf if hold_s is None else hold_s * _MICROSECONDS
 
@@ -350,6 +356,22 @@ class WideTableSource(TableSource):
                 f"{len(self._rows):,} rows, and the limit is {max_rows:,}",
                 f"Remove readings with a wrong time, or choose a longer {CSV_KEY}.long.step.",
             )
+
+    def classify_cells(self, positions: Sequence[int]) -> Array:
+        """Return the `CellOrigin` of the cells in some columns, uint8 [rows, columns]."""
+        rows = np.arange(self._rows.start, self._rows.stop)
+        origins = np.full((len(rows), len(positions)), CellOrigin.STATE, np.uint8)
+        for place, position in enumerate(positions):
+            if position > 0:  # the first column has the times
+                readings = self._columns[position - 1]
+                # Counted from the first row, so that float64 has every microsecond.
+                steps = (readings.times - rows[0] * self._step) / self._step
+                origins[:, place] = classify_held_cells(steps, readings.values, rows - rows[0])
+        return origins
+
+    def count_outage_rows(self) -> int:
+        """Return the number of rows in an outage of all sensors."""
+        return int(find_total_outages(self.classify_cells(range(len(self.names)))).sum())
 
     def open_text(self) -> TextIO:
         return open_generated_text(self._generate_text())

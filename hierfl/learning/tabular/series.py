@@ -33,6 +33,9 @@ from hierfl.units import format_count
 MAX_CONTINUED_FILES = 50
 """The number of followed files whose last rows are kept for the windows of rows to come."""
 
+MAX_QUIET_STEP_RATIO = 5
+"""How many times the median step a window may span without a warning, as over a long weekend."""
+
 _DUPLICATE_TIMES_WARNING = (
     f"many rows have the same time, such as {{1}}: for several series, set {CSV_KEY}.series"
 )
@@ -69,6 +72,7 @@ class TimeSeriesIndex:
 
     Attributes:
         series_encoder: numbers the series that `settings.series` distinguishes.
+        skipped_check: what `split_into_series` could not check, and why; "" if nothing.
     """
 
     def __init__(self, settings: Csv, window: int | None) -> None:
@@ -79,6 +83,7 @@ class TimeSeriesIndex:
         self._is_strict = window is not None and not self._is_one_series_per_file
         self._has_rotated_files = bool(settings.rotated)
         self.series_encoder = CategoryEncoder()
+        self.skipped_check = ""
         self._paths: dict[Path, int] = {}
         self._files: list[int] = []
         self._groups: list[float] = []
@@ -177,7 +182,9 @@ class TimeSeriesIndex:
         begins_group = np.diff(groups[order], prepend=0) != 0
         begins = begins_file | begins_group
         steps = np.where(begins, np.nan, np.diff(times[order], prepend=np.nan))
-        if 4 * (steps < 0).sum() > (steps > 0).sum():  # unordered dates, such as dates of birth
+        is_unordered = 4 * (steps < 0).sum() > (steps > 0).sum()  # such as dates of birth
+        self.skipped_check = self._describe_skipped_check(times, steps, is_unordered)
+        if is_unordered:
             times[:] = np.nan
             steps[:] = np.nan
         usual_step, max_step = self._measure_steps(steps, times)
@@ -229,6 +236,21 @@ class TimeSeriesIndex:
                 "such rows keep their place in the file",
             )
         return times
+
+    def _describe_skipped_check(self, times: Array, steps: Array, is_unordered: bool) -> str:
+        if self._is_one_series_per_file:  # the user vouches for the order
+            return ""
+        unchecked = "so the order of rows and gaps between them are not checked"
+        if np.isnan(times).all():
+            return f"no column is recognized as the time, {unchecked}"
+        if is_unordered:
+            return f"the times often go back, {unchecked}: sort the rows, or set {CSV_KEY}.series"
+        if np.isnan(times).any():
+            return f"some rows have no time that can be read, {unchecked} there"
+        usual_step, max_step = self._measure_steps(steps, times)
+        if self._is_strict and max_step > MAX_QUIET_STEP_RATIO * usual_step:
+            return "the rows have no usual step in time, so gaps are not checked: windows span them"
+        return ""
 
     def _measure_steps(self, steps: Array, times: Array) -> tuple[float, float]:
         """Return the usual step between rows and the longest step that is no gap, in seconds."""

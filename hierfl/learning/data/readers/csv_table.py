@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from hierfl.config.data_section import Csv
+from hierfl.datastats.data_notes import DataNote
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.name_matching import ABSENT_COLUMN, normalize_nfc
 from hierfl.errors import DataError
@@ -25,7 +26,12 @@ from hierfl.learning.data.readers.column_roles import UNNAMED_COLUMN_PATTERN
 from hierfl.learning.data.readers.file_classes import have_known_class
 from hierfl.learning.data.readers.files import report_unreadable_files, train_test_files
 from hierfl.learning.data.readers.recording_proposal import may_have_class_folders
-from hierfl.learning.data.readers.recordings import add_file_classes, cut_recordings
+from hierfl.learning.data.readers.recordings import add_file_classes, split_at_class_changes
+from hierfl.learning.data.readers.row_selection import (
+    RowSelection,
+    make_file_class_counter,
+    report_skipped_checks,
+)
 from hierfl.learning.data.readers.table_proposal import (
     is_table_file,
     propose_table_settings,
@@ -68,6 +74,9 @@ from hierfl.learning.tabular.csv_file import (
     warn_once_per_folder,
 )
 from hierfl.learning.tabular.dialect import ColumnIndex, find_column_positions
+from hierfl.learning.tabular.left_out import LeftOutRows
+from hierfl.learning.tabular.long_table import WideTableSource
+from hierfl.learning.tabular.made_up import CellOrigin, classify_filled_cells
 from hierfl.learning.tabular.series import (
     Recording,
     TimeSeriesIndex,
@@ -106,6 +115,7 @@ class CsvReader(Reader):
             request.max_damaged_share,
             request.has_encoder,
             request.stride,
+            scores_inputs=request.targets == "none",
         )
         if settings.class_from is None or request.targets == "none":
             return data
@@ -187,6 +197,7 @@ def read_csv(
     max_damaged_share: float = 1.0,
     has_text_encoder: bool = False,
     stride: int | None = None,
+    scores_inputs: bool = False,
 ) -> Data:
     """Return the rows of CSV files: the features as float32, and the targets if configured.
 
@@ -202,7 +213,8 @@ def read_csv(
         has_text_encoder: whether non-numeric features are free text, except those in
             `settings.categories`.
         stride: the number of rows between the beginnings of two windows. If it is set, a window has
-            the class of its own rows; see `cut_recordings`.
+            the class of its own rows, and spans no change of class.
+        scores_inputs: whether the task reconstructs the features; see `RowSelection`.
 
     Raises:
         DataError: if a file, a column or a cell is missing or invalid.
@@ -250,8 +262,11 @@ def read_csv(
 
     target_dtype = np.int64 if learns_classes else np.float32
     samples: list[Batch] = []
-    for split in splits:
-        rows, series_lengths = split.clean_and_order_rows(source)
+    notes: list[DataNote] = []
+    for split, split_paths in zip(splits, paths, strict=True):
+        left_out = split.make_counter(split_paths, labels)
+        selection = RowSelection(settings, columns.names, feature_count, left_out, scores_inputs)
+        rows, series_lengths = split.clean_and_order_rows(source, selection)
         target_values = None
         if settings.target:
             target_values = torch.from_numpy(rows[:, feature_count:].astype(target_dtype))
@@ -262,14 +277,15 @@ def read_csv(
         is_plain = not categories and not needs_float64
         if isinstance(table, TextSamples) or not window:
             samples.append(_arrange_samples(table, is_plain))
-        elif settings.class_from or (stride and learns_classes):
-            samples.append(
-                cut_recordings(source, table, series_lengths, split.recordings, window, stride or 1)
-            )
         else:
-            samples.append(
-                WindowSamples(table, series_lengths, window, None, split.recordings, stride or 1)
+            forecasts = not (settings.class_from or (stride and learns_classes))
+            if learns_classes and not forecasts:
+                series_lengths = split_at_class_changes(series_lengths, rows[:, feature_count])
+            windows = WindowSamples(
+                table, series_lengths, window, None, split.recordings, stride or 1, forecasts
             )
+            samples.append(selection.select_windows(windows, series_lengths, split.order))
+        notes += selection.report(source, is_test=split is not splits[0])
     return Data(
         *samples,
         labels=labels,
@@ -277,6 +293,7 @@ def read_csv(
         categories=categories,
         raw=True,
         remarks=remarks or (),
+        notes=(*notes, *report_skipped_checks(root, [split.skipped_check for split in splits])),
     )
 
 
@@ -460,6 +477,8 @@ class _CsvSplitRows:
         low: the minimum of each column before rounding to `dtype`, float64 [f + k].
         high: the maximum, likewise.
         recordings: those of the rows that `clean_and_order_rows` has returned.
+        order: the index that each of these rows had in `rows`, if they are grouped into series.
+        skipped_check: what is assumed about the order of the rows, but could not be checked.
     """
 
     def __init__(
@@ -483,6 +502,10 @@ class _CsvSplitRows:
             else None
         )
         self.recordings: list[Recording] = []
+        self.order: Array = np.zeros(0, np.int64)
+        self.skipped_check = ""
+        self._file_row_counts: dict[Path, int] = {}
+        self._held_origins: Array | None = None
         self._values = bytearray()
         self._dtype = dtype
         self._row_count = 0
@@ -497,6 +520,7 @@ class _CsvSplitRows:
         size = len(self._values)
         rows = self._row_count
         line = 0
+        grid_lines = [np.zeros(0, np.int64)]
         file.locate_columns(self._settings.series or ())
         texts = (
             self._series.select_columns(file, file.names, file.sample_cells) if self._series else ()
@@ -512,6 +536,8 @@ class _CsvSplitRows:
                 self._values += block.rows.astype(self._dtype).tobytes()  # grows without a copy
                 self._row_count = self._row_count + len(block.rows)
                 line = block.lines[-1]
+                if self._settings.long:
+                    grid_lines.append(np.array(block.lines))
                 self.low = np.fmin(self.low, np.fmin.reduce(block.rows))
                 self.high = np.fmax(self.high, np.fmax.reduce(block.rows))
                 if self._series:
@@ -522,6 +548,10 @@ class _CsvSplitRows:
             if self._series:
                 self._series.keep_rows(slice(rows))
             raise
+        self._file_row_counts[file.path] = self._row_count - rows
+        if isinstance(file.source, WideTableSource):  # the split's only table
+            origins = file.source.classify_cells(file.locate_columns(self._columns.names))
+            self._held_origins = origins[np.concatenate(grid_lines) - 1]
         warn_once_per_folder(file.path, str(file.dialect))
         values = np.frombuffer(self._values, self._dtype, offset=size)
         data_warnings.warn_about_total_row(
@@ -558,7 +588,31 @@ class _CsvSplitRows:
             "cells.",
         )
 
-    def clean_and_order_rows(self, path: Path) -> tuple[Array, list[list[int]]]:
+    def make_counter(self, paths: Sequence[Path], labels: Sequence[str] | None) -> LeftOutRows:
+        """Return a counter that knows each row's class; `paths` include the damaged files."""
+        if self._settings.class_from is not None:
+            damaged = {path: 0 for path in paths if path not in self._file_row_counts}
+            row_counts = self._file_row_counts | damaged
+            return make_file_class_counter(row_counts, self._settings.class_from)
+        if labels is None:
+            return LeftOutRows(len(self.rows))
+        classes = np.nan_to_num(self.rows[:, self._feature_count], nan=-1).astype(np.int32)
+        return LeftOutRows(len(self.rows), labels, classes)
+
+    def _classify_cells(self, series: Sequence[Array]) -> Array | None:
+        """Return each cell's `CellOrigin`, before any is filled in; None if all are measured."""
+        held = self._held_origins
+        if not self._fills_missing:
+            return held
+        filled = classify_filled_cells(np.isnan(self.rows), series)
+        if held is None:
+            return filled
+        is_known = (held == CellOrigin.OUTAGE) | (filled == CellOrigin.MEASURED)
+        return np.where(is_known, held, filled)
+
+    def clean_and_order_rows(
+        self, path: Path, selection: RowSelection
+    ) -> tuple[Array, list[list[int]]]:
         """Fill or drop missing values; return the rows and each series' segment lengths."""
         rows = self.rows
         settings = self._settings
@@ -569,26 +623,28 @@ class _CsvSplitRows:
         data_warnings.warn_about_sentinel_values(path, self._columns, rows)
         if self._window and settings.series is None and series:
             data_warnings.warn_about_counter_restart(path, self._columns, rows, series[0])
-        if self._fills_missing:
+        fills_cells = self._fills_missing and np.isnan(rows[:, : self._feature_count]).any()
+        if self._series and (fills_cells or (self._window or 0) > 1):
+            self.skipped_check = self._series.skipped_check
+        origins = self._classify_cells(series)
+        if fills_cells:
             features = rows[:, : self._feature_count]
-            if settings.missing == "linear" and np.isnan(features).any():
+            if settings.missing == "linear":
                 warn_once_per_folder(path, self._describe_linear_filling())
             fill_series(features, series, words, settings, has_window=bool(self._window))
-        if settings.missing is None and not series:
+        if settings.missing is None and origins is None and not series:
             return rows, []
         missing = np.isnan(rows)
         needs_words = settings.missing == "drop" and settings.missing_words != "keep"
         missing[:, [place for place in words if place < self._feature_count]] &= needs_words
-        data_warnings.warn_about_dropped_rows(
-            path, self._columns, missing, 0 if self._fills_missing else 0.1
-        )
-        is_complete: Array = ~np.asarray(missing.any(1))
+        is_complete = selection.select_rows(missing, origins, has_window=bool(self._window))
         if not (self._window or settings.series) or not series:
             return _reorder_in_place(rows, np.flatnonzero(is_complete)), []
         # A gap in time or a dropped row starts a new segment, so that no window spans it.
         parts = (np.cumsum(after_gap[one] | ~is_complete[one])[is_complete[one]] for one in series)
         lengths = [np.unique(part, return_counts=True)[1].tolist() for part in parts]
         order = np.concatenate([one[is_complete[one]] for one in series])
+        self.order = order
         assert self._series is not None
         self.recordings = self._series.list_recordings(series, after_gap, is_complete)
         return _reorder_in_place(rows, order), [*filter(None, lengths)]

@@ -1,0 +1,193 @@
+"""Decides which rows of tables give samples, and reports the others."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from hierfl.config.data_section import Csv
+from hierfl.datastats.data_notes import DataNote
+from hierfl.learning.data.readers.file_classes import parse_file_class
+from hierfl.learning.data.samples import WindowSamples
+from hierfl.learning.tabular.columns import Array
+from hierfl.learning.tabular.csv_file import CSV_KEY, warn_once_per_folder
+from hierfl.learning.tabular.left_out import MAX_QUIET_SHARE, LeftOutRows
+from hierfl.learning.tabular.made_up import MIN_READINGS, CellOrigin, find_total_outages
+from hierfl.quoting import escape_unprintable
+from hierfl.units import join_names
+
+log = logging.getLogger(__name__)
+
+MAX_FILLED_SHARE_DIFFERENCE = 0.25
+"""By how much two classes may differ in a column's share of made-up values before a warning."""
+
+_REPEATED_TARGET = "whose target only repeats an earlier reading"
+
+
+def make_file_class_counter(row_counts: Mapping[Path, int], class_from: str) -> LeftOutRows:
+    """Return a counter for rows that have their file's class, given each file's rows in order."""
+    names = {path: parse_file_class(path, class_from) for path in row_counts}
+    labels, numbers = np.unique([*names.values()], return_inverse=True)
+    classes = np.repeat(numbers.astype(np.int32), [*row_counts.values()])
+    damaged = [name for path, name in names.items() if name and not row_counts[path]]
+    return LeftOutRows(len(classes), labels.tolist(), classes, damaged)
+
+
+def report_skipped_checks(root: Path, checks: Sequence[str]) -> list[DataNote]:
+    """Log and return the checks that were not possible for a folder; empty texts are ignored."""
+    notes = [DataNote(check, (check,)) for check in dict.fromkeys(checks) if check]
+    for note in notes:
+        warn_once_per_folder(root, note.details)  # once for devices whose folders are side by side
+    return notes
+
+
+class RowSelection:
+    """Leaves out the rows of one split that lack values, are made up, or fit into no window.
+
+    Args:
+        settings: the settings of the reader.
+        names: the names of the features, and then those of the targets.
+        feature_count: the number of features.
+        left_out: counts the rows, which are in the order in which they were read.
+        scores_inputs: whether the metrics compare with the features, as in a reconstruction.
+    """
+
+    def __init__(
+        self,
+        settings: Csv,
+        names: Sequence[str],
+        feature_count: int,
+        left_out: LeftOutRows,
+        scores_inputs: bool,
+    ) -> None:
+        self._settings = settings
+        self._names = np.array(names, object)
+        self._features = slice(feature_count)
+        self._scored = self._features if scores_inputs else slice(feature_count, None)
+        self._scores_inputs = scores_inputs
+        self._left_out = left_out
+        self._has_repeated_target = np.zeros(len(left_out.classes), bool)
+        self._sample_rows: Array | None = None
+        self._warnings: list[str] = []
+
+    def select_rows(self, missing: Array, origins: Array | None, has_window: bool) -> Array:
+        """Return which rows are kept, bool [n].
+
+        Args:
+            missing: the cells that lack a needed value, bool [n, f + k].
+            origins: the `CellOrigin` of each cell, [n, f + k]; None if all are measured.
+            has_window: whether a row that gives no sample can still be an input of later ones.
+        """
+        self._left_out.add(
+            np.asarray(missing.any(1)),
+            f"with missing values, most of them in column {self._names[missing.sum(0).argmax()]}",
+            always_warns=self._settings.missing != "drop" and not has_window,
+        )
+        if origins is None:
+            return self._left_out.is_kept
+        scored = origins[:, self._scored]
+        is_out = scored == CellOrigin.OUTAGE
+        is_total = find_total_outages(origins[:, self._features])
+        self._skip_rows(is_total, "with no reading of any input (an outage)")
+        names = self._names[self._scored][is_out[~is_total].any(0)].tolist()
+        self._skip_rows(is_out.any(1), f"with no reading of {join_names(names, 3)} (an outage)")
+        is_filled = scored == CellOrigin.FILLED
+        if not self._scores_inputs:
+            self._has_repeated_target = is_filled.any(1)
+            if not has_window:
+                self._skip_rows(self._has_repeated_target, _REPEATED_TARGET, always_warns=False)
+            self._check_classes(origins[:, self._features])
+            return self._left_out.is_kept
+        # Sensors seldom report at the same time, so demanding all would leave hardly a sample.
+        if not has_window:
+            has_no_reading = is_filled.any(1) & (scored != CellOrigin.MEASURED).all(1)
+            self._skip_rows(has_no_reading, "with no reading", always_warns=False)
+        is_filled = is_filled[self._left_out.is_kept]
+        if is_filled.sum() > MAX_QUIET_SHARE * is_filled.size:
+            self._warnings.append(
+                f"{is_filled.mean():.0%} of the values to reconstruct are filled in, most of them "
+                f"in column {self._names[is_filled.sum(0).argmax()]}, and count in the metrics"
+            )
+        return self._left_out.is_kept
+
+    def select_windows(
+        self, windows: WindowSamples, lengths: Sequence[Sequence[int]], order: Array
+    ) -> WindowSamples:
+        """Return the windows whose target was measured; count the rows that fit into none.
+
+        Args:
+            windows: the windows over the kept rows.
+            lengths: for each series, the row counts of the parts that no window leaves.
+            order: for each row of `windows`, its index among the rows that were read.
+        """
+        parts = np.array([*chain(*lengths)])
+        is_short = parts < windows.length + windows.horizon
+        self._left_out.add(
+            order[np.repeat(is_short, parts)],
+            f"in events or stretches between gaps of at most {parts[is_short].max(initial=0)} rows",
+            "only a shorter data.window",
+        )
+        self._sample_rows = order[windows.ends.numpy() + windows.horizon - 1]
+        if windows.horizon:  # otherwise the class is that of all rows, not of a single reading
+            is_repeated = self._has_repeated_target[self._sample_rows]
+            if self._may_skip(is_repeated, _REPEATED_TARGET):
+                self._left_out.add(self._sample_rows[is_repeated], _REPEATED_TARGET)
+                self._sample_rows = self._sample_rows[~is_repeated]
+                return windows.take_subset(torch.from_numpy(np.flatnonzero(~is_repeated)))
+        return windows
+
+    def report(self, source: Path, is_test: bool) -> list[DataNote]:
+        """Log and return what was left out of the files `source`, and what limits the metrics."""
+        rows = self._left_out.is_kept if self._sample_rows is None else self._sample_rows
+        notes = [*self._left_out.describe(rows, "test " * is_test)]
+        notes += [DataNote(text, (text,)) for text in self._warnings]
+        for note in notes:
+            if note.remarks:
+                warn_once_per_folder(source, note.details)
+            else:
+                log.info("%s", escape_unprintable(f"{source}: {note.details}"))
+        return notes
+
+    def _skip_rows(self, rows: Array, reason: str, always_warns: bool = True) -> None:
+        if self._may_skip(rows[self._left_out.is_kept], reason):
+            self._left_out.add(rows, reason, always_warns=always_warns)
+
+    def _may_skip(self, is_made_up: Array, reason: str) -> bool:
+        """Return whether there are made-up samples to leave out; warn if they have to stay."""
+        if not is_made_up.any():
+            return False
+        if self._settings.scores_made_up_rows:
+            remedy = f"set {CSV_KEY}.made_up: skipped"
+        elif is_made_up.all():
+            remedy = "there are no other samples"
+        else:
+            return True
+        if not self._warnings:  # the reasons overlap
+            self._warnings.append(f"the metrics count rows {reason}; {remedy}")
+        return False
+
+    def _check_classes(self, origins: Array) -> None:
+        """Warn if a feature is made up much more often in one class, given its origins [n, f]."""
+        labels = self._left_out.labels
+        rows = self._left_out.is_kept & (self._left_out.classes >= 0)
+        classes = self._left_out.classes[rows]
+        totals = np.bincount(classes)
+        compared = np.flatnonzero(totals >= MIN_READINGS)
+        if len(compared) < 2:
+            return
+        for name, column in zip(self._names[self._features], origins.T, strict=True):
+            is_made_up = np.isin(column[rows], (CellOrigin.FILLED, CellOrigin.OUTAGE))
+            shares = np.bincount(classes, is_made_up)[compared] / totals[compared]
+            if np.ptp(shares) > MAX_FILLED_SHARE_DIFFERENCE:
+                self._warnings.append(
+                    f"{name} is missing and filled in for {shares.max():.0%} of the class "
+                    f"{labels[compared[shares.argmax()]]}, but for {shares.min():.0%} of "
+                    f"{labels[compared[shares.argmin()]]}, which can give the class away: leave it "
+                    f"out of {CSV_KEY}.features"
+                )
+                return
