@@ -1171,7 +1171,9 @@ hierfl.learning.loaded:Loaded hierfl.learning.training.node_data:NodeData
 hierfl.learning.loaded:NO_FOLDER hierfl.learning.training.node_data:MISSING_ROOT_HINT_PREFIX
 hierfl.learning.loaded:count hierfl.learning.training.node_data:count_training_samples
 hierfl.learning.loaded:devices_here hierfl.learning.training.node_data:find_local_devices
-hierfl.learning.loaded:held_out hierfl.learning.training.validation_split:split_off_validation
+hierfl.learning.loaded:held_out hierfl.learning.splitting.former:split_off_validation
+hierfl.learning.data.window_split hierfl.learning.splitting.layout
+hierfl.learning.data.window_split:WindowLayout hierfl.learning.splitting.layout:SeriesLayout
 hierfl.learning.loaded:is_built_in hierfl.learning.training.node_data:uses_builtin_dataset
 hierfl.learning.loaded:known hierfl.learning.training.node_data:require_facts
 hierfl.learning.loaded:load_all hierfl.learning.training.node_data:load_all_node_data

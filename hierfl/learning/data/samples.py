@@ -20,6 +20,7 @@ from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.learning.tabular.columns import one_hot_encode
 from hierfl.learning.tabular.series import Recording
+from hierfl.protocol.group_kinds import GroupKind
 
 Batch = Any
 """A tree (tuples, lists, dicts) of tensors whose first dimension is the sample."""
@@ -41,6 +42,9 @@ class SampleSet(ABC):
 
     remarks: tuple[str, ...] = ()
     """Warnings about how the samples were made, such as from truncated texts."""
+
+    group_kind: GroupKind | None = None
+    """In which groups `data.validation` has held out these samples; None if it has not."""
 
     @abstractmethod
     def __len__(self) -> int:

@@ -11,6 +11,7 @@ from hierfl.config import Role
 from hierfl.datastats.data_notes import DataNote
 from hierfl.datastats.name_matching import normalize_nfc
 from hierfl.learning.data.preprocessing import InputStandardizer
+from hierfl.learning.tabular.row_origins import RowOrigins
 
 TargetKind = Literal["auto", "classes", "values", "none"]
 """The targets that a task needs. With "auto", floats are values and integers are classes."""
@@ -59,6 +60,7 @@ class Data:
             watches the run; with `privacy`, only their existence is shown.
         groups: a name or number for each training sample, such as its recording or patient.
             `data.validation` holds out whole groups. None: a sample is known by its inputs.
+        origins: the file, series and time of each training row, from the reader `csv`.
         notes: what a built-in reader has left out or could not check.
     """
 
@@ -72,6 +74,7 @@ class Data:
     standard: InputStandardizer | None = None
     remarks: Sequence[str] = ()
     groups: Sequence[object] | None = None
+    origins: RowOrigins | None = None
     notes: Sequence[DataNote] = ()
 
     def __post_init__(self) -> None:

@@ -65,6 +65,7 @@ from hierfl.learning.runtime.user_code import (
     import_user_object,
     is_user_reference,
 )
+from hierfl.learning.splitting.layout import Integers
 from hierfl.learning.training.tasks import Task, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
 
@@ -91,6 +92,8 @@ class NodeData:
         remarks: warnings about the data, for the user.
         sides: the identities of the training samples and the held-out ones, if they have any.
         logged_remarks: those of `remarks` that this process has logged already.
+        held_out_groups: the group of each sample of `test`, such as its block of time, numbered
+            from 0, int64 [n]. Only groups are independent of each other. None: they are unknown.
     """
 
     task: Task
@@ -102,6 +105,7 @@ class NodeData:
     remarks: tuple[str, ...] = ()
     sides: SplitSampleIdentities | None = None
     logged_remarks: tuple[str, ...] = ()
+    held_out_groups: Integers | None = None
 
     def require_train_samples(self) -> SampleSet:
         """Return the training samples.
@@ -395,15 +399,19 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
     if config.data.is_own and node.role == "cloud":
         return NodeData(task, None, test or train, facts.without_samples(), data, digest)
     sides = None
+    groups = None
     if config.data.validation:
         split = split_node_samples(config, node, source, train, facts)
         train = split.train
         test = split.held_out
+        if test is not None:
+            test.group_kind = split.kind
         sides = split.sides
+        groups = split.groups
         data = replace(data, remarks=(*data.remarks, *split.warnings))
     counts = count_samples_per_class(data, train, facts.labels) if config.loss.balance else ()
     facts = replace(facts, examples=len(train), counts=counts)
-    return NodeData(task, train, test, facts, data, digest, sides=sides)
+    return NodeData(task, train, test, facts, data, digest, sides=sides, held_out_groups=groups)
 
 
 def convert_to_samples(config: Config, data: Data, model_facts: Facts | None = None) -> Data:

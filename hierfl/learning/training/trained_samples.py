@@ -138,7 +138,7 @@ def describe_other_split(former: StoredModel, config: Config) -> str:
         return f"data.validation was {share:g}"
     if former.config.seed != config.seed:
         return f"seed was {former.config.seed}"
-    former_split = former.config.data.split or "stable"
-    if former_split != (config.data.split or "stable"):
+    former_split = former.config.data.split or "groups"
+    if former_split != (config.data.split or "groups"):
         return f"data.split was {former_split}"
     return ""

@@ -1,62 +1,61 @@
 """Divides a node's samples into those for training and those that `data.validation` holds out.
 
-Each sample draws a lot from its identity and the seed. It therefore keeps its side when the data
-grow, rotate or are divided into other files, and a later run is not tested on what an earlier one
-has learnt.
+What is held out is what the model will meet: other samples, another time, or another machine.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.errors import DataError
-from hierfl.learning.data.identities import Hashes, hash_texts, identify_samples, mix_hashes
-from hierfl.learning.data.readers.images import ImageFolderDataset
+from hierfl.learning.data.identities import (
+    PROBE_SAMPLES,
+    Hashes,
+)
 from hierfl.learning.data.samples import (
-    DatasetSamples,
     SampleSet,
     WindowSamples,
     as_samples,
-    detect_text_samples,
 )
-from hierfl.learning.data.statistics import read_class_labels
+from hierfl.learning.data.statistics import read_class_labels, split_inputs_and_targets
 from hierfl.learning.data.types import Data, Node
-from hierfl.learning.data.window_split import (
+from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
+from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.runtime.user_code import is_user_reference
+from hierfl.learning.splitting.arrangement import Arrangement, are_inputs, arrange_samples
+from hierfl.learning.splitting.former import (
+    split_as_stable,
+    split_off_validation,
+    warn_if_shuffled_anew,
+)
+from hierfl.learning.splitting.groups import (
+    SampleGroups,
+    group_by_identity,
+    group_by_recording,
+    group_by_series,
+    group_by_time,
+)
+from hierfl.learning.splitting.hold_out import Sides, hold_out_groups, keep_all_for_training
+from hierfl.learning.splitting.layout import (
     Integers,
     Mask,
-    WindowLayout,
-    detect_sliding_windows,
-    hold_out_latest,
-    hold_out_recordings,
-    locate_table_windows,
+    SeriesLayout,
 )
-from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
-from hierfl.learning.runtime.user_code import is_user_reference
-from hierfl.numerics.rng import make_keyed_generator
-
-log = logging.getLogger(__name__)
-
-MAX_COPIES_ON_ONE_SIDE = 5
-"""So many samples with equal inputs share a lot. Further ones draw their own: they are a frequent
-situation rather than duplicates, and a model must both learn it and be tested on it."""
-
-MIN_SAMPLES_FOR_FREE_LOTS = 100
-"""With fewer samples, chance would often hold out half or twice the share. A run without `repeat`
-then holds out exactly the share, those with the lowest lots."""
+from hierfl.protocol.group_kinds import GroupKind
 
 MAX_NAMED_CLASSES = 5
 
-_VALIDATION_RNG_STREAM = 0x76616C69  # separates these random numbers from others with the same seed
+OPTIMISTIC_SCORE_WARNING = (
+    "its log changes so slowly that held-out rows still resemble training rows, so the score may "
+    "be optimistic: record for longer, or test later rows with `hierfl evaluate`"
+)
 
 
 @dataclass(frozen=True)
@@ -76,12 +75,16 @@ class ValidationSplit:
         held_out: those for evaluation; None if a device has too few.
         warnings: what limits the meaning of the metrics, for the user.
         sides: the samples' identities; None if the samples are split by a permutation.
+        kind: the kind of groups that are held out.
+        groups: the group of each held-out sample, numbered from 0, int64 [n]; None as for `sides`.
     """
 
     train: SampleSet
     held_out: SampleSet | None
     warnings: Sequence[str] = ()
     sides: SplitSampleIdentities | None = None
+    kind: GroupKind = "samples"
+    groups: Integers | None = None
 
 
 def split_node_samples(
@@ -104,37 +107,73 @@ def split_node_samples(
     if is_builtin and not is_user_reference(config.task):
         return ValidationSplit(*split_off_validation(config, node, samples))
     if config.data.split == "shuffled":
-        if config.repeat is not None or config.start_from is not None:
-            log.warning(
-                "data.split is shuffled, as up to hierfl 0.2.0: when the data grow, a run is "
-                "tested on samples that the last one has learnt. Set data.split: stable"
-            )
-        return ValidationSplit(*split_off_validation(config, node, samples))
-
-    identities, sliding = _identify_node_samples(config, source, samples)
-    all_trained = SplitSampleIdentities(identities, identities[:0])
-    if not 0 < round(len(samples) * config.data.validation) < len(samples):
-        return ValidationSplit(*_keep_all_for_training(config, node, samples), sides=all_trained)
+        warn_if_shuffled_anew(config)
+        kind: GroupKind = "latest" if isinstance(samples, WindowSamples) else "samples"
+        return ValidationSplit(*split_off_validation(config, node, samples), kind=kind)
 
     classes = _read_classes(samples, facts)
-    if source.groups is None and isinstance(samples, WindowSamples):
-        is_trained, is_held_out = _split_table_windows(config, samples, classes)
-    elif sliding is not None:
-        recordings = identities[sliding.recordings]
-        is_trained, is_held_out = _split_windows(config, sliding, recordings, classes)
+    identities, arranged = arrange_samples(config, source, samples, classes)
+    all_trained = SplitSampleIdentities(identities, identities[:0])
+    if not 0 < round(len(samples) * config.data.validation) < len(samples):
+        return ValidationSplit(*keep_all_for_training(config, node, samples), sides=all_trained)
+    if config.data.split == "stable":
+        groups, sides = split_as_stable(config, arranged)
     else:
-        is_trained, is_held_out = _split_by_lot(config, identities)
+        groups, sides = _split_by_groups(config, source, arranged)
+    given_order = np.argsort(arranged.order)
+    is_trained = sides.is_trained[given_order]
+    is_held_out = sides.is_held_out[given_order]
     if not is_trained.any() or not is_held_out.any():
-        return ValidationSplit(*_keep_all_for_training(config, node, samples), sides=all_trained)
-    warnings = []
+        return ValidationSplit(*keep_all_for_training(config, node, samples), sides=all_trained)
+
+    warnings = [OPTIMISTIC_SCORE_WARNING] if sides.is_optimistic else []
     if classes is not None:
-        warnings = _describe_missing_classes(classes, source.labels, is_trained, is_held_out)
-    train, held_out = (
-        samples.take_subset(torch.from_numpy(np.flatnonzero(side)))
-        for side in (is_trained, is_held_out)
+        warnings += _describe_missing_classes(classes, source.labels, is_trained, is_held_out)
+    return ValidationSplit(
+        samples.take_subset(torch.from_numpy(np.flatnonzero(is_trained))),
+        samples.take_subset(torch.from_numpy(np.flatnonzero(is_held_out))),
+        warnings,
+        SplitSampleIdentities(identities[is_trained], identities[is_held_out]),
+        groups.kind,
+        np.unique(groups.numbers[given_order][is_held_out], return_inverse=True)[1],
     )
-    sides = SplitSampleIdentities(identities[is_trained], identities[is_held_out])
-    return ValidationSplit(train, held_out, warnings, sides)
+
+
+def _split_by_groups(
+    config: Config, source: Data, samples: Arrangement
+) -> tuple[SampleGroups, Sides]:
+    """Choose the groups that stand for what the model will meet, and hold out some."""
+    layout = samples.layout
+    classes = samples.classes
+    resemblance = samples.resemblance
+    if classes is None and config.data.dataset.sound is not None:
+        classes = np.zeros(len(samples.order), np.int64)  # clips stay whole without classes, too
+    if layout is None:
+        groups = group_by_identity(config, samples.identities, samples.lot_kind)
+    elif samples.are_windows and classes is not None:
+        groups = group_by_recording(config, layout, samples.identities, classes)
+    elif samples.are_windows and _is_target_an_input(config, source, layout):
+        groups = group_by_recording(config, layout, samples.identities, None)
+        resemblance = None  # the model will know the recent past in use, too
+    elif samples.series is not None and (whole := group_by_series(config, samples.series, classes)):
+        groups = whole
+    else:
+        groups = group_by_time(config, layout, classes)
+    return groups, hold_out_groups(groups, layout, classes, resemblance)
+
+
+def _is_target_an_input(config: Config, source: Data, layout: SeriesLayout) -> bool:
+    """Return whether windows are forecast from their own past, or reconstructed."""
+    if (csv := config.data.dataset.csv) is not None:
+        return not csv.target or are_inputs(csv.target, source)
+    # Arrays have no names, but a forecast's target appears among the inputs of later windows.
+    samples = as_samples(source.train)
+    with seeded_rng(0, user_code=samples.runs_user_code):
+        probe = samples.get_batch(slice(0, PROBE_SAMPLES + layout.reach))
+    inputs, targets = split_inputs_and_targets(probe)
+    if inputs is None or targets is None:
+        return True
+    return bool(np.isin(targets[:PROBE_SAMPLES].numpy(), inputs.numpy()).mean() > 0.5)
 
 
 def _read_classes(samples: SampleSet, facts: Facts) -> Integers | None:
@@ -143,104 +182,6 @@ def _read_classes(samples: SampleSet, facts: Facts) -> Integers | None:
         with suppress(DataError):
             return read_class_labels(samples)
     return None
-
-
-def _identify_node_samples(
-    config: Config, source: Data, samples: SampleSet
-) -> tuple[Hashes, WindowLayout | None]:
-    """Return each sample's identity, [n], and the layout if arrays hold overlapping windows."""
-    if source.groups is not None:
-        return _identify_groups(source.groups, len(samples)), None
-    if isinstance(samples, WindowSamples):
-        hashes = identify_samples(samples)
-        assert hashes is not None
-        return hashes, None
-
-    original = as_samples(source.train)
-    if config.data.encoder is not None:
-        original = detect_text_samples(original)
-    is_own_code = config.data.dataset.name is not None or is_user_reference(config.task)
-    # All nodes must hold out the same part of a shared data set, however they round its numbers.
-    hashes = identify_samples(original, source.columns, is_own_code and not config.data.is_own)
-    if hashes is None:
-        log.warning(
-            "the samples differ each time they are read, so they are held out by their index; if "
-            "an index can change between runs, name the samples with hierfl.Data(groups=...)"
-        )
-        return np.arange(len(samples), dtype=np.uint64), None
-    if isinstance(original, DatasetSamples) and isinstance(original.dataset, ImageFolderDataset):
-        if len(hashes) > len(samples):  # the encoder has left out damaged images
-            hashes = hashes[[not original.dataset.is_damaged(i) for i in range(len(hashes))]]
-    elif config.data.dataset.csv is None and (sliding := detect_sliding_windows(original)):
-        log.info(
-            "the samples are overlapping windows: no time step is both trained on and held out"
-        )
-        return hashes, sliding
-    return _separate_frequent_copies(hashes), None
-
-
-def _identify_groups(groups: Sequence[object], count: int) -> Hashes:
-    names = np.asarray(groups)
-    if names.shape != (count,):
-        raise DataError(
-            f"Data.groups has the shape {names.shape}, but there are {count} training samples",
-            "It needs one name or number for each of them.",
-        )
-    return hash_texts(map(str, names.tolist()))
-
-
-def _separate_frequent_copies(hashes: Hashes) -> Hashes:
-    """Return hashes in which copies after the first `MAX_COPIES_ON_ONE_SIDE` have their own."""
-    order = np.argsort(hashes, kind="stable")
-    copy_numbers = np.empty(len(hashes), np.uint64)
-    copy_numbers[order] = np.arange(len(hashes)) - np.searchsorted(hashes[order], hashes[order])
-    is_duplicate = copy_numbers < MAX_COPIES_ON_ONE_SIDE
-    return np.where(is_duplicate, hashes, hashes ^ mix_hashes(copy_numbers))
-
-
-def _draw_lots(config: Config, identities: Hashes) -> npt.NDArray[np.float64]:
-    """Return a uniform number from 0 to 1 for each identity; equal ones get equal numbers."""
-    return mix_hashes(identities ^ hash_texts([f"validation {config.seed}"])) / 2.0**64
-
-
-def _split_by_lot(config: Config, identities: Hashes) -> tuple[Mask, Mask]:
-    lots = _draw_lots(config, identities)
-    limit = config.data.validation
-    if len(lots) < MIN_SAMPLES_FOR_FREE_LOTS and config.repeat is None:
-        limit = np.sort(lots)[round(limit * len(lots))]
-    # The lowest and the highest lot keep either side from being empty.
-    is_held_out = ((lots < limit) | (lots == lots.min())) & (lots < lots.max())
-    return ~is_held_out, is_held_out
-
-
-def _split_table_windows(
-    config: Config, windows: WindowSamples, classes: Integers | None
-) -> tuple[Mask, Mask]:
-    order, layout, identities = locate_table_windows(windows, partial(_draw_lots, config))
-    if classes is not None:
-        classes = classes[order]
-    elif (targets := windows.get_targets()) is not None and torch.equal(
-        targets[order], targets[order[layout.recordings]]
-    ):
-        # The targets describe whole recordings, as a patient's age does; this is no forecast.
-        classes = np.zeros(len(windows), np.int64)
-    is_trained, is_held_out = _split_windows(config, layout, identities, classes)
-    original_order = np.argsort(order)
-    return is_trained[original_order], is_held_out[original_order]
-
-
-def _split_windows(
-    config: Config, layout: WindowLayout, identities: Hashes, classes: Integers | None
-) -> tuple[Mask, Mask]:
-    share = config.data.validation
-    is_drawn = _draw_lots(config, identities) < share
-    if classes is None:
-        is_held_out = hold_out_latest(layout, is_drawn, share)
-    else:
-        is_held_out = hold_out_recordings(layout, is_drawn, share, classes)
-    if is_held_out.all() or not is_held_out.any():
-        is_held_out = layout.series == layout.series[-1]
-    return ~layout.find_overlapping(is_held_out), is_held_out
 
 
 def _describe_missing_classes(
@@ -259,45 +200,3 @@ def _describe_missing_classes(
         if names:
             warnings.append(text.format(" or ".join(names)))
     return warnings
-
-
-def _keep_all_for_training(
-    config: Config, node: Node, samples: SampleSet
-) -> tuple[SampleSet, None]:
-    if not config.data.is_own:
-        raise DataError(
-            f"a share of {config.data.validation:g} of {len(samples)} training samples cannot be "
-            "held out",
-            "Change data.validation, so that neither part is empty.",
-        )
-    log.warning("%s has too few samples to hold out some for evaluation", node.name)
-    return samples, None
-
-
-def split_off_validation(
-    config: Config, node: Node, samples: SampleSet
-) -> tuple[SampleSet, SampleSet | None]:
-    """Split samples as `data.split: shuffled` does: by a permutation, or by time for windows.
-
-    A device with too few own samples uses all of them for training, and gets None for validation.
-
-    Raises:
-        DataError: if one of the two parts of a shared data set would be empty.
-    """
-    total = len(samples)
-    validation_count = round(total * config.data.validation)
-    if not 0 < validation_count < total:
-        return _keep_all_for_training(config, node, samples)
-    if config.data.is_own:
-        rng = make_keyed_generator(config.seed, node.name, 0, 0, "validation")
-    else:
-        # The node's name is not part of the seed: all nodes must hold out the same samples.
-        sequence = np.random.SeedSequence([config.seed, _VALIDATION_RNG_STREAM])
-        rng = np.random.Generator(np.random.PCG64(sequence))
-    order = rng.permutation(total)
-    if isinstance(samples, WindowSamples):
-        order = samples.order_latest_first()
-    validation_indices, train_indices = (
-        torch.from_numpy(np.sort(part)) for part in np.split(order, [validation_count])
-    )
-    return samples.take_subset(train_indices), samples.take_subset(validation_indices)

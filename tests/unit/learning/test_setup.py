@@ -14,6 +14,7 @@ from hierfl.deploy.flower.settings import RunConfigValue, build_topology
 from hierfl.errors import DataError
 from hierfl.learning.data.samples import SampleSet, TensorSamples
 from hierfl.learning.data.types import Data
+from hierfl.learning.splitting.former import split_off_validation
 from hierfl.learning.training.node_data import (
     load_node_data,
     make_node,
@@ -21,7 +22,6 @@ from hierfl.learning.training.node_data import (
     require_facts,
 )
 from hierfl.learning.training.setup import make_trainer
-from hierfl.learning.training.validation_split import split_off_validation
 
 
 def numbered(n: int) -> TensorSamples:

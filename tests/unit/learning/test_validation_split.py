@@ -168,7 +168,7 @@ def test_each_activity_of_one_recording_is_evaluated(tmp_path):
     write_csv(tmp_path / "log.csv", row=range(300), label=np.repeat(["a", "b", "c"], 100))
     node = load(tmp_path, *CLASSES)
     assert torch.bincount(node.test.get_batch(slice(None))[1]).tolist() == [19, 20, 20]
-    assert sides(node)[0] == {0, 1, 2} and not node.remarks
+    assert sides(node)[0] == {0, 1, 2} and "class" not in str(node.remarks)
     assert not rows_of(node.train) & rows_of(node.test)
 
 
@@ -190,7 +190,7 @@ def test_recordings_stay_whole_and_a_learnt_one_is_never_held_out(seed, tmp_path
 
 def test_a_class_that_cannot_be_evaluated_is_named(tmp_path):
     write_csv(tmp_path / "log.csv", row=range(300), label=["a"] * 99 + ["fall"] + ["b"] * 200)
-    (remark,) = load(tmp_path, *CLASSES).remarks
+    remark = load(tmp_path, *CLASSES).remarks[-1]
     assert "held-out samples has the class fall" in remark
 
 

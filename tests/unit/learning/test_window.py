@@ -18,7 +18,7 @@ from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.data.types import Node
 from hierfl.learning.inference.base_predictor import BasePredictor
 from hierfl.learning.inference.predict_tables import CsvScorer
-from hierfl.learning.training.validation_split import split_off_validation
+from hierfl.learning.splitting.former import split_off_validation
 
 WAVES = """
 runtime: memory

@@ -77,6 +77,7 @@ from hierfl.learning.tabular.dialect import ColumnIndex, find_column_positions
 from hierfl.learning.tabular.left_out import LeftOutRows
 from hierfl.learning.tabular.long_table import WideTableSource
 from hierfl.learning.tabular.made_up import CellOrigin, classify_filled_cells
+from hierfl.learning.tabular.row_origins import RowOrigins
 from hierfl.learning.tabular.series import (
     Recording,
     TimeSeriesIndex,
@@ -292,6 +293,7 @@ def read_csv(
         columns=feature_names,
         categories=categories,
         raw=True,
+        origins=None if window else splits[0].row_origins,
         remarks=remarks or (),
         notes=(*notes, *report_skipped_checks(root, [split.skipped_check for split in splits])),
     )
@@ -477,6 +479,7 @@ class _CsvSplitRows:
         low: the minimum of each column before rounding to `dtype`, float64 [f + k].
         high: the maximum, likewise.
         recordings: those of the rows that `clean_and_order_rows` has returned.
+        row_origins: where each of these rows is from; empty with `window`.
         order: the index that each of these rows had in `rows`, if they are grouped into series.
         skipped_check: what is assumed about the order of the rows, but could not be checked.
     """
@@ -506,6 +509,7 @@ class _CsvSplitRows:
         self.skipped_check = ""
         self._file_row_counts: dict[Path, int] = {}
         self._held_origins: Array | None = None
+        self.row_origins = RowOrigins(settings)
         self._values = bytearray()
         self._dtype = dtype
         self._row_count = 0
@@ -522,9 +526,8 @@ class _CsvSplitRows:
         line = 0
         grid_lines = [np.zeros(0, np.int64)]
         file.locate_columns(self._settings.series or ())
-        texts = (
-            self._series.select_columns(file, file.names, file.sample_cells) if self._series else ()
-        )
+        index = self._series or TimeSeriesIndex(self._settings, None)
+        texts = index.select_columns(file, file.names, file.sample_cells)
         try:
             for block in file.read_blocks(self._columns, texts, self._min_rows_for_truncation):
                 self._check_values(file, block)
@@ -542,7 +545,10 @@ class _CsvSplitRows:
                 self.high = np.fmax(self.high, np.fmax.reduce(block.rows))
                 if self._series:
                     self._series.add_rows(file.path, *block.texts)
+                if not self._window:
+                    self.row_origins.add_rows(file.path, *block.texts)
         except UnreadableTableError:
+            self.row_origins.forget_file(file.path)
             del self._values[size:]
             self._row_count = rows
             if self._series:
@@ -639,6 +645,7 @@ class _CsvSplitRows:
         missing[:, [place for place in words if place < self._feature_count]] &= needs_words
         is_complete = selection.select_rows(missing, origins, has_window=bool(self._window))
         if not (self._window or settings.series) or not series:
+            self.row_origins.kept = is_complete
             return _reorder_in_place(rows, np.flatnonzero(is_complete)), []
         # A gap in time or a dropped row starts a new segment, so that no window spans it.
         parts = (np.cumsum(after_gap[one] | ~is_complete[one])[is_complete[one]] for one in series)
@@ -647,6 +654,7 @@ class _CsvSplitRows:
         self.order = order
         assert self._series is not None
         self.recordings = self._series.list_recordings(series, after_gap, is_complete)
+        self.row_origins.kept = order
         return _reorder_in_place(rows, order), [*filter(None, lengths)]
 
     def _describe_linear_filling(self) -> str:

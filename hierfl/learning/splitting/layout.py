@@ -1,12 +1,8 @@
-"""Chooses the held-out windows of series, so that no row is on both sides.
-
-All rules here have one property: when rows or recordings are added at the end, or the oldest ones
-are removed, a window can go from the held-out ones to training, but not the other way.
-"""
+"""Arranges windows in their series and recordings, and finds the neighbours of samples."""
 
 from __future__ import annotations
 
-import math
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -34,8 +30,8 @@ _MIN_SHARED_STEPS = 2
 
 
 @dataclass(frozen=True)
-class WindowLayout:
-    """The positions of n sliding windows in their time series, ordered by time in each series.
+class SeriesLayout:
+    """The positions of n windows in their series, ordered by time; a row is a window of one row.
 
     Attributes:
         series: the number of each window's series, ascending, [n].
@@ -56,88 +52,19 @@ class WindowLayout:
         before = np.searchsorted(chosen_places, places - self.reach, side="left")
         return np.asarray(np.searchsorted(chosen_places, places + self.reach, "right") > before)
 
-
-def hold_out_latest(layout: WindowLayout, is_drawn: Mask, share: float) -> Mask:
-    """Return the held-out windows of a forecast: the latest share of each series.
-
-    Args:
-        layout: the windows.
-        is_drawn: whether the lot of a window's recording is to be held out. It decides for series
-            that are too short to have windows on both sides.
-        share: the share to hold out.
-    """
-    held_out = np.zeros(len(is_drawn), bool)
-    for windows in _group_indices(layout.series):
-        count = round(share * len(windows))
-        positions = layout.positions[windows]
-        if count and positions[-count] - positions[0] > layout.reach:
-            held_out[windows[-count:]] = True
-        else:
-            held_out[windows] = is_drawn[windows[0]]
-    return held_out
+    def measure_distances(self, chosen: Mask) -> npt.NDArray[np.float64]:
+        """Return each window's distance to the nearest `chosen` one of its series, or inf, [n]."""
+        indices = np.flatnonzero(chosen)
+        following = np.searchsorted(indices, np.arange(len(chosen)))
+        distances = np.full(len(chosen), np.inf)
+        for offset in (0, 1):
+            nearest = indices.take(following - offset, mode="clip")
+            steps = abs(self.positions[nearest] - self.positions)
+            np.minimum(distances, steps, out=distances, where=self.series[nearest] == self.series)
+        return distances
 
 
-def hold_out_recordings(
-    layout: WindowLayout, is_drawn: Mask, share: float, classes: Integers
-) -> Mask:
-    """Return the held-out windows of labelled recordings: whole ones, and some of each class.
-
-    The first recording of each class is for training, and so is one with most of the windows. A
-    class without a drawn recording gets its last one; if that is for training, the end of it.
-
-    Args:
-        layout: the windows.
-        is_drawn: whether the lot of a window's recording is to be held out.
-        share: the share to hold out.
-        classes: the class of each window, [n].
-    """
-    recordings = layout.recordings
-    class_windows = _group_indices(classes)
-    is_dominant = 2 * np.bincount(recordings)[recordings] > len(recordings)
-    firsts = [recordings[windows[0]] for windows in class_windows]
-    is_needed = is_dominant | np.isin(recordings, firsts)
-    drawn = is_drawn & ~is_needed
-    held_out = drawn.copy()
-    ends = []
-    for windows in class_windows:
-        if is_dominant[windows].any():
-            ends.append(windows[is_dominant[windows]])
-        elif not drawn[windows].any():
-            in_last = recordings == recordings[windows[-1]]
-            if is_needed[windows[-1]]:
-                ends.append(windows[in_last[windows]])
-            else:
-                held_out |= in_last
-    for windows in ends:
-        extended = held_out.copy()
-        extended[windows[_find_start_of_end(windows, share) :]] = True
-        is_trained = ~layout.find_overlapping(extended)
-        if is_trained[classes == classes[windows[0]]].any():
-            held_out = extended
-    is_trained = ~layout.find_overlapping(held_out)
-    for windows in class_windows:
-        if not is_trained[windows].any():  # a short event next to held-out windows must be learnt
-            first_occurrence = np.zeros_like(held_out)
-            first_occurrence[windows[windows - windows[0] == np.arange(len(windows))]] = True
-            held_out &= ~layout.find_overlapping(first_occurrence)
-    return held_out
-
-
-def _find_start_of_end(windows: Integers, share: float) -> int:
-    """Return where the last share of one class's windows in a recording begins.
-
-    If the class occurs several times, this is the beginning of an occurrence, unless less than a
-    third of the windows would be left for training.
-    """
-    start = len(windows) - math.ceil(share * len(windows))
-    occurrences = np.flatnonzero(np.diff(windows) > 1) + 1
-    if not len(occurrences):
-        return start
-    border = int(occurrences[occurrences <= start].max(initial=occurrences[0]))
-    return border if 3 * border >= len(windows) else start
-
-
-def _group_indices(numbers: Integers) -> list[Integers]:
+def group_indices(numbers: Integers) -> list[Integers]:
     """Return the ascending indices of each distinct number."""
     order = np.argsort(numbers, kind="stable")
     return np.split(order, np.flatnonzero(np.diff(numbers[order])) + 1)
@@ -145,7 +72,7 @@ def _group_indices(numbers: Integers) -> list[Integers]:
 
 def locate_table_windows(
     windows: WindowSamples, draw_lots: Callable[[Hashes], npt.NDArray[np.float64]] | None = None
-) -> tuple[Integers, WindowLayout, Hashes]:
+) -> tuple[Integers, SeriesLayout, Hashes]:
     """Arrange the windows of CSV files by time, however the files are named and divided.
 
     Args:
@@ -167,7 +94,7 @@ def locate_table_windows(
     names = [recording.name for recording in used]
     identities = np.where([bool(name) for name in names], hash_texts(names), identities)
 
-    timelines = _join_into_timelines(used, windows.find_series()[firsts])
+    timelines = join_into_timelines(used, windows.find_series()[firsts])
     is_labelled = windows.has_targets and not windows.horizon
     if draw_lots is not None and is_labelled and all(np.isnan(one.start) for one in used):
         lots = draw_lots(identities[np.unique(timelines, return_index=True)[1]])
@@ -179,11 +106,11 @@ def locate_table_windows(
     positions = np.cumsum(np.where(np.diff(inverse, prepend=-1) == 0, steps, reach + 1))
     # Pieces with the same name, such as the visits of a patient, are one recording.
     _, firsts, same = np.unique(identities[inverse], return_index=True, return_inverse=True)
-    layout = WindowLayout(timelines[inverse], firsts[same], positions, reach)
+    layout = SeriesLayout(timelines[inverse], firsts[same], positions, reach)
     return order, layout, identities[inverse]
 
 
-def _join_into_timelines(recordings: Sequence[Recording], series: Integers) -> Integers:
+def join_into_timelines(recordings: Sequence[Recording], series: Integers) -> Integers:
     """Return a number for each recording's series, counted in the order in which they begin.
 
     Series with the same name are one if none of their recordings overlap in time.
@@ -192,18 +119,47 @@ def _join_into_timelines(recordings: Sequence[Recording], series: Integers) -> I
     ends = np.array([recording.end for recording in recordings])
     names = np.unique([recording.name for recording in recordings], return_inverse=True)[1]
     joined = series.copy()
-    for same_name in _group_indices(names):
+    for same_name in group_indices(names):
         by_time = same_name[np.argsort(starts[same_name])]
         if (starts[by_time[1:]] > ends[by_time[:-1]]).all():
             joined[same_name] = series[same_name[0]]
     timelines = np.empty_like(joined)
-    members = _group_indices(joined)
+    members = group_indices(joined)
     for rank, index in enumerate(np.argsort([starts[one].min() for one in members], kind="stable")):
         timelines[members[index]] = rank
     return timelines
 
 
-def detect_sliding_windows(samples: SampleSet) -> WindowLayout | None:
+def rank_series(recordings: Sequence[Recording], timelines: Integers) -> Integers:
+    """Number the series of recordings from the oldest, so that a new one gets the next number.
+
+    Recordings with the same name are one series, and so are unnamed ones of the same timeline.
+    Where times do not decide, the files' names do, with 2 before 10, and then the given order.
+    """
+
+    def get_age(index: int) -> tuple[float, str]:
+        one = recordings[index]
+        name = re.sub(r"\d+", lambda digits: digits[0].zfill(20), one.file.as_posix())
+        return (np.inf if np.isnan(one.start) else one.start), name
+
+    numbers: dict[str | int, int] = {}
+    ranks = np.empty(len(recordings), np.int64)
+    for index in sorted(range(len(recordings)), key=get_age):
+        key = recordings[index].name or int(timelines[index])
+        ranks[index] = numbers.setdefault(key, len(numbers))
+    return ranks
+
+
+def rank_window_series(windows: WindowSamples, order: Integers, layout: SeriesLayout) -> Integers:
+    """Return `rank_series` for each window, [n], given the result of `locate_table_windows`."""
+    numbers, firsts, inverse = np.unique(
+        windows.find_recordings()[order], return_index=True, return_inverse=True
+    )
+    recordings = [windows.recordings[number] for number in numbers]
+    return rank_series(recordings, layout.series[firsts])[inverse]
+
+
+def detect_sliding_windows(samples: SampleSet) -> SeriesLayout | None:
     """Return the layout of samples that repeat the end of their predecessor; None if they do not.
 
     This finds the windows that the user's code or an array has, along the first or the last axis.
@@ -226,7 +182,7 @@ def detect_sliding_windows(samples: SampleSet) -> WindowLayout | None:
     series = np.cumsum(begins) - 1
     # The step after a window counts as a part of it, because it may be the target.
     reach = probe.shape[axis] // stride
-    return WindowLayout(series, np.flatnonzero(begins)[series], np.arange(len(series)), reach)
+    return SeriesLayout(series, np.flatnonzero(begins)[series], np.arange(len(series)), reach)
 
 
 def _find_axis_and_stride(probe: torch.Tensor) -> tuple[int, int] | None:

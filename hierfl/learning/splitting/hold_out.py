@@ -1,0 +1,93 @@
+"""Holds out the drawn groups of samples, and leaves a gap between them and the training samples."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from hierfl.config import Config
+from hierfl.errors import DataError
+from hierfl.learning.data.samples import SampleSet
+from hierfl.learning.data.types import Node
+from hierfl.learning.splitting.groups import SampleGroups
+from hierfl.learning.splitting.layout import Integers, Mask, SeriesLayout, group_indices
+from hierfl.learning.splitting.resemblance import MIN_RESEMBLANCE, NeighbourResemblance
+
+log = logging.getLogger(__name__)
+
+MIN_GAP_SAMPLES = 2
+
+MAX_GAP_RESEMBLANCE = 0.3
+"""A gap is doubled until the samples on its two sides have a lower correlation than this."""
+
+MAX_GAP_SHARE = 0.15
+"""The share of each class's training samples that gaps may cost."""
+
+
+@dataclass(frozen=True)
+class Sides:
+    """The sides of n samples; those in a gap are on neither.
+
+    Attributes:
+        is_trained: bool [n].
+        is_held_out: bool [n].
+        is_optimistic: whether most held-out samples resemble training samples despite the gap.
+    """
+
+    is_trained: Mask
+    is_held_out: Mask
+    is_optimistic: bool = False
+
+
+def hold_out_groups(
+    groups: SampleGroups,
+    layout: SeriesLayout | None = None,
+    classes: Integers | None = None,
+    resemblance: NeighbourResemblance | None = None,
+) -> Sides:
+    """Return the sides of n samples: drawn groups are held out, and their neighbours are left out.
+
+    Args:
+        groups: the group of each sample.
+        layout: the samples' places in their series; None if they are independent.
+        classes: the class of each sample, [n], or None.
+        resemblance: decides the width of the gap; None: it only keeps windows from sharing rows.
+    """
+    is_held_out = groups.is_drawn
+    if layout is None:
+        return Sides(~is_held_out, is_held_out)
+    is_trained = ~layout.find_overlapping(is_held_out)
+    if resemblance is None or not is_trained.any() or not is_held_out.any():
+        return Sides(is_trained, is_held_out)
+
+    # From here on, distances count samples, as those of `resemblance` do.
+    counted = replace(layout, positions=np.arange(len(is_trained)))
+    distances = counted.measure_distances(is_held_out)
+    gap = MIN_GAP_SAMPLES
+    while resemblance.measure(gap) > MAX_GAP_RESEMBLANCE:
+        gap *= 2
+    for members in group_indices(np.zeros_like(layout.series) if classes is None else classes):
+        if len(trained := members[is_trained[members]]):
+            affordable = np.quantile(distances[trained], MAX_GAP_SHARE, method="lower")
+            is_trained[trained] = distances[trained] >= min(gap + 1, affordable)
+    usual = np.median(counted.measure_distances(is_trained)[is_held_out])
+    resembles = np.isfinite(usual) and resemblance.measure(int(usual)) > MIN_RESEMBLANCE
+    return Sides(is_trained, is_held_out, bool(resembles and resemblance.has_targets))
+
+
+def keep_all_for_training(config: Config, node: Node, samples: SampleSet) -> tuple[SampleSet, None]:
+    """Return the sides of a device that has too few samples to hold out some, and warn.
+
+    Raises:
+        DataError: for a shared data set, on which nobody could evaluate.
+    """
+    if not config.data.is_own:
+        raise DataError(
+            f"a share of {config.data.validation:g} of {len(samples)} training samples cannot be "
+            "held out",
+            "Change data.validation, so that neither part is empty.",
+        )
+    log.warning("%s has too few samples to hold out some for evaluation", node.name)
+    return samples, None
