@@ -22,6 +22,9 @@ STUCK_FACTOR = 8
 MAX_CLIMATE_DIFFERENCE = 5.0
 """The degrees by which converted temperatures may miss the range of the others."""
 
+MAX_TEMPERATURE_SPREAD = 70.0
+"""The widest range, in kelvins, that is taken for one of temperatures."""
+
 MAX_NAMED = 3
 """The number of columns or nodes that a warning names; further ones are counted."""
 
@@ -93,9 +96,10 @@ def _describe_temperature_scales(found: ColumnRange, usual: ColumnRange) -> str:
         factor, offset = _TEMPERATURE_SCALES[other]
         celsius = (found.middle - own_offset) / own_factor
         fits = usual.contains(celsius * factor + offset, MAX_CLIMATE_DIFFERENCE * factor)
-        is_as_narrow = found.width / own_factor <= 3 * usual.width / factor
+        spread = found.width / own_factor
+        is_as_narrow = spread <= min(3 * usual.width / factor, MAX_TEMPERATURE_SPREAD)
         # Values near 0 are fractions or kilowatts far more often than a steady frost.
-        is_plausible = -90 < celsius < 200 and min(found.max_level, usual.max_level) > 2.5
+        is_plausible = -90 < celsius < 1500 and min(found.max_level, usual.max_level) > 2.5
         if fits and is_as_narrow and is_plausible:
             return f"like {own} instead of {other}"
     return ""

@@ -109,6 +109,7 @@ class BasePredictor(ABC):
             series = self._index_series(columns, len(rows))
             self.fill_missing_cells(rows, series)
             previous_rows = series.find_previous_rows()
+            self.checker.check_time_steps(series.iter_time_steps())
         return self.score_rows(rows, np.arange(len(rows)), previous_rows)
 
     def _check_unnamed_inputs(self, inputs: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from inspect import signature
 from pathlib import Path
@@ -10,6 +11,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import Dataset, Npz
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.preprocessing import PreparedSamples
+from hierfl.learning.data.profiling import measure_profile
 from hierfl.learning.data.readers.base import (
     ModelInputFiles,
 )
@@ -81,6 +83,8 @@ def _load_cloud_samples(run: SavedModel) -> tuple[SampleSet, bool]:
     else:
         loaded = load_node_data(run.config, CLOUD)
         samples = prepare_evaluation_samples(run.config, loaded, run.facts)
+        if loaded.facts is not None and loaded.test is not None:
+            _warn_of_unusual_samples(run, loaded.facts, loaded.test, "the cloud's data")
     if samples is None:
         raise DataError(
             f"there are no data for the evaluation: {where} has none", "Use --data FILE_OR_FOLDER."
@@ -117,7 +121,8 @@ def _check_samples_match_model(
     run: SavedModel, data: Data, samples: SampleSet, path: Path, targets: TargetKind
 ) -> None:
     """Raise a DataError if the samples' shapes, columns or classes do not fit the model."""
-    new_facts = compute_data_facts(data, samples, targets, run.facts.inputs is not None)
+    found_facts = compute_data_facts(data, samples, targets, run.facts.inputs is not None)
+    new_facts = found_facts
     if targets == "none":
         new_facts = replace(new_facts, target_shape=run.facts.target_shape)
     if not run.facts.columns:
@@ -128,6 +133,18 @@ def _check_samples_match_model(
         raise DataError(
             f"{path}: there is the class {unknown[0]!r}, for which the model has no output"
         )
+    _warn_of_unusual_samples(run, found_facts, samples, str(path))
+
+
+def _warn_of_unusual_samples(
+    run: SavedModel, facts: Facts, samples: SampleSet, source: str
+) -> None:
+    """Compare the time steps and ranges of samples, whose summary is `facts`, with the model's."""
+    if run.facts.profile is None or not (profile := measure_profile(run.config, facts, samples)):
+        return
+    run.checker.check_time_steps((source, step) for step, _ in profile.time_steps)
+    row_count = len(samples) * math.prod((facts.shape or ())[:-1])
+    run.checker.check_ranges(source, profile.ranges, row_count)
 
 
 def is_trained_on_builtin_dataset(run: SavedModel) -> bool:

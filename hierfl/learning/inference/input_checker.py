@@ -39,7 +39,7 @@ IN_MEMORY_SOURCE = "the data"
 MIN_LEVEL_ROWS = 20
 """Fewer rows have no reliable level: they are unusual only if they are far outside the range."""
 
-MIN_ANOMALY_MODEL_FACTOR = 50.0
+MIN_ANOMALY_MODEL_FACTOR = 30.0
 """For a model of anomalies, a smaller factor is what the model is meant to find."""
 
 STANDARD_GRAVITY = 9.81
@@ -63,7 +63,7 @@ class InputChecker:
         facts: the summary of the training data. Without a profile, nothing is checked.
         config: the model's configuration; None: only time steps are checked.
         finds_anomalies: whether unusual values are what the model is for. Only a file that has
-            another unit or swapped columns from its first rows on is reported then.
+            another unit, swapped or constant columns from its first rows on is reported then.
     """
 
     def __init__(
@@ -149,10 +149,10 @@ class InputChecker:
             )
 
     def _describe_mismatch(self, found: ColumnRange, usual: ColumnRange, row_count: int) -> str:
-        if self._finds_anomalies:
-            return _describe_conversion(found, usual) if row_count >= MIN_LEVEL_ROWS else ""
         if is_stuck(found, usual):
             return "constant, as from a stuck sensor"
+        if self._finds_anomalies:
+            return _describe_conversion(found, usual) if row_count >= MIN_LEVEL_ROWS else ""
         if is_far_outside(found, usual):
             return describe_other_unit(found, usual) or "far outside the usual range"
         return describe_other_unit(found, usual) if row_count >= MIN_LEVEL_ROWS else ""

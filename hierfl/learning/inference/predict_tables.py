@@ -180,6 +180,7 @@ class CsvScorer:
                 self._series.add_rows(block.path, *block.texts)
             self._model.fill_missing_cells(rows, self._series)
             previous_rows = self._series.find_previous_rows()
+            self._model.checker.check_time_steps(self._series.iter_time_steps())
             if self._model.window > 1 and self._series.skipped_check not in self._reported_checks:
                 self._reported_checks.add(self._series.skipped_check)
                 log.warning("%s", self._series.skipped_check)
@@ -208,7 +209,7 @@ class CsvScorer:
     ) -> tuple[str, SampleScores]:
         """Return the file of a block that begins at `rows[start]`, and its scores and times."""
         chosen = start + np.arange(len(block.rows))
-        scores = self._model.score_rows(rows, chosen, previous_rows)
+        scores = self._model.score_rows(rows, chosen, previous_rows, str(block.path))
         self._unanswered.add_rows(rows, chosen, previous_rows)
         if self._has_times is None:  # all files get the columns of the first
             self._has_times = any(block.texts[0]) and "time" not in scores

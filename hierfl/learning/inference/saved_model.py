@@ -19,6 +19,7 @@ from hierfl.errors import ConfigError, HierflError, PayloadError
 from hierfl.learning.data.preprocessing import InputStandardizer, StandardizingModel
 from hierfl.learning.inference.base_predictor import SampleScores
 from hierfl.learning.inference.device_scaling import warn_of_missing_scaling
+from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.inference.predictor import TorchPredictor
 from hierfl.learning.inference.target_names import list_prediction_columns, match_columns_to_targets
@@ -113,7 +114,14 @@ class SavedModel:
     @cached_property
     def predictor(self) -> TorchPredictor:
         """The object that preprocesses new samples and applies the model to them."""
-        return TorchPredictor(self.flat().module.eval(), self.task, self.config, self.facts)
+        predictor = TorchPredictor(self.flat().module.eval(), self.task, self.config, self.facts)
+        predictor.checker = self.checker
+        return predictor
+
+    @cached_property
+    def checker(self) -> InputChecker:
+        """The object that warns of data that are unlike the training data."""
+        return InputChecker(self.facts, self.config, isinstance(self.task, Reconstruction))
 
     @property
     def standard(self) -> InputStandardizer | None:

@@ -6,7 +6,7 @@ Files can continue each other, mix the rows of several stations, and have gaps i
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -20,6 +20,7 @@ from hierfl.datastats.name_matching import (
     format_spelling_warning,
     group_similar_names,
 )
+from hierfl.datastats.profile import measure_time_step
 from hierfl.errors import DataError
 from hierfl.learning.tabular.cells import is_word_column
 from hierfl.learning.tabular.columns import Array, CategoryEncoder
@@ -50,6 +51,7 @@ class Recording(NamedTuple):
         start: the earliest time, in seconds since 1970; NaN if the rows have no times.
         end: the latest time, likewise.
         file: the file of the first row.
+        step: the usual seconds between two rows of its series; None: unknown or irregular.
     """
 
     name: str
@@ -57,6 +59,7 @@ class Recording(NamedTuple):
     start: float = np.nan
     end: float = np.nan
     file: Path = Path()
+    step: float | None = None
 
 
 class TimeSeriesIndex:
@@ -127,12 +130,23 @@ class TimeSeriesIndex:
         for one in series:
             group = self._groups[one[0]]
             name = "" if np.isnan(group) else self.series_encoder.names[int(group)]
+            step = measure_time_step(self._times[one])
             for piece in np.split(one, np.flatnonzero(after_gap[one])):
                 if count := int(is_kept[piece].sum()):
                     times = self._times[piece]
                     span = (np.fmin.reduce(times), np.fmax.reduce(times))
-                    recordings.append(Recording(name, count, *span, paths[self._files[piece[0]]]))
+                    file = paths[self._files[piece[0]]]
+                    recordings.append(Recording(name, count, *span, file, step))
         return recordings
+
+    def iter_time_steps(self) -> Iterator[tuple[Path, float]]:
+        """Yield the file and the time step in seconds of each series, after `split_into_series`."""
+        paths = list(self._paths)
+        keys = np.array([np.nan_to_num(self._groups, nan=-1), self._files])
+        order = np.lexsort(keys)
+        for rows in np.split(order, np.flatnonzero(np.diff(keys[:, order]).any(0)) + 1):
+            if step := measure_time_step(self._times[rows]):
+                yield paths[self._files[rows[0]]], step
 
     def find_previous_rows(self) -> Array:
         """Return the index of each row's predecessor in its series, [n]; -1 if it has none."""
