@@ -44,7 +44,9 @@ def init(
     data: Annotated[
         Path | None,
         typer.Option(
-            metavar=f"[{'|'.join(DATA_CHOICES)}]", help="Your own data, or a built-in data set."
+            metavar="FOLDER|NAME",
+            help=f"The folder of your data, or a built-in data set: {', '.join(DATA_CHOICES[1:])}. "
+            "With `own`, data are looked for in the new folder.",
         ),
     ] = None,
     task: Annotated[
