@@ -23,15 +23,13 @@ from hierfl.learning.tabular.table_source import (
     open_generated_text,
     remove_line_breaks,
 )
-from hierfl.limits import MAX_TABLE_CELLS, MAX_WORKBOOK_BYTES, MAX_WORKBOOK_CELLS
+from hierfl.learning.tabular.workbook_size import check_sheet_size, check_unpacked_size
+from hierfl.limits import MAX_TABLE_CELLS
 from hierfl.units import join_names
 
 _CELLS_PER_PIECE = 1 << 16
 
-_SHEET_START_BYTES = 4096
-"""The number of bytes at the start of a sheet's XML in which its last cell is looked for."""
-
-_LAST_CELL_PATTERN = re.compile(rb'dimension ref="\w+:([A-Z]{1,3})(\d{1,9})"')
+_UNITS_PER_SECOND = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
 
 _PANDAS_INDEX_PATTERN = re.compile(r"__index_level_\d+__")
 
@@ -59,6 +57,11 @@ def _import_extra(module: str, extra: str, path: Path) -> Any:
 class ParquetSource(TableSource):
     """The rows of a Parquet file. Structs and lists of a fixed size become several columns.
 
+    Args:
+        path: the file.
+        has_former_rules: whether durations keep the file's unit, as in hierfl 0.3.0; otherwise
+            they become seconds.
+
     Raises:
         DataError: if pyarrow is not installed.
         UnreadableTableError: if the file is damaged, or beyond the limit.
@@ -68,8 +71,9 @@ class ParquetSource(TableSource):
     decimal = "."
     names: tuple[str, ...]
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, has_former_rules: bool = False) -> None:
         self._path = path
+        self._has_former_rules = has_former_rules
         self._arrow = _import_extra("pyarrow", "parquet", path)
         self._compute = import_module("pyarrow.compute")
         with self._open_file() as file:
@@ -140,10 +144,24 @@ class ParquetSource(TableSource):
         if arrow.types.is_timestamp(cells.type):
             with suppress(arrow.ArrowInvalid):  # fractions of seconds stay
                 return cells.cast(arrow.timestamp("s", cells.type.tz))
+        elif arrow.types.is_duration(cells.type):
+            return self._convert_durations(cells)
         elif arrow.types.is_dictionary(cells.type) or "string" in str(cells.type):
             texts = cells.cast(arrow.large_string())
             return self._compute.replace_substring_regex(texts, "[\r\n]", " ")
         return cells
+
+    def _convert_durations(self, cells: Any) -> Any:
+        unit = cells.type.unit
+        if self._has_former_rules:
+            warn_once_per_folder(
+                self._path,
+                f"durations are read in {unit}, the unit of this file, as by hierfl 0.3.0; the "
+                "model fits only if it was trained with the same unit. New models use seconds",
+            )
+            return cells
+        counts = cells.cast(self._arrow.int64()).cast(self._arrow.float64(), safe=False)
+        return self._compute.divide(counts, _UNITS_PER_SECOND[unit])
 
     def _generate_text(self) -> Generator[str]:
         arrow_csv = import_module("pyarrow.csv")
@@ -163,7 +181,8 @@ class WorkbookSource(TableSource):
 
     Args:
         path: the file.
-        sheet: the name of the sheet; None: the first one that has cells.
+        sheet: the name of the sheet; None: the first visible one that has cells.
+        has_former_rules: whether hidden sheets count as visible, as in hierfl 0.3.0.
 
     Raises:
         DataError: if python-calamine is not installed.
@@ -173,13 +192,18 @@ class WorkbookSource(TableSource):
     separator = ","
     decimal = "."
 
-    def __init__(self, path: Path, sheet: str | None) -> None:
+    def __init__(self, path: Path, sheet: str | None, has_former_rules: bool = False) -> None:
         calamine = _import_extra("python_calamine", "excel", path)
         try:
-            _check_workbook_size(path)
+            check_unpacked_size(path)
             with path.open("rb") as stream:
                 workbook = calamine.CalamineWorkbook.from_filelike(stream)
-            cells = _load_sheet(workbook, path, sheet)
+            visible = [
+                one.name
+                for one in workbook.sheets_metadata
+                if has_former_rules or one.visible == calamine.SheetVisibleEnum.Visible
+            ]
+            cells = _load_sheet(workbook, path, sheet, visible)
         except (calamine.CalamineError, zipfile.BadZipFile, zlib.error, EOFError) as error:
             raise UnreadableTableError(f"{path}: the workbook is damaged ({error})") from None
         # The library can only load a whole sheet, so the text is kept, which is smaller.
@@ -194,50 +218,30 @@ class WorkbookSource(TableSource):
         return f"row {line}"
 
 
-def _check_workbook_size(path: Path) -> None:
-    """Refuse a workbook beyond the limits, before the library allocates memory for its cells."""
-    with zipfile.ZipFile(path) as archive:
-        size = sum(member.file_size for member in archive.infolist())
-        if size > MAX_WORKBOOK_BYTES:
-            raise UnreadableTableError(
-                f"{path}: it unpacks to {size:,} bytes, and the limit is {MAX_WORKBOOK_BYTES:,}",
-                "Save the sheet as CSV.",
-            )
-        for name in archive.namelist():
-            if not name.startswith("xl/worksheets/"):
-                continue
-            with archive.open(name) as stream:
-                last_cell = _LAST_CELL_PATTERN.search(stream.read(_SHEET_START_BYTES))
-            if last_cell is None:
-                continue
-            columns = 0
-            for letter in last_cell[1]:
-                columns = 26 * columns + letter - ord("A") + 1
-            if columns * int(last_cell[2]) > MAX_WORKBOOK_CELLS:
-                raise UnreadableTableError(
-                    f"{path}: a sheet reaches to cell {(last_cell[1] + last_cell[2]).decode()}, "
-                    f"and the limit is {MAX_WORKBOOK_CELLS:,} cells",
-                    "Delete the rows and columns beyond the table, or save the sheet as CSV.",
-                )
-
-
-def _load_sheet(workbook: Any, path: Path, name: str | None) -> Any:
-    """Return the sheet with a name, or else the first one that has cells."""
+def _load_sheet(workbook: Any, path: Path, name: str | None, visible: list[str]) -> Any:
+    """Return the sheet with a name, or else the first of the `visible` ones that has cells."""
     names = workbook.sheet_names
     if name is not None and name not in names:
         raise UnreadableTableError(
             f"{path}: there is no sheet {name!r}", f"It has {join_names(names)}."
         )
-    sheets = map(workbook.get_sheet_by_name, names if name is None else [name])
-    sheet = next((sheet for sheet in sheets if sheet.height), None)
-    if sheet is None:
-        raise UnreadableTableError(f"{path}: the file is empty")
-    if name is None and len(names) > 1:
-        others = join_names([other for other in names if other != sheet.name])
-        warn_once_per_folder(
-            path, f"the sheet {sheet.name} is read, and not {others}; see {CSV_KEY}.sheet"
+    for candidate in visible if name is None else [name]:
+        check_sheet_size(path, candidate)
+        sheet = workbook.get_sheet_by_name(candidate)
+        if not sheet.height:
+            continue
+        if name is None and len(names) > 1:
+            others = join_names([other for other in names if other != candidate])
+            warn_once_per_folder(
+                path, f"the sheet {candidate} is read, and not {others}; see {CSV_KEY}.sheet"
+            )
+        return sheet
+    if name is None and (hidden := [other for other in names if other not in visible]):
+        raise UnreadableTableError(
+            f"{path}: its visible sheets are empty",
+            f"To read a hidden one, name it in {CSV_KEY}.sheet: {join_names(hidden)}.",
         )
-    return sheet
+    raise UnreadableTableError(f"{path}: the file is empty")
 
 
 def _format_workbook_cell(value: object) -> str:

@@ -46,7 +46,7 @@ from hierfl.limits import report_memory_error
 TABLE_SUFFIXES = (".csv", ".tsv", *JSON_LINES_SUFFIXES, ".parquet", ".xlsx")
 """The suffixes of files that are tables."""
 
-TEXT_SUFFIXES = (".txt", ".log", ".dat", ".json")
+TEXT_SUFFIXES = (".txt", ".log", ".dat", ".data", ".json")
 """The suffixes of files that can be tables, or other text."""
 
 
@@ -71,9 +71,9 @@ def _open_source(path: Path, settings: Csv) -> TableSource:
     """Return the source of a file's lines; the file's first bytes decide which."""
     start = _read_signature(path)
     if is_parquet(start):
-        return ParquetSource(path)
+        return ParquetSource(path, settings.has_former_rules)
     if is_workbook(path, start):
-        return WorkbookSource(path, settings.sheet)
+        return WorkbookSource(path, settings.sheet, settings.has_former_rules)
     text = TextSource(path, settings)
     if start.startswith(GZIP_SIGNATURE):
         text.check_archive()
