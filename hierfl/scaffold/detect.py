@@ -22,6 +22,7 @@ from hierfl.learning.data.readers.file_classes import list_classes
 from hierfl.learning.data.readers.files import filter_visible_paths, walk_files
 from hierfl.learning.data.readers.images import SPLIT_FOLDER_NAMES
 from hierfl.learning.data.readers.registry import BUILT_IN_READERS, load_reader_class
+from hierfl.learning.data.readers.table_proposal import has_table_text
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.units import format_count
 
@@ -148,6 +149,7 @@ def _find_dominant_format(root: Path, pattern: str, choices: DataChoices) -> tup
 
     Bytes decide because notes or an index in another format may lie beside the data. A file
     belongs to the first reader that recognizes it; readers that serve the chosen task come first.
+    If no file is recognized, tables can have any suffix.
     """
     readers = {
         name: reader_class
@@ -167,6 +169,10 @@ def _find_dominant_format(root: Path, pattern: str, choices: DataChoices) -> tup
             continue
         if name := next((name for name in names if readers[name].recognize_file(path)), ""):
             files_by_format.setdefault(name, []).append(path)
+    if len(files_by_format) == 1 and "csv" in readers and not pattern:
+        is_chosen = choices.format is not None
+        tables = [path for path in paths if path.is_file() and has_table_text(path, is_chosen)]
+        files_by_format["csv"] = tables
 
     def count_bytes(name: str) -> int:
         # One byte more per file, so that empty files still win against no files.

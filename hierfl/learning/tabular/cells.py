@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hierfl.datastats.name_matching import is_missing_value, normalize_nfc
-from hierfl.learning.tabular.time_cells import is_date_or_time
+from hierfl.learning.tabular.time_cells import MAX_VALUE_CHARS, is_date_or_time
 
 OTHER_DECIMAL_SIGN = {".": ",", ",": "."}
 """Each decimal sign -> the other sign, which then groups thousands."""
@@ -113,6 +113,8 @@ def parse_number(cell: str, decimal: str = ".") -> float | None:
     >>> parse_number("1.234,5", ","), parse_number("(3.5)"), parse_number("3.5-")
     (1234.5, -3.5, -3.5)
     """
+    if len(cell) > MAX_VALUE_CHARS:
+        return None
     if not cell.isascii() and any(category(sign) == "No" for sign in cell):
         return None  # a footnote, or a power: 21.5¹ is no 21.51
     text = normalize("NFKC", cell).strip().replace("\u2212", "-")
@@ -157,7 +159,7 @@ def is_number_or_time(cell: str) -> bool:
     [False, False, False, False, False, False, False, False]
     """
     text = cell.strip()
-    if _SIGNED_CODE_PATTERN.fullmatch(text):
+    if len(text) > MAX_VALUE_CHARS or _SIGNED_CODE_PATTERN.fullmatch(text):
         return False
     if amount := _NUMBER_WITH_UNIT_PATTERN.fullmatch(text):
         text = amount[amount.lastgroup or 0].strip(" .,-")

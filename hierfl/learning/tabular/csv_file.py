@@ -512,7 +512,12 @@ class CsvFile:
             raise UnreadableTableError(
                 f"{self}: a quote after line {first} is not closed"
             ) from None
-        return [record for record in records if record.cells not in self._header_records]
+        records = [record for record in records if record.cells not in self._header_records]
+        if self.dialect.separator == " ":
+            for record in records:
+                if record.cells[len(self.names) :] == [""]:  # spaces at the end of the line
+                    record.cells.pop()
+        return records
 
     def _parse_full_records(self, lines: Sequence[str], first: int) -> list[CsvRecord]:
         """Return only the records that look like complete rows, for detecting types and signs."""

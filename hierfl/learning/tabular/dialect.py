@@ -24,6 +24,7 @@ from hierfl.learning.tabular.cells import (
     parse_number_any_decimal,
 )
 from hierfl.learning.tabular.time_cells import is_date_or_time
+from hierfl.limits import MAX_LINE_CHARS
 from hierfl.units import format_count
 
 SEPARATOR_NAMES = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "'|'", " ": "spaces"}
@@ -100,6 +101,8 @@ class CsvDialect:
 def parse_records(lines: Iterable[str], separator: str, first: int = 1) -> Iterator[CsvRecord]:
     """Yield the records of CSV lines, numbered from `first`; skip empty lines and `---` rules."""
     plain = ("" if "--" in line and not line.strip('-+|:=,;\t" \n') else line for line in lines)
+    # Python's limit, 131,072 characters in a cell, can be set only for the whole process.
+    csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_CHARS))
     reader = csv.reader(plain, delimiter=separator, skipinitialspace=True)
     line = first
     for row in reader:
@@ -170,8 +173,9 @@ def detect_dialect(
         return _SeparatorCandidate(["", *lines[1:]], sep[1], wanted, names).build_dialect()
     text = "".join(lines)
     separators = [*dict.fromkeys((default_separator, *SEPARATOR_NAMES))]
+    trimmed = "".join(map(str.rstrip, lines))  # spaces and tabs at the ends separate nothing
     candidates = [
-        _SeparatorCandidate(lines, sign, wanted, names) for sign in separators if sign in text
+        _SeparatorCandidate(lines, sign, wanted, names) for sign in separators if sign in trimmed
     ]
     best = max(candidates, key=_SeparatorCandidate.rate_fit, default=None)
     if best is None or not best.rate_fit():  # a single column
@@ -195,6 +199,7 @@ class _SeparatorCandidate:
         comments: whether each record is a comment.
         data_cell_counts: for each record, how many cells have a number or a time.
         width: the usual number of cells in a row.
+        filled_width: `width` without the last cells that are empty in all rows.
         is_single_column: whether the rows have values only in their first cell.
         numeric_columns: the positions of the columns with numbers or times.
         header_index: the index of the record with the column names.
@@ -211,6 +216,8 @@ class _SeparatorCandidate:
         uncommented = (_COMMENT_PREFIX_PATTERN.sub("", line) for line in lines)
         self.records = list(parse_records(uncommented, separator))
         self.rows = [record.cells for record in self.records]
+        if separator == " ":
+            self._drop_trailing_spaces()
         self.comments = [
             bool(_COMMENT_PREFIX_PATTERN.match(lines[record.line - 1])) for record in self.records
         ]
@@ -218,7 +225,8 @@ class _SeparatorCandidate:
         self.width = self._find_usual_width()
         self._split_comment_header()
         body = [row for row in self.rows if len(row) == self.width]
-        self.is_single_column = max(map(count_filled_cells, body), default=1) == 1
+        self.filled_width = max(map(count_filled_cells, body), default=1)
+        self.is_single_column = self.filled_width == 1
         last_rows = body[len(body) // 2 :][-20:]  # far from titles, header and units
         self.numeric_columns = {
             column
@@ -226,6 +234,16 @@ class _SeparatorCandidate:
             if sum(map(is_data_cell, cells)) >= max(1, sum(map(_is_text_cell, cells)))
         }
         self.header_index = self._find_header() if self.rows else 0
+
+    def _drop_trailing_spaces(self) -> None:
+        """Remove the empty cell that spaces at a line's end make, unless its column has values."""
+        widths = {len(self.given_names), *map(count_filled_cells, self.rows)}
+        for row in self.rows:
+            if not row[-1] and len(row) not in widths:
+                row.pop()
+
+    def _fits_given_names(self) -> bool:
+        return self.filled_width <= len(self.given_names) <= self.width
 
     def _find_usual_width(self) -> int:
         """Return the usual number of cells in a row; records count by their number of values."""
@@ -268,7 +286,7 @@ class _SeparatorCandidate:
                 return ()
         elif header_is_data and self.width == 2 and head > 0 and len(self.rows[head - 1]) == 1:
             return ()  # a single column whose cells contain the separator: 21,5 or Bus 100
-        fits_given_names = header_is_data and self.width == len(self.given_names)
+        fits_given_names = header_is_data and self._fits_given_names()
         names_cover_rows = len(names) >= self.width or self._have_row_names(rows, len(names))
         header_is_text = (
             self._count_texts_in_numeric_columns(head) > 0 and self.data_cell_counts[head] == 0
@@ -289,10 +307,10 @@ class _SeparatorCandidate:
         has_texts = self._count_texts_in_numeric_columns(head) > 0
         has_known_names = self._has_column_names(head, self.wanted_columns or given)
         if not has_known_names and (data_cells or not has_texts):
-            if len(given) == self.width:
+            if self._fits_given_names():
                 header_lines = self.records[head].line - 1
                 return CsvDialect(self.separator, tuple(given), header_lines, self.width)
-            if self._is_data_row(head) or (self.wanted_columns and data_cells == self.width):
+            if self._is_data_row(head) or (self.wanted_columns and data_cells >= self.filled_width):
                 return CsvDialect(self.separator, (), 0, self.width)
         below_header = range(head + 1, min(head + 5, len(rows)))
         first_row = next((i for i in below_header if not self._has_units(i)), head + 1)

@@ -8,6 +8,9 @@ from functools import lru_cache
 import numpy as np
 import numpy.typing as npt
 
+MAX_VALUE_CHARS = 1000
+"""A longer cell is a text; searching it for a number or a date would take long."""
+
 _TIME_OF_DAY_PATTERN = re.compile(
     r"(\d{1,2}):(\d\d)(?::(\d\d(?:[.,]\d+)?))?(?: ?([ap])\.?m\.?)?", re.IGNORECASE
 )
@@ -77,7 +80,7 @@ def is_date_or_time(cell: str) -> bool:
     >>> [is_date_or_time(cell) for cell in cells]
     [True, True, True, False, False]
     """
-    return bool(
+    return len(cell) <= MAX_VALUE_CHARS and bool(
         DATETIME_PATTERN.match(cell)
         or is_time_of_day(cell)
         or _WRITTEN_DATE_PATTERN.fullmatch(cell)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 from collections import Counter
@@ -69,27 +70,44 @@ def is_table_file(file: Path) -> bool:
     suffix = get_format_suffix(file)
     if suffix not in TEXT_SUFFIXES:
         return suffix in TABLE_SUFFIXES
+    return has_table_text(file, allows_words=suffix == ".data")
+
+
+def has_table_text(file: Path, allows_words: bool) -> bool:
+    """Return whether a file has JSON Lines, or mostly equally wide rows of numbers.
+
+    Args:
+        file: the file, with any suffix.
+        allows_words: whether rows of words count, too, if their separator is no space.
+    """
     try:
         start = TextSource(file, Csv()).read_start(PROBE_BYTES)
     except OSError:
         return False
     if is_json_lines(file, start, Csv()):
         return True
-    lines = start.decode(choose_encoding(Csv(), start)[0], "replace").splitlines()
-    rows = [re.findall(r'[^\s,;|"]+', line) for line in lines]
-    rows = [row for row in rows if row]
-    widths = [len(row) for row in rows if 2 * sum(map(is_data_cell, row)) >= len(row)]
-    usual_rows = max(Counter(widths).values(), default=0)
-    return suffix != ".json" and 2 * usual_rows > len(rows)
+    text = start.decode(choose_encoding(Csv(), start)[0], "replace")
+    if get_format_suffix(file) == ".json" or len(re.findall("[\1-\7]", text)) > len(text) / 100:
+        return False
+    rows = [row for line in text.splitlines() if (row := re.findall(r'[^\s,;|"]+', line))]
+    widths = [[len(row) for row in rows if 2 * sum(map(is_data_cell, row)) >= len(row)]]
+    for separator in ",;\t|" if allows_words else "":
+        widths.append([line.count(separator) for line in text.splitlines() if separator in line])
+    return any(2 * max(Counter(one).values(), default=0) > len(rows) for one in widths)
 
 
 def select_table_files(files: Sequence[Path]) -> list[Path]:
     """Return the files with the suffix that has the most bytes, since one pattern must match."""
     sizes = Counter[str]()
     for file in files:
-        sizes[get_format_suffix(file)] += file.stat().st_size
+        sizes[_make_suffix_pattern(file)] += file.stat().st_size
     suffix = sizes.most_common(1)[0][0]
-    return [file for file in files if get_format_suffix(file) == suffix]
+    return [file for file in files if _make_suffix_pattern(file) == suffix]
+
+
+def _make_suffix_pattern(file: Path) -> str:
+    """Return the glob pattern of a file's suffix; `LOG.001` and `LOG.002` have the same."""
+    return re.sub(r"\d", "[0-9]", glob.escape(get_format_suffix(file)))
 
 
 def propose_table_settings(found: FoundFiles) -> ReaderProposal:
@@ -109,7 +127,9 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
     has_target_column = any(
         table.index.place(found.target) != ABSENT_COLUMN for table in tables if found.target
     )
-    if not has_target_column and (long := propose_long_table(tables)):
+    long = propose_long_table(tables)
+    # A sensor can have the name of the column of times, which is never a target.
+    if long and (not has_target_column or str(found.target).lower() == str(long["time"]).lower()):
         settings["long"] = long
         notes.append(
             "The files have a row for each reading. `long` makes a column of each sensor, and a "
@@ -164,7 +184,7 @@ def _propose_file_settings(
     found: FoundFiles, files: Sequence[Path]
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the options that select and open the files, and notes about them."""
-    suffix = get_format_suffix(found.files[0])
+    suffix = _make_suffix_pattern(found.files[0])
     settings: dict[str, Any] = found.make_patterns(found.has_subfolders, suffix)
     notes = []
     if any(get_original_path(path) != path for path in found.files):
