@@ -38,7 +38,7 @@ MAX_WORKBOOK_BYTES = 1_000_000_000
 """The maximum size of an Excel workbook when unpacked."""
 
 MAX_WORKBOOK_CELLS = 25_000_000
-"""The maximum number of cells from A1 to the last one, in each sheet of a workbook."""
+"""The maximum number of cells from A1 to the last value, in the sheet that is read."""
 
 MAX_PIXELS = 120_000_000
 """The maximum number of pixels of an image file."""
