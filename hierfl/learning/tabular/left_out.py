@@ -63,7 +63,7 @@ class LeftOutRows:
         """Yield a note with the counts, unless nothing is left out.
 
         Args:
-            sample_rows: the index of the row that has each sample's target.
+            sample_rows: the index of the row that has each sample's target, or bool [n].
             kind: "test " for the rows of test files.
         """
         totals = self._count_classes(slice(None))
@@ -98,7 +98,9 @@ class LeftOutRows:
             rows = self._row_reasons == number
             counts = self._count_classes(rows)
             by_share = sorted((-count / totals[name], name) for name, count in counts.items())
-            classes = [f"{name}: {counts[name]:,} of {totals[name]:,}" for _, name in by_share]
+            classes = [
+                f"class {name}: {counts[name]:,} of {totals[name]:,}" for _, name in by_share
+            ]
             text = f"{rows.sum():,} {reason}"
             if classes:
                 text += f" ({join_names(classes)})"

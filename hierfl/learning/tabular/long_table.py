@@ -369,6 +369,12 @@ class WideTableSource(TableSource):
                 origins[:, place] = classify_held_cells(steps, readings.values, rows - rows[0])
         return origins
 
+    def list_skipped_values(self, position: int) -> list[str]:
+        """Return the values of a column's sensor that a later reading replaces in every row."""
+        readings = self._columns[position - 1]
+        is_last_of_row = np.diff(readings.times // self._step, append=self._rows.stop) > 0
+        return sorted({*readings.values.tolist()} - {*readings.values[is_last_of_row].tolist()})
+
     def count_outage_rows(self) -> int:
         """Return the number of rows in an outage of all sensors."""
         return int(find_total_outages(self.classify_cells(range(len(self.names)))).sum())

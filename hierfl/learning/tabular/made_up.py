@@ -21,6 +21,9 @@ OUTAGE_FACTOR = 5
 MAX_STATES = 10
 """The largest number of different values of a switch or a setpoint."""
 
+MAX_STATE_SHARE = 0.1
+"""The largest share of a table's rows that have a setpoint which is only logged when it changes."""
+
 MIN_RETURNS_PER_REPEAT = 10
 """Noise repeats its last value as often as the one before; a log of changes only the latter."""
 
@@ -46,11 +49,14 @@ def classify_held_cells(steps: Array, values: Array, rows: Array) -> Array:
         values: the texts of the readings, [m].
         rows: the times of the rows in steps, ascending, int64 [n].
     """
-    repeats = values[1:] == values[:-1]
+    is_distinct = np.diff(steps, append=np.inf) > 0  # exports that overlap have readings twice
+    steps = steps[is_distinct]
+    values = values[is_distinct]
     is_last_of_row = np.diff(np.floor(steps), append=np.inf) > 0
-    if is_last_of_row.sum() < MIN_READINGS or _is_switch_or_setpoint(steps, values, repeats):
+    if is_last_of_row.sum() < MIN_READINGS or _is_switch_or_setpoint(steps, values):
         return np.full(len(rows), CellOrigin.STATE, np.uint8)
     read_rows = np.floor(steps[is_last_of_row])
+    repeats = values[1:] == values[:-1]
     returns = (values[2:] == values[:-2]).sum()
     logs_changes = returns >= MIN_RETURNS_PER_REPEAT * (repeats.sum() + 1)
     is_polled = _is_periodic(steps) and not logs_changes
@@ -62,18 +68,22 @@ def classify_held_cells(steps: Array, values: Array, rows: Array) -> Array:
     return _spread_over_rows(pauses, read_rows, rows)
 
 
-def classify_filled_cells(is_missing: Array, series: Sequence[Array]) -> Array:
+def classify_filled_cells(rows: Array, series: Sequence[Array]) -> Array:
     """Return the `CellOrigin` that cells have once the missing ones are filled in, uint8 [n, f].
 
     Args:
-        is_missing: bool [n, f].
+        rows: the table, with NaN for missing values, [n, f].
         series: the row indices of each series.
     """
+    is_missing = np.isnan(rows)
     origins = is_missing * np.uint8(CellOrigin.FILLED)
     for place in np.flatnonzero(is_missing.any(0)):
         for one in series:
             read_rows = np.flatnonzero(~is_missing[one, place])
-            if len(read_rows) >= MIN_READINGS:
+            is_sparse = len(read_rows) < MAX_STATE_SHARE * len(one)
+            if is_sparse and _is_switch_or_setpoint(read_rows, rows[one[read_rows], place]):
+                origins[one, place] = CellOrigin.STATE
+            elif len(read_rows) >= MIN_READINGS:
                 is_long = _find_long_pauses(read_rows, len(one))
                 pauses = np.where(is_long, CellOrigin.OUTAGE, CellOrigin.FILLED)
                 origins[one, place] = _spread_over_rows(pauses, read_rows, np.arange(len(one)))
@@ -86,15 +96,16 @@ def find_total_outages(origins: Array) -> Array:
     return np.asarray(is_out.any(1) & (is_out | (origins == CellOrigin.STATE)).all(1))
 
 
-def _is_switch_or_setpoint(steps: Array, values: Array, repeats: Array) -> bool:
+def _is_switch_or_setpoint(steps: Array, values: Array) -> bool:
     """Return whether a sensor is constant, or has few values that no timer makes it repeat."""
-    is_polled = repeats.mean() > 0.1 and _is_periodic(steps)
+    repeats = values[1:] == values[:-1]
+    is_polled = 10 * repeats.sum() > len(repeats) and _is_periodic(steps)
     return bool(repeats.all()) or (not is_polled and len(np.unique(values)) <= MAX_STATES)
 
 
 def _is_periodic(times: Array) -> bool:
     """Return whether half of the pauses between times are within a quarter of their median."""
-    pauses = np.diff(np.unique(times))
+    pauses = np.diff(times)
     usual = np.median(pauses)
     return bool((abs(pauses - usual) <= usual / 4).mean() >= 0.5)
 

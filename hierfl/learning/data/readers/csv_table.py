@@ -242,10 +242,7 @@ def read_csv(
         ]
 
     splits = read_splits(np.float32)
-    warning = report_unreadable_files(unreadable, sum(map(len, paths)), max_damaged_share)
-    remarks = [warning] if warning else []
-    if skipped_lines := sum(file.source.skipped_lines for file in all_files):
-        remarks.append(f"{format_count(skipped_lines, 'line')} of its files cannot be read")
+    remarks = _report_damage(all_files, unreadable, sum(map(len, paths)), max_damaged_share)
     needs_float64 = _check_precision(source, splits, columns, feature_count)
     if needs_float64 and any(split.rows.dtype != np.float64 for split in splits):
         splits.clear()  # frees the float32 rows before the files are read again
@@ -297,6 +294,17 @@ def read_csv(
         remarks=remarks or (),
         notes=(*notes, *report_skipped_checks(root, [split.skipped_check for split in splits])),
     )
+
+
+def _report_damage(
+    files: Sequence[CsvFile], unreadable: Mapping[str, str], total: int, max_share: float
+) -> list[str]:
+    """Return remarks about unreadable files, and lines of others; see `report_unreadable_files`."""
+    warning = report_unreadable_files(unreadable, total, max_share)
+    remarks = [warning] if warning else []
+    if skipped_lines := sum(file.source.skipped_lines for file in files):
+        remarks.append(f"{format_count(skipped_lines, 'line')} of its files cannot be read")
+    return remarks
 
 
 def _check_precision(
@@ -508,6 +516,7 @@ class _CsvSplitRows:
         self.order: Array = np.zeros(0, np.int64)
         self.skipped_check = ""
         self._file_row_counts: dict[Path, int] = {}
+        self._skipped_classes: list[str] = []
         self._held_origins: Array | None = None
         self.row_origins = RowOrigins(settings)
         self._values = bytearray()
@@ -556,7 +565,11 @@ class _CsvSplitRows:
             raise
         self._file_row_counts[file.path] = self._row_count - rows
         if isinstance(file.source, WideTableSource):  # the split's only table
-            origins = file.source.classify_cells(file.locate_columns(self._columns.names))
+            positions = file.locate_columns(self._columns.names)
+            if self._feature_count in self._columns.encoders:  # the target has classes
+                values_between_rows = file.source.list_skipped_values(positions[-1])
+                self._skipped_classes = [*filter(None, map(parse_class_label, values_between_rows))]
+            origins = file.source.classify_cells(positions)
             self._held_origins = origins[np.concatenate(grid_lines) - 1]
         warn_once_per_folder(file.path, str(file.dialect))
         values = np.frombuffer(self._values, self._dtype, offset=size)
@@ -610,7 +623,7 @@ class _CsvSplitRows:
         held = self._held_origins
         if not self._fills_missing:
             return held
-        filled = classify_filled_cells(np.isnan(self.rows), series)
+        filled = classify_filled_cells(self.rows, series)
         if held is None:
             return filled
         is_known = (held == CellOrigin.OUTAGE) | (filled == CellOrigin.MEASURED)
@@ -643,6 +656,7 @@ class _CsvSplitRows:
         missing = np.isnan(rows)
         needs_words = settings.missing == "drop" and settings.missing_words != "keep"
         missing[:, [place for place in words if place < self._feature_count]] &= needs_words
+        selection.add_skipped_classes(self._skipped_classes)
         is_complete = selection.select_rows(missing, origins, has_window=bool(self._window))
         if not (self._window or settings.series) or not series:
             self.row_origins.kept = is_complete

@@ -11,12 +11,12 @@ import numpy as np
 import torch
 
 from hierfl.config.data_section import Csv
-from hierfl.datastats.data_notes import DataNote
+from hierfl.datastats.data_notes import LOST_CLASS_PREFIX, DataNote
 from hierfl.learning.data.readers.file_classes import parse_file_class
 from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.tabular.columns import Array
 from hierfl.learning.tabular.csv_file import CSV_KEY, warn_once_per_folder
-from hierfl.learning.tabular.left_out import MAX_QUIET_SHARE, LeftOutRows
+from hierfl.learning.tabular.left_out import LeftOutRows
 from hierfl.learning.tabular.made_up import MIN_READINGS, CellOrigin, find_total_outages
 from hierfl.quoting import escape_unprintable
 from hierfl.units import join_names
@@ -25,8 +25,6 @@ log = logging.getLogger(__name__)
 
 MAX_FILLED_SHARE_DIFFERENCE = 0.25
 """By how much two classes may differ in a column's share of made-up values before a warning."""
-
-_REPEATED_TARGET = "whose target only repeats an earlier reading"
 
 
 def make_file_class_counter(row_counts: Mapping[Path, int], class_from: str) -> LeftOutRows:
@@ -71,8 +69,9 @@ class RowSelection:
         self._scored = self._features if scores_inputs else slice(feature_count, None)
         self._scores_inputs = scores_inputs
         self._left_out = left_out
-        self._has_repeated_target = np.zeros(len(left_out.classes), bool)
+        self._has_filled_target = np.zeros(len(left_out.classes), bool)
         self._sample_rows: Array | None = None
+        self._scores_made_up_rows = False
         self._warnings: list[str] = []
 
     def select_rows(self, missing: Array, origins: Array | None, has_window: bool) -> Array:
@@ -93,26 +92,15 @@ class RowSelection:
         scored = origins[:, self._scored]
         is_out = scored == CellOrigin.OUTAGE
         is_total = find_total_outages(origins[:, self._features])
-        self._skip_rows(is_total, "with no reading of any input (an outage)")
+        self._skip_outage(is_total, "any input")
         names = self._names[self._scored][is_out[~is_total].any(0)].tolist()
-        self._skip_rows(is_out.any(1), f"with no reading of {join_names(names, 3)} (an outage)")
-        is_filled = scored == CellOrigin.FILLED
+        self._skip_outage(is_out.any(1), join_names(names, 3))
+        self._has_filled_target = np.asarray((scored == CellOrigin.FILLED).any(1))
         if not self._scores_inputs:
-            self._has_repeated_target = is_filled.any(1)
-            if not has_window:
-                self._skip_rows(self._has_repeated_target, _REPEATED_TARGET, always_warns=False)
             self._check_classes(origins[:, self._features])
-            return self._left_out.is_kept
-        # Sensors seldom report at the same time, so demanding all would leave hardly a sample.
         if not has_window:
-            has_no_reading = is_filled.any(1) & (scored != CellOrigin.MEASURED).all(1)
-            self._skip_rows(has_no_reading, "with no reading", always_warns=False)
-        is_filled = is_filled[self._left_out.is_kept]
-        if is_filled.sum() > MAX_QUIET_SHARE * is_filled.size:
-            self._warnings.append(
-                f"{is_filled.mean():.0%} of the values to reconstruct are filled in, most of them "
-                f"in column {self._names[is_filled.sum(0).argmax()]}, and count in the metrics"
-            )
+            kept = np.flatnonzero(self._left_out.is_kept)
+            self._skip_filled_samples(kept, self._has_filled_target[kept])
         return self._left_out.is_kept
 
     def select_windows(
@@ -132,14 +120,27 @@ class RowSelection:
             f"in events or stretches between gaps of at most {parts[is_short].max(initial=0)} rows",
             "only a shorter data.window",
         )
-        self._sample_rows = order[windows.ends.numpy() + windows.horizon - 1]
-        if windows.horizon:  # otherwise the class is that of all rows, not of a single reading
-            is_repeated = self._has_repeated_target[self._sample_rows]
-            if self._may_skip(is_repeated, _REPEATED_TARGET):
-                self._left_out.add(self._sample_rows[is_repeated], _REPEATED_TARGET)
-                self._sample_rows = self._sample_rows[~is_repeated]
-                return windows.take_subset(torch.from_numpy(np.flatnonzero(~is_repeated)))
-        return windows
+        ends = windows.ends.numpy()
+        self._sample_rows = order[ends + windows.horizon - 1]
+        if self._scores_inputs:
+            filled_before = np.append(0, np.cumsum(self._has_filled_target[order]))
+            is_filled = filled_before[ends] > filled_before[ends - windows.length]
+        elif windows.horizon:
+            is_filled = self._has_filled_target[self._sample_rows]
+        else:  # the class is that of all rows, not of a single reading
+            return windows
+        if not self._skip_filled_samples(self._sample_rows, is_filled):
+            return windows
+        self._sample_rows = self._sample_rows[~is_filled]
+        return windows.take_subset(torch.from_numpy(np.flatnonzero(~is_filled)))
+
+    def add_skipped_classes(self, names: Sequence[str]) -> None:
+        """Note the classes that a long table's readings have, but no row of its grid."""
+        if names:
+            self._warnings.append(
+                f"{LOST_CLASS_PREFIX} {join_names(names)}, whose events begin and end within a "
+                f"row: choose a shorter {CSV_KEY}.long.step"
+            )
 
     def report(self, source: Path, is_test: bool) -> list[DataNote]:
         """Log and return what was left out of the files `source`, and what limits the metrics."""
@@ -153,21 +154,34 @@ class RowSelection:
                 log.info("%s", escape_unprintable(f"{source}: {note.details}"))
         return notes
 
-    def _skip_rows(self, rows: Array, reason: str, always_warns: bool = True) -> None:
+    def _skip_outage(self, rows: Array, sensors: str) -> None:
+        reason = f"with no reading of {sensors} (an outage)"
         if self._may_skip(rows[self._left_out.is_kept], reason):
-            self._left_out.add(rows, reason, always_warns=always_warns)
+            self._left_out.add(rows, reason, always_warns=True)
 
-    def _may_skip(self, is_made_up: Array, reason: str) -> bool:
+    def _skip_filled_samples(self, rows: Array, is_filled: Array) -> bool:
+        """Leave out the samples of `rows[is_filled]` if that is possible; return whether it is."""
+        reason = "whose target only repeats an earlier reading"
+        max_share = 1.0
+        if self._scores_inputs:
+            reason = "whose sample has a filled-in value to reconstruct"
+            max_share = 0.5  # sensors that report at different times would leave hardly any
+        if skips := self._may_skip(is_filled, reason, max_share):
+            self._left_out.add(rows[is_filled], reason)
+        return skips
+
+    def _may_skip(self, is_made_up: Array, reason: str, max_share: float = 1.0) -> bool:
         """Return whether there are made-up samples to leave out; warn if they have to stay."""
         if not is_made_up.any():
             return False
         if self._settings.scores_made_up_rows:
             remedy = f"set {CSV_KEY}.made_up: skipped"
-        elif is_made_up.all():
-            remedy = "there are no other samples"
+        elif is_made_up.mean() >= max_share:
+            remedy = f"they are {is_made_up.mean():.0%} of the samples, too many to leave out"
         else:
             return True
-        if not self._warnings:  # the reasons overlap
+        if not self._scores_made_up_rows:  # one warning is enough, since the reasons overlap
+            self._scores_made_up_rows = True
             self._warnings.append(f"the metrics count rows {reason}; {remedy}")
         return False
 

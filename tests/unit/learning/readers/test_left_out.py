@@ -85,9 +85,10 @@ DAYS = ALL[ALL % 150 <= 70]
         ([0], [21]),
         (ALL[:50], [21] * 50),
         (ALL[:200:5], [17, 21] * 20),
+        (ALL[:200:5].repeat(2), [17, 17, 21, 21] * 20),
         (DAYS, np.where(DAYS % 150 == 70, 0, DAYS + 1)),
     ],
-    ids=["set once", "constant", "schedule", "zero at night"],
+    ids=["set once", "constant", "schedule", "exported twice", "zero at night"],
 )
 def test_a_value_that_stays_is_no_outage(sensor, name, tmp_path):
     data = read_long(tmp_path, {"x": ALL, "y": ALL, name: sensor})
@@ -124,8 +125,24 @@ def test_short_events_and_missing_values_are_counted_by_class(tmp_path, caplog):
     write_table(tmp_path / "a.csv", time=map(format_time, ALL), x=x, y=labels)
     data = read_csv(Csv(target="y", missing="drop"), tmp_path, "classes", 10, stride=5)
     assert get_remarks(data) == "no sample is left of the class fall; see its log"
-    for text in ("without 13 of 600 rows", "(walk: 1 of 588)", "at most 4 rows (fall: 12 of 12)"):
+    for text in ("without 13 of 600 rows", "walk: 1 of 588)", "4 rows (class fall: 12 of 12)"):
         assert text in caplog.text
+
+
+@pytest.mark.parametrize(("window", "count"), [(None, 599), (5, 591)])
+def test_a_filled_value_is_not_reconstructed_but_a_setpoint_is(window, count, tmp_path):
+    x = np.where(ALL == 100, np.nan, ALL)
+    write_table(tmp_path / "a.csv", a=ALL, b=x, setpoint=np.where(ALL, np.nan, 21))
+    data = CsvReader(Csv(missing="previous")).read(ReadRequest(tmp_path, "none", window=window))
+    inputs = get_batch(data)
+    assert len(inputs) == count
+    assert (inputs[..., 0] == inputs[..., 1]).all()
+
+
+def test_a_class_between_the_rows_of_a_long_table_is_named(tmp_path):
+    states = ([0, 100.2, 100.5], ["walk", "fall", "lie"])
+    data = read_long(tmp_path, {"x": ALL, "y": states}, targets="classes")
+    assert "no sample is left of the class fall, whose" in get_remarks(data)
 
 
 def test_classes_of_damaged_and_short_files_are_named(tmp_path):
