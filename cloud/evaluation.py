@@ -12,7 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -148,7 +148,9 @@ class ModelEvaluator:
             if evaluation.round == 0 and self._former_test_samples is not None:
                 samples = self._former_test_samples
             sums = compute_evaluation_sums(self._task, self._model, samples, size)
-            evaluation.coverage = Coverage(devices=0, samples=len(samples))
+            evaluation.coverage = Coverage(
+                devices=0, samples=len(samples), split=dict(sums.split) or None
+            )
             evaluation.metrics = compute_metrics_from_devices(self._task, sums)
             evaluation.baselines = compute_baselines(
                 self._task, sums, evaluation.metrics, evaluation.round
@@ -173,7 +175,9 @@ class ModelEvaluator:
         if rounds.evaluated is not None:
             self._fill_device_metrics(evaluation, *rounds.evaluated)
             if rounds.evaluation_group is not None:
-                evaluation.coverage = self._compute_coverage(rounds.evaluation_group)
+                coverage = self._compute_coverage(rounds.evaluation_group)
+                split = dict(sorted(rounds.evaluated[0].split.items()))
+                evaluation.coverage = replace(coverage, split=split or None)
         elif self._config.evaluate.compares:
             raise make_no_evaluation_data_error()
         elif not self._has_warned:

@@ -134,6 +134,7 @@ class Summary:
         messages_down: with a Flower app, the number of messages that its ServerApp sent.
         simulated: True if all times are computed from `speeds` and `links`; None if measured.
         evaluated_on: the numbers of `devices` (0: the cloud) and `samples` that the metrics cover.
+        split: the number of these samples by the kind of group in which they were held out.
         missed_rounds: by node, the number of rounds from which it was absent; None if all nodes
             have taken part in all rounds. See `hierfl.runs.participation`.
         absences: the same as a sentence.
@@ -168,6 +169,7 @@ class Summary:
     messages_down: int | None = None
     simulated: bool | None = None
     evaluated_on: Mapping[str, int] | None = None
+    split: Mapping[str, int] | None = None
     missed_rounds: Mapping[str, int] | None = None
     absences: str | None = None
     node_costs: Mapping[str, Any] | None = None

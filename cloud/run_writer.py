@@ -276,6 +276,7 @@ class RunWriter:
             simulated=config.is_simulated or None,
             node_costs=self._read_energy() or None if self._read_energy else None,
             evaluated_on=coverage.to_counts() if coverage else None,
+            split=coverage.split if coverage else None,
         )
         if worse is not None:
             log.warning("%s", describe_worse_model(worse))

@@ -70,7 +70,7 @@ def summarize_board_data(config: Config, request: BoardRequest) -> BoardData:
     names = [normalize_nfc(name) for name in cells]
     features, targets = _choose_columns(config, names)
     has_classes = config.task == "classification"
-    # Rows draw the lots of `hierfl.learning.training.validation_split`.
+    # Rows draw the lots of `hierfl.learning.splitting.groups`.
     limit = int(config.data.validation * 2**64)
     salt = _hash_text(f"validation {config.seed}")
     body = struct.pack("<QQHB", salt, limit, len(features), has_classes)
@@ -212,7 +212,7 @@ def parse_evaluation(config: Config, facts: Facts, rows: int, reply: bytes) -> E
         baseline = {}
     if baseline:
         baseline["examples"] = np.array([float(rows)])
-    return EvaluationSums(sums, worst, baseline)
+    return EvaluationSums(sums, worst, baseline, {"samples": rows})
 
 
 def _convert_confusion(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -24,6 +25,8 @@ from hierfl.protocol.baseline_sums import (
     encode_baseline_sums,
     merge_baseline_sums,
 )
+from hierfl.protocol.group_kinds import GROUP_KIND_PHRASES
+from hierfl.protocol.typed_json import MAX_COUNT
 from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
@@ -34,6 +37,7 @@ MAX_EVALUATION_BYTES = 1 << 20
 
 _WORST_KEY = "\0worst"  # cannot be the name of a metric
 _BASELINE_KEY = "baseline"  # in the metadata, which nodes of earlier releases ignore
+_SPLIT_KEY = "split"  # likewise
 
 
 @dataclass(frozen=True)
@@ -45,11 +49,13 @@ class EvaluationSums:
             number of samples.
         worst: the worst device's value of `evaluate.metric`; it may be inf or NaN.
         baseline: the sums for trivial baselines and the confusion matrix; empty if there are none.
+        split: the number of held-out samples by `GroupKind`; empty for a test set.
     """
 
     sums: Mapping[str, Float64]
     worst: float
     baseline: BaselineSums = field(default_factory=dict)
+    split: Mapping[str, int] = field(default_factory=dict)
 
     def to_bytes(self) -> bytes:
         """Serialize the summed metrics and the worst device's metric in the safetensors format.
@@ -59,8 +65,10 @@ class EvaluationSums:
         """
         arrays = {name: np.asarray(value, np.float64) for name, value in self.sums.items()}
         arrays = {_WORST_KEY: np.array(self.worst), **arrays}
-        metadata = {_BASELINE_KEY: encode_baseline_sums(self.baseline)} if self.baseline else None
-        data = save(arrays, metadata)
+        metadata = {_BASELINE_KEY: encode_baseline_sums(self.baseline)} if self.baseline else {}
+        if self.split:
+            metadata[_SPLIT_KEY] = json.dumps({kind: [count] for kind, count in self.split.items()})
+        data = save(arrays, metadata or None)
         if len(data) > MAX_EVALUATION_BYTES:  # the task's own sums take precedence
             data = save(arrays)
         if len(data) > MAX_EVALUATION_BYTES:
@@ -88,7 +96,12 @@ class EvaluationSums:
             raise PayloadError("metrics without a number of examples")
         if not (math.isfinite(examples) and examples > 0):
             raise PayloadError(f"metrics of {examples} examples")
-        return cls(sums, float(worst), _read_baseline_sums(data))
+        split = {
+            kind: int(min(count[0], MAX_COUNT))
+            for kind, count in _read_metadata_sums(data, _SPLIT_KEY).items()
+            if kind in GROUP_KIND_PHRASES  # a later release may have more
+        }
+        return cls(sums, float(worst), _read_metadata_sums(data, _BASELINE_KEY), split)
 
     @property
     def is_finite(self) -> bool:
@@ -104,10 +117,10 @@ class EvaluationSums:
         return len(save({_WORST_KEY: np.array(0.0), **sums, **self.sums})) <= MAX_EVALUATION_BYTES
 
 
-def _read_baseline_sums(data: bytes) -> BaselineSums:
-    """Return the baseline sums in valid safetensors data, whose JSON header follows its length."""
+def _read_metadata_sums(data: bytes, key: str) -> BaselineSums:
+    """Return sums in the metadata of valid safetensors, whose JSON header follows its length."""
     header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
-    return decode_baseline_sums((header.get("__metadata__") or {}).get(_BASELINE_KEY, "{}"))
+    return decode_baseline_sums((header.get("__metadata__") or {}).get(key, "{}"))
 
 
 def merge_evaluations(
@@ -144,7 +157,8 @@ def merge_evaluations(
         )
     worst = min(added, key=lambda child: _rank_worst_first(added[child], higher_is_better))
     baseline = merge_baseline_sums(evaluation.baseline for evaluation in added.values())
-    return EvaluationSums(dict(sorted(sums.items())), added[worst].worst, baseline), worst
+    split = sum((Counter(evaluation.split) for evaluation in added.values()), Counter[str]())
+    return EvaluationSums(dict(sorted(sums.items())), added[worst].worst, baseline, split), worst
 
 
 def _rank_worst_first(evaluation: EvaluationSums, higher_is_better: bool) -> tuple[int, float]:

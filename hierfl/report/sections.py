@@ -7,6 +7,7 @@ from html import escape
 
 from hierfl.config.dotted_keys import flatten_to_dotted_keys
 from hierfl.redaction import hide_value_secrets
+from hierfl.protocol.group_kinds import describe_split
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage
 from hierfl.runs.privacy_records import format_privacy_budget
 from hierfl.runs.results import EVENTS_FILE, MAIN_METRICS, RunResult
@@ -104,7 +105,10 @@ def render_results_table(runs: Sequence[RunResult]) -> str:
 def _describe_coverage(run: RunResult) -> str:
     """Return the devices and samples of the last evaluation; "" if the run does not record them."""
     coverage = Coverage.from_record({COVERAGE_KEY: run.metrics.last(COVERAGE_KEY)})
-    return coverage.describe(len(run.config.tree.devices)) if coverage else ""
+    if coverage is None:
+        return ""
+    split = f"; held out: {describe_split(coverage.split)}" if coverage.split else ""
+    return coverage.describe(len(run.config.tree.devices)) + split
 
 
 def _describe_worst_device(run: RunResult) -> str:

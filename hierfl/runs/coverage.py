@@ -41,6 +41,7 @@ class Coverage:
         group: a hash that is equal if the same devices have evaluated as many samples each.
         versus_best: the comparison with the best model so far, if other devices evaluated that.
         versus_former: likewise for the previous run's model, with `repeat`.
+        split: the number of held-out samples by kind of group; None for a test set.
     """
 
     devices: int
@@ -48,6 +49,7 @@ class Coverage:
     group: str = ""
     versus_best: CommonMetric | None = None
     versus_former: CommonMetric | None = None
+    split: dict[str, int] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return plain data, without the fields that do not apply."""
@@ -68,7 +70,7 @@ class Coverage:
         except (KeyError, TypeError, ValueError):
             return None
         has_counts = isinstance(coverage.devices, int) and isinstance(coverage.samples, int)
-        return coverage if has_counts else None
+        return coverage if has_counts and isinstance(coverage.split, dict | None) else None
 
     def describe(self, total_devices: int) -> str:
         """Return a phrase for users, given the number of devices in the topology.

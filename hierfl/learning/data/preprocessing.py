@@ -136,6 +136,7 @@ class PreparedSamples(SampleSet):
         self.map_targets = map_targets
         self.columns = columns
         self.runs_user_code = samples.runs_user_code
+        self.group_kind = samples.group_kind
 
     def __len__(self) -> int:
         """Return the number of samples."""

@@ -62,7 +62,8 @@ def compute_evaluation_sums(
     counter = BaselineCounter(task, samples)
     sums = compute_metric_sums(task, model, samples, batch_size, counter)
     arrays = {name: total.numpy() for name, total in sums.items()}
-    return EvaluationSums(arrays, nan, counter.finish(sums))
+    split: dict[str, int] = {samples.group_kind: len(samples)} if samples.group_kind else {}
+    return EvaluationSums(arrays, nan, counter.finish(sums), split)
 
 
 def compute_metric_sums(

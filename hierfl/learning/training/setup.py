@@ -321,7 +321,11 @@ def _select_matching_test_samples(test: SampleSet, share: SampleSet) -> SampleSe
         indices = np.flatnonzero(np.isin(read_class_labels(test), read_class_labels(share)))
     except DataError:
         return test
-    return test.take_subset(torch.from_numpy(indices)) if indices.size else None
+    if not indices.size:
+        return None
+    matching = test.take_subset(torch.from_numpy(indices))
+    matching.group_kind = test.group_kind
+    return matching
 
 
 def _make_privacy_mechanism(config: Config, name: str) -> GaussianMechanism:

@@ -212,7 +212,7 @@ class DeviceTrainer:
         batch_size = choose_evaluation_batch_size(self.batch_size)
         evaluation = compute_evaluation_sums(self.task, self.model, samples, batch_size)
         value = compute_metrics_from_devices(self.task, evaluation).get(metric, math.nan)
-        return EvaluationSums(evaluation.sums, value, evaluation.baseline)
+        return EvaluationSums(evaluation.sums, value, evaluation.baseline, evaluation.split)
 
     def check_metrics(self, evaluate: Evaluate) -> None:
         """Try the task's metrics on a few held-out samples, and set `metrics_bytes`."""
