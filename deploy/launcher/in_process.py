@@ -39,6 +39,7 @@ from hierfl.learning.training.class_coverage import collect_class_warnings
 from hierfl.learning.training.node_data import (
     NodeData,
     collect_node_data_warnings,
+    compare_node_profiles,
     load_all_node_data,
     load_compatible_node_data,
 )
@@ -84,6 +85,8 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
     for remark in collect_node_data_warnings(data_by_node) if config.data.is_own else ():
         if remark not in logged:
             log.warning("%s", remark)
+    for remark in compare_node_profiles(config, data_by_node):
+        log.warning("%s", remark)
     trained_samples = check_held_out_samples(config, data_by_node, out / "checkpoints")
     for remark in collect_class_warnings(config, data_by_node):
         log.warning("%s", remark)

@@ -33,6 +33,7 @@ from hierfl.learning.training.evaluation import (
 from hierfl.learning.training.node_data import (
     NodeData,
     collect_node_data_warnings,
+    compare_node_profiles,
     find_local_devices,
     load_node_data,
     partition_node_data,
@@ -151,6 +152,7 @@ def _check_data_and_model(config: Config) -> DryRunResult:
     data_warnings = collect_node_data_warnings(all_data) if config.data.is_own else []
     data_warnings = condense_remarks(data_warnings, MAX_DATA_WARNINGS)
     data_warnings += collect_class_warnings(config, all_data)
+    data_warnings += compare_node_profiles(config, all_data)
     smallest_device = min(sample_counts, key=lambda name: sample_counts[name].samples)
     trainer = make_trainer(config, smallest_device, node_data[smallest_device], facts)
     metrics_bytes = _try_evaluation(config, trainer, cloud, node_data.values(), facts)

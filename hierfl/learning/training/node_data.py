@@ -24,6 +24,7 @@ from hierfl.datastats.facts import (
     merge_facts,
 )
 from hierfl.datastats.name_matching import match_column_names
+from hierfl.datastats.node_comparison import describe_mismatched_nodes
 from hierfl.datastats.summed_facts import merge_as_secure_sum
 from hierfl.errors import ConfigError, DataError, HierflError
 from hierfl.learning.data.constant_features import (
@@ -36,6 +37,11 @@ from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.partition import SampleIndices, partition_samples
 from hierfl.learning.data.partition_function import partition_by_function
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
+from hierfl.learning.data.profiling import (
+    describe_mixed_time_steps,
+    measure_profile,
+    restrict_profile,
+)
 from hierfl.learning.data.readers.images import ImageFolderDataset
 from hierfl.learning.data.samples import (
     SampleSet,
@@ -323,6 +329,15 @@ def collect_node_data_warnings(node_data: Mapping[str, NodeData]) -> list[str]:
     return [*data_warnings, *describe_duplicate_data(digests)]
 
 
+def compare_node_profiles(config: Config, node_data: Mapping[str, NodeData]) -> list[str]:
+    """Return warnings about nodes whose own data have other units or time steps than the rest."""
+    # The cloud comes last, so that a single device is the reference.
+    names = sorted(node_data, key=CLOUD.__eq__) if config.data.is_own else ()
+    return describe_mismatched_nodes(
+        config, {name: facts for name in names if (facts := node_data[name].facts)}
+    )
+
+
 def load_cloud_and_device_data(config: Config, devices: Iterable[str]) -> dict[str, NodeData]:
     """Load the data of the cloud and of some devices, by name; a shared data set only once."""
     names = [CLOUD, *devices]
@@ -393,6 +408,9 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
         facts = merge_facts({"a": facts, "b": test_facts})
     if data.standard is not None and config.data.standardize is None:
         facts = replace(facts, inputs=data.standard.moments(len(train)))
+    profile = measure_profile(config, facts, train)
+    data = replace(data, remarks=(*data.remarks, *describe_mixed_time_steps(profile)))
+    facts = replace(facts, profile=restrict_profile(config, profile))
     digest = hash_samples(train) if config.data.is_own else b""
     if config.data.is_own and config.is_noisy:
         facts = replace(facts, targets=None)  # they would be sent without noise
