@@ -19,7 +19,13 @@ from hierfl.datastats.mismatches import name_numeric_inputs
 from hierfl.datastats.name_matching import ABSENT_COLUMN, is_missing_value, match_column_names
 from hierfl.errors import DataError
 from hierfl.learning.inference.input_checker import IN_MEMORY_SOURCE, InputChecker
-from hierfl.learning.tabular.columns import Array, TableColumns, get_column_names, one_hot_encode
+from hierfl.learning.tabular.columns import (
+    Array,
+    TableColumns,
+    convert_durations,
+    get_column_names,
+    one_hot_encode,
+)
 from hierfl.learning.tabular.csv_file import DIALECT_SAMPLE_LINES, join_text_columns
 from hierfl.learning.tabular.dialect import find_column_positions
 from hierfl.learning.tabular.series import TimeSeriesIndex, fill_series
@@ -102,6 +108,8 @@ class BasePredictor(ABC):
             )
         given = [*columns.values()]
         cells = [given[place] for place in positions]
+        if not self.csv_settings.has_former_rules:
+            cells = [*map(convert_durations, cells)]
         is_row = all(np.ndim(cell) == 0 for cell in cells)
         rows = self.columns.encode_rows([[cell] for cell in cells] if is_row else cells)
         previous_rows = np.full(len(rows), -1)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from decimal import Decimal
 from numbers import Real
 from typing import Any
@@ -205,6 +206,25 @@ def encode_class_labels(targets: Sequence[Array]) -> tuple[list[Array], list[str
             )
     names = encoder.sort_and_renumber(numbers)
     return [encoded.astype(np.int64) for encoded in numbers], names
+
+
+def convert_durations(cells: Any) -> Any:
+    """Return a cell or a column in memory with durations in seconds, as files are read.
+
+    >>> convert_durations(np.array([1500], "timedelta64[ms]")).tolist()
+    [1.5]
+    >>> convert_durations([timedelta(minutes=1), None, "wet"])
+    [60.0, None, 'wet']
+    """
+    kind = getattr(getattr(cells, "dtype", None), "kind", None)
+    if kind == "m":
+        return cells / np.timedelta64(1, "s")
+    if isinstance(cells, timedelta):
+        return cells.total_seconds()
+    is_column = kind == "O" or isinstance(cells, list | tuple)
+    if is_column and any(isinstance(cell, timedelta | np.timedelta64) for cell in cells):
+        return [*map(convert_durations, cells)]
+    return cells
 
 
 def _parse_numeric_column(name: str, cells: Sequence[Any]) -> Array:

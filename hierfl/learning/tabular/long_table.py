@@ -191,6 +191,8 @@ class ReadingGrid:
             lines = format_count(count, "line")
             warn_once_per_folder(path, f"without {lines} from a clock that was not yet set")
             ends = np.cumsum([len(part.times) for part in self._parts])
+            if is_unset[: ends[0]].all():  # a followed file began so: its grid starts again
+                self._next_row = None
             pairs = zip(self._parts, np.split(~is_unset, ends[:-1]), strict=True)
             self._parts = [part.select(is_set) for part, is_set in pairs if is_set.any()]
 

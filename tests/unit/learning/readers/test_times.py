@@ -11,6 +11,8 @@ from hierfl.config.data_section import Csv
 from hierfl.config.formats import upgrade_config
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.csv_table import read_csv
+from hierfl.learning.inference.table_input import TableInput
+from hierfl.learning.tabular.columns import TableColumns
 from hierfl.learning.tabular.table_files import open_tables
 from hierfl.learning.tabular.time_columns import find_time_columns, parse_time_columns
 from hierfl.learning.tabular.times import parse_timestamps
@@ -122,6 +124,18 @@ def test_an_unset_clock_in_a_file_of_its_own(tmp_path):
         (tmp_path / name).write_text("time,sensor,value\n" + "".join(spell(times, "{},a,1\n")))
     (table,) = open_tables([*tmp_path.iterdir()], Csv(long=LONG), {})
     assert len(table.sample_cells[0]) == 60
+
+
+def test_a_followed_long_table_goes_on_when_its_clock_is_set(tmp_path):
+    path = tmp_path / "a.csv"
+    text = "time,sensor,value\n"
+    tables = TableInput(Csv(long=LONG, features=["a"]), lambda _: (TableColumns(["a"], {}), ()))
+    values = []
+    for i, stamp in enumerate(["1970-01-01 00:00", "1970-01-01 01:00", *map(str, HOURS[:3])]):
+        text += f"{stamp},a,{i}\n"
+        path.write_text(text)
+        values += [row[0] for block in tables.read_new_blocks([path]) for row in block.rows]
+    assert values == [0, 2, 3]
 
 
 def test_an_unset_clock_hides_no_outage(tmp_path):
