@@ -355,8 +355,12 @@ class Sound(ConfigSection):
         test: the pattern of the test files.
         class_from: a clip's class is the name of its `folder`, its own `name`, or a part of that,
             such as `name:2`; null: there are no classes.
-        seconds: the length of a sample, rounded to 0.02. Shorter clips are padded with silence,
-            and longer ones are divided.
+        seconds: the length of a sample, rounded to 0.02. Shorter clips are padded, and longer
+            ones are divided.
+        padding: `background`, or null: a clip is continued with its own quiet frames. `silence`, as
+            up to 0.3.0: with zeros, so that a model can learn its length.
+        levels: `absolute`, or null: as recorded. `relative`: without the gain and the tilt of each
+            piece, which depend on the microphone.
         bands: the number of bands of frequency.
         max_frequency: the upper end of the highest band, in Hz; at most half the sample rate.
         cache: whether the features are kept on disk for later runs.
@@ -366,6 +370,8 @@ class Sound(ConfigSection):
     test: NonEmptyText | None = None
     class_from: ClassSource | None = "folder"
     seconds: Annotated[Float, Field(ge=0.04, le=60)] = 1.0
+    padding: Literal["background", "silence"] | None = None
+    levels: Literal["absolute", "relative"] | None = None
     bands: Annotated[Int, Field(ge=1, le=256)] = 40
     max_frequency: Annotated[Int, Field(ge=50, le=192_000)] = 8000
     cache: bool = True

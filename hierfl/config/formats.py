@@ -114,6 +114,8 @@ _GROUP_SPLIT_MARK = "split_by_groups"
 
 def _upgrade_from_format_3(tree: RawConfig) -> None:
     """Keep the ways in which 0.3.0 read and split data."""
+    if isinstance(sound := get_dotted_value(tree, _SOUND_KEY), dict):
+        sound.setdefault("padding", "silence")
     if isinstance(csv := get_dotted_value(tree, _CSV_KEY), dict):
         csv.setdefault("rules", "0.3.0")
     data = tree.get("data")
@@ -131,12 +133,14 @@ UPGRADE_STEPS: tuple[Callable[[RawConfig], None], ...] = (
 """Item n - 1 upgrades a raw configuration from format n to format n + 1, in place."""
 
 _CSV_KEY = "data.dataset.csv"
+_SOUND_KEY = "data.dataset.sound"
 
 INHERITED_READER_KEYS = (
     f"{_CSV_KEY}.na",
     f"{_CSV_KEY}.brackets",
     f"{_CSV_KEY}.missing_words",
     f"{_CSV_KEY}.filling",
+    f"{_SOUND_KEY}.padding",
     f"{_CSV_KEY}.rules",
     "data.split",
 )
@@ -310,6 +314,9 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
             del settings[key]
         elif settings.get(key) in ("causal", "stable", "groups"):
             settings[key] = None  # the same meaning, in the form that earlier releases ignore
+    sound = get_dotted_value(tree, _SOUND_KEY) or {}
+    if sound.get("padding") == "silence":
+        del sound["padding"]
     return make_format_header() | {"format": 2} | tree
 
 

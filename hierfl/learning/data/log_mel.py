@@ -22,6 +22,9 @@ FRAME_SECONDS = 0.032
 POWER_FLOOR = 1e-9
 """Is added to each band's power, so that digital silence is at -90 dB, near the noise of rooms."""
 
+RELATIVE_POWER_FLOOR = 1e-13
+"""The same with `levels: relative`: below the noise of 16 bits, for quiet microphones."""
+
 Features = npt.NDArray[np.float32]
 """Levels in dB, [frames, bands]."""
 
@@ -36,6 +39,16 @@ def count_frame_samples(rate: int) -> int:
     return round(FRAME_SECONDS * rate)
 
 
+def count_ending_samples(rate: int) -> int:
+    """Return how many zeros at the end of a frame are digital silence: those of 2 ms."""
+    return max(2, rate // 500)
+
+
+def choose_power_floor(settings: Sound) -> float:
+    """Return what is added to each band's power before the logarithm."""
+    return RELATIVE_POWER_FLOOR if settings.levels == "relative" else POWER_FLOOR
+
+
 def choose_waveform_rate(settings: Sound) -> int:
     """Return the lowest rate, in whole thousands per second, that covers all bands."""
     return 1000 * math.ceil(settings.max_frequency / 500)
@@ -47,6 +60,11 @@ def make_hann_window(size: int) -> npt.NDArray[np.float64]:
     return np.asarray(window / window.sum())
 
 
+def list_band_corners(bands: int, max_frequency: int) -> npt.NDArray[np.float64]:
+    """Return 0, the center of each band and `max_frequency`, in hertz, [bands + 2]."""
+    return 700 * np.expm1(np.linspace(0, np.log1p(max_frequency / 700), bands + 2))
+
+
 @lru_cache(maxsize=16)
 def make_mel_filters(rate: int, bands: int, max_frequency: int) -> npt.NDArray[np.float64]:
     """Return the weight of each bin of a frame's spectrum in each band, [bins, bands].
@@ -56,23 +74,26 @@ def make_mel_filters(rate: int, bands: int, max_frequency: int) -> npt.NDArray[n
     """
     frequencies = np.fft.rfftfreq(count_frame_samples(rate), 1 / rate)
     frequencies = frequencies[frequencies <= max_frequency]
-    corners = 700 * np.expm1(np.linspace(0, np.log1p(max_frequency / 700), bands + 2))
+    corners = list_band_corners(bands, max_frequency)
     triangles = [
         np.interp(frequencies, corners[band : band + 3], [0, 1, 0]) for band in range(bands)
     ]
     return np.stack(triangles, 1)
 
 
-def compute_log_mel(blocks: Iterable[Waveform], rate: int, settings: Sound) -> Features:
+def compute_log_mel(
+    blocks: Iterable[Waveform], rate: int, settings: Sound, with_marks: bool = False
+) -> Features:
     """Return the features of a clip, which is padded with silence to the length of one piece.
 
     Each frame loses its mean and is multiplied by `make_hann_window`. The squared magnitudes of its
-    Fourier transform are added up with `make_mel_filters`, and become 10 log10(sum + POWER_FLOOR).
+    Fourier transform are added up with `make_mel_filters`, and become 10 log10(sum + power floor).
 
     Args:
         blocks: the clip, in consecutive parts of any length.
         rate: the clip's samples per second.
         settings: the settings of the sound reader.
+        with_marks: whether a further column has 1 for frames that end in digital silence, else 0.
     """
     window = make_hann_window(count_frame_samples(rate))
     filters = make_mel_filters(rate, settings.bands, settings.max_frequency)
@@ -82,8 +103,11 @@ def compute_log_mel(blocks: Iterable[Waveform], rate: int, settings: Sound) -> F
         centered *= window
         spectrum = np.fft.rfft(centered)[:, : len(filters)]
         power = (np.square(spectrum.real) + np.square(spectrum.imag)) @ filters
-        levels += (10 * np.log10(power + POWER_FLOOR)).astype(np.float32).tobytes()
-    return np.frombuffer(levels, np.float32).reshape(-1, settings.bands)
+        columns = 10 * np.log10(power + choose_power_floor(settings))
+        if with_marks:
+            columns = np.c_[columns, ~frames[:, -count_ending_samples(rate) :].any(1)]
+        levels += columns.astype(np.float32).tobytes()
+    return np.frombuffer(levels, np.float32).reshape(-1, settings.bands + with_marks)
 
 
 def _iter_frames(blocks: Iterable[Waveform], rate: int, min_frames: int) -> Iterator[Waveform]:

@@ -10,19 +10,22 @@ from torch import nn
 
 from hierfl.config.data_section import SOUND_FRAMES_PER_SECOND, Sound
 from hierfl.learning.data.log_mel import (
-    POWER_FLOOR,
+    choose_power_floor,
     choose_waveform_rate,
+    count_ending_samples,
     count_frame_samples,
     count_piece_frames,
     make_hann_window,
     make_mel_filters,
 )
+from hierfl.learning.data.sound_pieces import PiecePreparation
 
 
 class WaveformModel(nn.Module):
-    """A model that takes pieces of sound, and computes their features as `compute_log_mel` does.
+    """A model that takes pieces of sound, and computes their features as the sound reader does.
 
-    The Fourier transform is a convolution, which every ONNX runtime has.
+    The Fourier transform is a convolution, which every ONNX runtime has. A shorter clip is given
+    with zeros at its end.
 
     Args:
         module: the model, which takes features [k, frames, bands] that are not standardized.
@@ -40,6 +43,10 @@ class WaveformModel(nn.Module):
         self._hop = self.rate // SOUND_FRAMES_PER_SECOND
         self.samples = (count_piece_frames(settings) + 1) * self._hop
         size = count_frame_samples(self.rate)
+        self._ending = count_ending_samples(self.rate)
+        self._first_ending = size - self._ending
+        self._floor = choose_power_floor(settings)
+        self.prepare = PiecePreparation(settings)
         filters = make_mel_filters(self.rate, settings.bands, settings.max_frequency)
         angles = 2 * np.pi * np.outer(np.arange(len(filters)), np.arange(size)) / size
         kernels = np.concatenate([np.cos(angles), np.sin(angles)]) * make_hann_window(size)
@@ -54,5 +61,7 @@ class WaveformModel(nn.Module):
         spectrum = nn.functional.conv1d(waveforms[:, None], self.kernels, stride=self._hop)
         power = spectrum.square().transpose(1, 2) @ self.filters
         # The exporter's optimizer drops the addition of a tiny constant, so the power is scaled.
-        levels = 10 * torch.log10(power / POWER_FLOOR + 1) + 10 * float(np.log10(POWER_FLOOR))
-        return self.module(levels)
+        levels = 10 * torch.log10(power / self._floor + 1) + 10 * float(np.log10(self._floor))
+        magnitudes = waveforms[:, None, self._first_ending :].abs()
+        ending_peaks = nn.functional.max_pool1d(magnitudes, self._ending, self._hop)[:, 0]
+        return self.module(self.prepare(levels, ending_peaks == 0))

@@ -158,6 +158,8 @@ def _match_inputs(stored: StoredModel, config: Config, facts: Facts, match: Mode
             f"its bands end at {before.max_frequency} Hz, and data.dataset.sound.max_frequency is "
             f"{now.max_frequency}"
         )
+    if before and now and (levels := before.levels or "absolute") != (now.levels or "absolute"):
+        raise ConversionError(f"it needs data.dataset.sound.levels: {levels}")
     positions = torch.arange(math.prod(former.shape)).reshape(former.shape)
     are_tables = len(facts.shape) == len(former.shape) <= 2 and all(
         len(one.columns) == shape[-1]

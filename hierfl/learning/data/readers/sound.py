@@ -31,8 +31,9 @@ from hierfl.learning.data.readers.files import (
     report_unreadable_files,
 )
 from hierfl.learning.data.readers.sound_proposal import are_class_folders, propose_sound_settings
-from hierfl.learning.data.samples import TableSamples, WindowSamples
+from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.data.sound_files import SOUND_SUFFIXES, UnreadableSoundError, open_sound
+from hierfl.learning.data.sound_pieces import SoundPieces
 from hierfl.learning.data.types import Data
 from hierfl.learning.runtime.dataset_sources import find_writable_cache
 from hierfl.learning.tabular.series import Recording
@@ -43,10 +44,13 @@ log = logging.getLogger(__name__)
 
 SOUND_KEY = "data.dataset.sound"
 
-_FEATURES_VERSION = 1
+_FEATURES_VERSION = 2
 """Is part of the names of cached features; raise it if `compute_log_mel` gives other numbers."""
 
 _CHECKSUM_BYTES = 32
+
+MAX_PADDING_GAP = 0.3
+"""By what share of a piece the usual padding of two classes may differ without a warning."""
 
 
 class SoundReader(Reader):
@@ -81,6 +85,7 @@ class SoundReader(Reader):
                 loader.unreadable, len(all_files), request.max_damaged_share, "clip"
             ),
             loader.report_low_rates(),
+            _report_uneven_padding(samples[0], labels or (), self.settings),
         ]
         return Data(*samples, labels=labels, raw=True, remarks=[*filter(None, remarks)])
 
@@ -146,6 +151,30 @@ def list_piece_seconds(pieces: WindowSamples) -> npt.NDArray[np.float64]:
     return np.asarray((pieces.ends.numpy() - pieces.length) / SOUND_FRAMES_PER_SECOND)
 
 
+def _report_uneven_padding(pieces: SoundPieces, labels: Sequence[str], settings: Sound) -> str:
+    """Log and return a warning if one class is padded far more than another; otherwise "".
+
+    No padding hides that a trimmed sound begins with its piece, or that it has no background.
+    """
+    classes = pieces.get_targets()
+    if classes is None:
+        return ""
+    shares = pieces.measure_recorded_shares()
+    usual = {labels[index]: float(shares[classes == index].median()) for index in classes.unique()}
+    shortest = min(usual, key=usual.__getitem__)
+    longest = max(usual, key=usual.__getitem__)
+    if usual[longest] - usual[shortest] <= MAX_PADDING_GAP:
+        return ""
+    seconds = max(0.04, float(f"{usual[shortest] * settings.seconds:.1g}"))
+    warning = (
+        f"clips of {shortest!r} are shorter than those of {longest!r} and need more padding, so "
+        f"the score may not hold for untrimmed sound. Cut all classes alike, or set "
+        f"{SOUND_KEY}.seconds: {seconds:g}"
+    )
+    log.warning("%s", warning)
+    return warning
+
+
 class _ClipLoader:
     """Computes the features of clips, or takes them from the cache.
 
@@ -160,9 +189,7 @@ class _ClipLoader:
         self._low_rates: dict[Path, int] = {}
         self.unreadable: dict[str, str] = {}
 
-    def load_pieces(
-        self, files: Sequence[Path], classes: Mapping[Path, int] | None
-    ) -> WindowSamples:
+    def load_pieces(self, files: Sequence[Path], classes: Mapping[Path, int] | None) -> SoundPieces:
         """Return the pieces of the readable clips, as windows over one array of all frames.
 
         Raises:
@@ -194,14 +221,8 @@ class _ClipLoader:
         lengths = [recording.rows for recording in recordings]
         frames = torch.from_numpy(np.frombuffer(levels, np.float32).reshape(total, -1))
         targets = None if classes is None else torch.from_numpy(np.repeat(clip_classes, lengths))
-        return WindowSamples(
-            TableSamples(frames, targets, [None] * self._settings.bands),
-            [[length] for length in lengths],
-            piece_frames,
-            torch.from_numpy(np.concatenate(ends)),
-            recordings,
-            forecasts=False,
-        )
+        piece_ends = torch.from_numpy(np.concatenate(ends))
+        return SoundPieces(frames, targets, recordings, piece_ends, self._settings)
 
     def report_low_rates(self) -> str:
         """Log a warning about clips that lack the upper bands; return its summary, or ""."""
@@ -218,17 +239,17 @@ class _ClipLoader:
         return summary
 
     def _load_clip(self, file: Path) -> tuple[str, Features]:
-        """Return the SHA-256 of a file, and its features."""
+        """Return the SHA-256 of a file, and its features with marks, [frames, bands + 1]."""
         settings = self._settings
         with open_sound(file) as sound:
             with file.open("rb") as stream:
                 digest = hashlib.file_digest(stream, "sha256").hexdigest()
             name = (
                 f"{digest[:32]}-{count_piece_frames(settings)}-{settings.bands}-"
-                f"{settings.max_frequency}-{_FEATURES_VERSION}"
+                f"{settings.max_frequency}-{settings.levels or 'absolute'}-{_FEATURES_VERSION}"
             )
             if (features := self._read_cache(name)) is None:
-                features = compute_log_mel(sound.blocks, sound.rate, settings)
+                features = compute_log_mel(sound.blocks, sound.rate, settings, True)
                 self._write_cache(name, features)
         if sound.rate < 2 * settings.max_frequency:
             self._low_rates[file] = sound.rate
@@ -242,7 +263,7 @@ class _ClipLoader:
             content = memoryview((self._cache_folder / name).read_bytes())
             levels = content[_CHECKSUM_BYTES:]
             if hashlib.sha256(levels).digest() == content[:_CHECKSUM_BYTES]:
-                return np.frombuffer(levels, np.float32).reshape(-1, self._settings.bands)
+                return np.frombuffer(levels, np.float32).reshape(-1, self._settings.bands + 1)
         return None
 
     def _write_cache(self, name: str, features: Features) -> None:

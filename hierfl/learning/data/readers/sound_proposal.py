@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +18,9 @@ from hierfl.learning.data.readers.file_classes import (
     find_name_rules,
     is_class_rule,
     list_classes,
+    parse_file_class,
 )
+from hierfl.learning.data.readers.sound_levels import need_absolute_levels
 from hierfl.learning.data.sound_files import UnreadableSoundError, open_sound
 from hierfl.units import format_count, join_names
 
@@ -55,7 +58,7 @@ def propose_sound_settings(found: FoundFiles) -> ReaderProposal:
     settings: dict[str, Any] = {"max_frequency": min(Sound().max_frequency, lowest_rate // 2)}
     if found.train:
         settings |= {"files": f"{found.train}/**/*", "test": found.test and f"{found.test}/**/*"}
-    if rules == ["folder"] and len(files) < len(found.files) and not found.train:
+    if rules[:1] == ["folder"] and len(files) < len(found.files) and not found.train:
         settings["files"] = "*/**/*"
     longest = math.ceil(10 * max(durations)) / 10
     clips = format_count(len(files), "clip")
@@ -67,28 +70,41 @@ def propose_sound_settings(found: FoundFiles) -> ReaderProposal:
                 f"{join_names(found.devices, 3)} are taken for devices; if they are classes, "
                 "give --target folder"
             )
+        other_rules = ["folder"] if question and list_classes(files, "folder") else []
+        for rule in _find_rules_across_folders(files) if question else ():
+            question += f"; for classes in the names, give {_describe_choice(files, rule)}"
+            other_rules.append(rule)
         return ReaderProposal(
             settings | {"seconds": seconds, "class_from": None},
             task="reconstruction",
             summary=f"reconstruct {clips} in pieces of {seconds:g} s, to find unusual sounds",
             question=question,
-            target_choices=["folder"] if question and list_classes(files, "folder") else (),
+            target_choices=other_rules,
             model={"autoencoder": {"hidden": [64, 8]}},
             notes=["Keep only usual sounds in these folders: all others then have large errors."],
         )
 
     seconds = max(MIN_PROPOSED_SECONDS, longest) if longest <= MAX_WHOLE_CLIP_SECONDS else 1.0
     classes = join_names(list_classes(files, rules[0]), 6)
-    choices = [f"--target {rule} ({join_names(list_classes(files, rule), 3)})" for rule in rules]
+    choices = [_describe_choice(files, rule) for rule in rules]
+    question = f"which are the classes? Give {' or '.join(choices)}" * (len(rules) > 1)
+    if question and rules[0] == "folder" and not found.devices and not found.train:
+        question += "; with classes from names, the folders are devices"
+    settings |= {"seconds": seconds, "class_from": rules[0]}
+    if need_absolute_levels(files, Sound(**settings)):
+        levels_note = "These classes differ in loudness or tilt: keep the microphones and gains."
+    else:
+        settings["levels"] = "relative"
+        levels_note = "levels: relative ignores a microphone's gain and tilt, and so loudness, too."
     return ReaderProposal(
-        settings | {"seconds": seconds, "class_from": rules[0]},
+        settings,
         task="classification",
         target=rules[0],
         summary=f"predict {describe_class_rule(rules[0])} ({classes}) from {clips}, in pieces of "
         f"{seconds:g} s",
-        question=f"which are the classes? Give {' or '.join(choices)}" * (len(rules) > 1),
+        question=question,
         target_choices=rules if len(rules) > 1 else (),
-        notes=[f"The class of a clip is {describe_class_rule(rules[0])}: {classes}."],
+        notes=[f"The class of a clip is {describe_class_rule(rules[0])}: {classes}.", levels_note],
     )
 
 
@@ -113,7 +129,9 @@ def _find_class_rules(found: FoundFiles, files: Sequence[Path]) -> list[str]:
                 "Give folder, name, or name:N for the Nth part of the files' names.",
             )
         return [found.target]
-    rules = ["folder"] if are_class_folders(found) else find_name_rules(files)
+    if are_class_folders(found):
+        return ["folder", *_find_rules_across_folders(files)]
+    rules = find_name_rules(files)
     if not rules and found.task == "classification":
         raise ConfigError(
             "--task",
@@ -121,6 +139,27 @@ def _find_class_rules(found: FoundFiles, files: Sequence[Path]) -> list[str]:
             "Make a folder for each class, or give --target name:N for a part of their names.",
         )
     return rules
+
+
+def _find_rules_across_folders(files: Sequence[Path]) -> list[str]:
+    """Return the rules that find classes in names which several folders share, as devices would.
+
+    A number counts only at the start of a name, and if it recurs in a folder, as in `7_ann_2`.
+    """
+    rules = find_name_rules(files)
+    first_parts = Counter((file.parent, parse_file_class(file, "name:1")) for file in files)
+    if all(part.isdecimal() for _, part in first_parts) and 2 * len(first_parts) <= len(files):
+        rules.insert(0, "name:1")
+
+    def is_shared(rule: str) -> bool:
+        pairs = {(file.parent.name, parse_file_class(file, rule)) for file in files}
+        return len(pairs) > len(list_classes(files, rule)) > 1
+
+    return [*filter(is_shared, rules)]
+
+
+def _describe_choice(files: Sequence[Path], rule: str) -> str:
+    return f"--target {rule} ({join_names(list_classes(files, rule), 3)})"
 
 
 def _inspect_clips(files: Sequence[Path]) -> tuple[list[float], int]:

@@ -124,7 +124,7 @@ def test_the_sample_rate_hardly_changes_the_features(rate):
 
 
 def test_an_exported_model_computes_the_same_features():
-    settings = Sound(seconds=0.5, max_frequency=5512)
+    settings = Sound(seconds=0.5, max_frequency=5512, padding="silence")
     model = WaveformModel(torch.nn.Identity(), settings)
     samples = make_noise(model.samples) * (np.arange(model.samples) < 3000)
     features = model(torch.from_numpy(samples).float()[None])[0]
@@ -135,7 +135,7 @@ def test_clips_are_padded_or_divided_and_have_their_folders_class(tmp_path):
     write_clip(tmp_path / "no" / "short.WAV", 0.01)
     long_clip = write_clip(tmp_path / "yes" / "long.wav", 2.5, seed=1)
     (tmp_path / "yes" / "notes.txt").write_text("no sound")
-    data = load(tmp_path, files="*/*")
+    data = load(tmp_path, files="*/*", padding="silence")
     inputs, targets = data.train.get_batch(slice(None))
     assert [data.labels[target] for target in targets] == ["no", "yes", "yes", "yes"]
     assert (inputs[0, 1:] == -90).all()
@@ -255,6 +255,10 @@ def test_a_low_rate_and_a_clip_without_a_class_are_named(tmp_path, caplog):
         ("pi-1/1 pi-2/1", {}, ["pi-1", "pi-2"], None, True),
         ("pi-1/1 pi-2/1", {"target": "folder"}, [], "folder", False),
         ("pump/1 fan/1", {"task": "reconstruction"}, ["fan", "pump"], None, False),
+        ("ann/go_1 ann/up_1 bo/go_1 bo/up_1", {}, [], "folder", True),
+        ("ann/go_1 ann/up_1 bo/go_1 bo/up_1", {"target": "name"}, ["ann", "bo"], "name", False),
+        ("ann/7_1 ann/7_2 ann/8_1 ann/8_2 bo/7_1 bo/7_2", {}, [], "folder", True),
+        ("go/go_1 go/go_2 up/up_1 up/up_2", {}, [], "folder", False),
         ("1 2 3", {}, [], None, False),
         ("yes_1 yes_2 no_1 no_2", {}, [], "name", False),
         ("7_ann_1 7_bo_1 8_ann_1 8_bo_1", {"target": "name:1"}, [], "name:1", False),
@@ -314,7 +318,8 @@ def test_new_clips_are_followed_and_a_damaged_one_is_skipped(hierfl, monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_an_onnx_file_gives_the_answers_of_predict_from_waveforms(hierfl):
+@pytest.mark.parametrize("levels", ["absolute", "relative"])
+def test_an_onnx_file_gives_the_answers_of_predict_from_waveforms(hierfl, levels):
     onnxruntime = pytest.importorskip("onnxruntime")
     pytest.importorskip("onnxscript")
     files = [
@@ -327,7 +332,8 @@ def test_an_onnx_file_gives_the_answers_of_predict_from_waveforms(hierfl):
         " data: {root: data, dataset: {sound: {seconds: 0.2}}, validation: 0.3},"
         " edges: [{name: hall, devices: 1}]}"
     )
-    assert hierfl("run", "t.yaml", "--out", "run").code == 0
+    choice = f"data.dataset.sound.levels={levels}"
+    assert hierfl("run", "t.yaml", "--out", "run", "--set", choice).code == 0
     assert "16000 samples a second" in hierfl("export", "run", "--out", "m.onnx").out
     waveforms = [np.pad(samples, (0, 3200 - len(samples))) for _, samples in map(decode, files)]
     (logits,) = onnxruntime.InferenceSession("m.onnx").run(None, {"input": np.float32(waveforms)})
