@@ -5,7 +5,6 @@ The warnings travel up to the cloud, so they name devices and columns, but none 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
@@ -53,7 +52,7 @@ def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> lis
     columns = [*next(iter(known.values()), ())]
     ranges = {node: select_ranges(found, columns) for node, found in known.items()}
     targets = [*name_numeric_targets(config, next(iter(facts.values()))).values()]
-    swaps, swap_warning = _find_swaps(config, ranges)
+    swaps, swap_warning = _find_swaps(ranges)
     by_column = {
         column: {
             node: found[column]
@@ -123,9 +122,7 @@ def _describe_time_steps(facts: Mapping[str, Facts]) -> str:
     return f"rows are {', but '.join(parts)}, so windows differ in duration: {RESAMPLING_REMEDY}"
 
 
-def _find_swaps(
-    config: Config, ranges: Mapping[str, ColumnRanges]
-) -> tuple[dict[str, tuple[str, ...]], str]:
+def _find_swaps(ranges: Mapping[str, ColumnRanges]) -> tuple[dict[str, tuple[str, ...]], str]:
     """Return the swapped columns by node, and the warning about them."""
 
     def compare_with(reference: str) -> dict[str, tuple[str, ...]]:
@@ -139,15 +136,12 @@ def _find_swaps(
         swaps = compare_with(reference)
     if not swaps:
         return {}, ""
-    node, (one, other) = next(iter(swaps.items()))
+    one, other = next(iter(swaps.values()))
     swaps = {name: pair for name, pair in swaps.items() if pair == (one, other)}
     warning = (
         f"{one!r} and {other!r} seem swapped at {join_names([*swaps], MAX_NAMED)}, compared with "
-        f"{reference}. If so, exchange them in the data"
+        f"{reference}. If so, exchange their names in its data"
     )
-    if config.data.dataset.csv is not None and config.tree.roles.get(node) == "device":
-        names = json.dumps({node: {one: other, other: one}}, ensure_ascii=False)
-        warning += f", or set data.dataset.csv.columns: {names}"
     return swaps, warning
 
 
