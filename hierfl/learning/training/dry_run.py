@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from hierfl.config import CLOUD, Config
-from hierfl.datastats.data_notes import condense_remarks
+from hierfl.datastats.data_notes import LOST_CLASS_PREFIX, condense_remarks
 from hierfl.datastats.data_warnings import MAX_DATA_WARNINGS
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.errors import DataError
@@ -150,6 +150,15 @@ def _check_data_and_model(config: Config) -> DryRunResult:
     }
     all_data = {**node_data, CLOUD: cloud}
     data_warnings = collect_node_data_warnings(all_data) if config.data.is_own else []
+    # The readers have just logged these, with numbers of rows in place of shares.
+    logged = {
+        f"{name}: {line}"
+        for name, loaded in all_data.items()
+        for note in loaded.data.notes
+        for line in note.remarks
+        if line != note.details and LOST_CLASS_PREFIX not in line
+    }
+    data_warnings = [line for line in data_warnings if line not in logged]
     data_warnings = condense_remarks(data_warnings, MAX_DATA_WARNINGS)
     data_warnings += collect_class_warnings(config, all_data)
     data_warnings += compare_node_profiles(config, all_data)
