@@ -30,6 +30,7 @@ from hierfl.learning.tabular.log_names import get_format_suffix
 from hierfl.learning.tabular.long_table import WideTableSource
 from hierfl.learning.tabular.series import TimeSeriesIndex
 from hierfl.learning.tabular.table_files import TABLE_SUFFIXES, TEXT_SUFFIXES, is_csv_text
+from hierfl.learning.tabular.time_cells import format_time_cell
 from hierfl.quoting import escape_unprintable
 
 log = logging.getLogger(__name__)
@@ -216,5 +217,5 @@ class CsvScorer:
         if self._model.threshold is not None:
             scores["threshold"] = np.full(len(block.rows), self._model.threshold)
         if self._has_times:
-            scores["time"] = np.array(block.texts[0], object)
+            scores["time"] = np.array([*map(format_time_cell, block.texts[0])], object)
         return str(block.path), scores

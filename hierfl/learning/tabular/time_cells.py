@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
+from datetime import datetime, timedelta
 from functools import lru_cache
 
 import numpy as np
@@ -110,12 +112,25 @@ def split_time_fields(cell: str) -> tuple[int, int, int, float]:
         cell = " ".join(compact.groups("0"))
     if _SPREAD_TIME_PATTERN.fullmatch(cell):
         numbers = [*map(float, cell.replace(",", ".").split())]
-        year, month, day, hour, minute, second = (*numbers, *(0, 0, 1, 0, 0, 0)[len(numbers) :])
+        year, month, day, hour, minute, second = numbers + [0.0, 0, 1, 0, 0, 0][len(numbers) :]
         return int(year), int(month), int(day), 3600 * hour + 60 * minute + second
     match = _DATE_AND_REST_PATTERN.fullmatch(cell)
     if match is None or (seconds := _parse_clock(match[2] or "0")) is None:
         return _NO_TIME
     return (*_split_date(match[1]), seconds)
+
+
+def format_time_cell(cell: str) -> str:
+    """Return the joined numbers of several columns as an ISO time, and other cells unchanged.
+
+    >>> format_time_cell("2025 1 17 5"), format_time_cell("17.1.2025")
+    ('2025-01-17 05:00:00', '17.1.2025')
+    """
+    if _SPREAD_TIME_PATTERN.fullmatch(cell):
+        year, month, day, seconds = split_time_fields(cell)
+        with suppress(ValueError, OverflowError):
+            return str(datetime(year, month, day) + timedelta(seconds=seconds))
+    return cell
 
 
 @lru_cache(1 << 10)  # the rows of a day share their date

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -67,7 +68,7 @@ def parse_timestamps(
     if times is None:
         times = parse_unix_times(cells)
         if len(others := np.flatnonzero(np.isnan(times))):
-            times[others] = _parse_dates([cells[row] for row in others], settings, warn)
+            times[others] = _parse_dates([cells[row] for row in others.tolist()], settings, warn)
     times[find_unset_clock(times)] = np.nan
     return times
 
@@ -124,7 +125,9 @@ def _parse_iso_times(cells: Sequence[str]) -> SecondsArray | None:
 
 def _parse_dates(cells: Sequence[str], settings: Csv, warn: Callable[[str], None]) -> SecondsArray:
     """Return the seconds of written dates, with one order of day, month and year for all."""
-    fields = np.fromiter(map(split_time_fields, cells), np.dtype((np.float64, 4)), len(cells))
+    fields: npt.NDArray[Any] = np.fromiter(
+        map(split_time_fields, cells), np.dtype((np.float64, 4)), len(cells)
+    )
     dates = fields[:, :3].astype(np.int64)
 
     def read_in_order(order: str) -> SecondsArray:
