@@ -24,8 +24,9 @@ from hierfl.datastats.profile import measure_time_step
 from hierfl.errors import DataError
 from hierfl.learning.tabular.cells import is_word_column
 from hierfl.learning.tabular.columns import Array, CategoryEncoder
-from hierfl.learning.tabular.csv_file import CSV_KEY, ColumnGroups, warn_once_per_folder
+from hierfl.learning.tabular.csv_file import CSV_KEY, ColumnGroups, CsvFile, warn_once_per_folder
 from hierfl.learning.tabular.dialect import find_column_positions
+from hierfl.learning.tabular.elapsed_time import measure_elapsed_step
 from hierfl.learning.tabular.log_names import get_original_path
 from hierfl.learning.tabular.time_columns import SampleCells, find_time_columns, parse_time_columns
 from hierfl.learning.tabular.times import DAY_S, HOUR_S, parse_timestamps
@@ -92,6 +93,7 @@ class TimeSeriesIndex:
         self._groups: list[float] = []
         self._timestamps: list[str] = []
         self._times = np.zeros(0)  # in seconds, as `split_into_series` has last parsed them
+        self._elapsed_steps: dict[Path, float] = {}
 
     def select_columns(
         self, table: object, names: Sequence[str], sample: SampleCells
@@ -113,6 +115,10 @@ class TimeSeriesIndex:
         if self._is_strict and times:
             _check_oldest_first(table, names, sample, times, self._settings)
             _check_series_not_interleaved(table, names, sample, times, named)
+        if step := measure_elapsed_step(names, sample):
+            self._elapsed_steps[table.path if isinstance(table, CsvFile) else Path(str(table))] = (
+                step
+            )
         return times, named
 
     def add_rows(self, path: Path, stamps: Sequence[str], groups: Iterable[str]) -> None:
@@ -130,7 +136,7 @@ class TimeSeriesIndex:
         for one in series:
             group = self._groups[one[0]]
             name = "" if np.isnan(group) else self.series_encoder.names[int(group)]
-            step = measure_time_step(self._times[one])
+            step = self._measure_time_step(one, paths)
             for piece in np.split(one, np.flatnonzero(after_gap[one])):
                 if count := int(is_kept[piece].sum()):
                     times = self._times[piece]
@@ -145,8 +151,14 @@ class TimeSeriesIndex:
         keys = np.array([np.nan_to_num(self._groups, nan=-1), self._files])
         order = np.lexsort(keys)
         for rows in np.split(order, np.flatnonzero(np.diff(keys[:, order]).any(0)) + 1):
-            if step := measure_time_step(self._times[rows]):
+            if len(rows) and (step := self._measure_time_step(rows, paths)):
                 yield paths[self._files[rows[0]]], step
+
+    def _measure_time_step(self, rows: Array, paths: Sequence[Path]) -> float | None:
+        times = self._times[rows]
+        if np.isnan(times).all():
+            return self._elapsed_steps.get(paths[self._files[rows[0]]])
+        return measure_time_step(times)
 
     def find_previous_rows(self) -> Array:
         """Return the index of each row's predecessor in its series, [n]; -1 if it has none."""

@@ -225,6 +225,12 @@ def test_other_rates_are_found_between_devices_and_files(
     assert "b: rows are 1 min apart in some series, but 45 s in others" in caplog.text
 
 
+def test_a_stopwatch_gives_the_time_step(project: None) -> None:
+    rows = np.column_stack([20 * np.arange(300), make_log(0)["watts"]])
+    np.savetxt("data/a/log.csv", rows, "%d", ",", header="Time (ms),watts", comments="")
+    assert load_node_data(load_config(Path("t.yaml")), "a").facts.time_step_s == 0.02
+
+
 def test_each_use_of_a_model_checks_its_data(
     hierfl: Run, project: None, caplog: pytest.LogCaptureFixture
 ) -> None:
