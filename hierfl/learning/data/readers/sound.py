@@ -16,6 +16,7 @@ import numpy.typing as npt
 import torch
 
 from hierfl.config.data_section import SOUND_FRAMES_PER_SECOND, Sound
+from hierfl.datastats.data_notes import DataNote
 from hierfl.errors import DataError
 from hierfl.learning.data.log_mel import Features, compute_log_mel, count_piece_frames
 from hierfl.learning.data.readers.base import (
@@ -85,9 +86,14 @@ class SoundReader(Reader):
                 loader.unreadable, len(all_files), request.max_damaged_share, "clip"
             ),
             loader.report_low_rates(),
-            _report_uneven_padding(samples[0], labels or (), self.settings),
         ]
-        return Data(*samples, labels=labels, raw=True, remarks=[*filter(None, remarks)])
+        notes = []
+        if warning := _describe_uneven_padding(samples[0], labels or (), self.settings):
+            log.warning("%s: %s", request.device or request.root, warning)
+            notes.append(DataNote(warning, (warning,)))
+        return Data(
+            *samples, labels=labels, raw=True, remarks=[*filter(None, remarks)], notes=notes
+        )
 
     def find_files(self, root: Path) -> tuple[list[Path], list[Path]]:
         """Return the training and the test files; a pattern such as `train/*` means sounds."""
@@ -151,8 +157,8 @@ def list_piece_seconds(pieces: WindowSamples) -> npt.NDArray[np.float64]:
     return np.asarray((pieces.ends.numpy() - pieces.length) / SOUND_FRAMES_PER_SECOND)
 
 
-def _report_uneven_padding(pieces: SoundPieces, labels: Sequence[str], settings: Sound) -> str:
-    """Log and return a warning if one class is padded far more than another; otherwise "".
+def _describe_uneven_padding(pieces: SoundPieces, labels: Sequence[str], settings: Sound) -> str:
+    """Return a warning if one class is padded far more than another; otherwise "".
 
     No padding hides that a trimmed sound begins with its piece, or that it has no background.
     """
@@ -166,13 +172,11 @@ def _report_uneven_padding(pieces: SoundPieces, labels: Sequence[str], settings:
     if usual[longest] - usual[shortest] <= MAX_PADDING_GAP:
         return ""
     seconds = max(0.04, float(f"{usual[shortest] * settings.seconds:.1g}"))
-    warning = (
+    return (
         f"clips of {shortest!r} are shorter than those of {longest!r} and need more padding, so "
         f"the score may not hold for untrimmed sound. Cut all classes alike, or set "
         f"{SOUND_KEY}.seconds: {seconds:g}"
     )
-    log.warning("%s", warning)
-    return warning
 
 
 class _ClipLoader:

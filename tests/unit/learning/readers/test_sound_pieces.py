@@ -79,7 +79,7 @@ def test_an_exported_model_prepares_pieces_as_the_reader_does(tmp_path, keys):
 
 
 def test_relative_levels_hardly_depend_on_the_microphone(tmp_path):
-    beep = make_beep(4000)
+    beep = make_beep(RATE)
     clips = [beep, beep / 10, beep * 10, signal.lfilter([1, -0.97], 1, beep)]
     usual, *others = compute_inputs(tmp_path, clips, levels="relative")
     assert (abs(others - usual).mean((1, 2)) < [0.05, 0.05, 1.5]).all()
@@ -89,9 +89,9 @@ def test_relative_levels_hardly_depend_on_the_microphone(tmp_path):
 
 def test_a_class_with_much_more_padding_is_named_with_a_remedy_that_works(tmp_path):
     classes = {"beep": [make_beep(3200)], "room": [make_room(3 * RATE)]}
-    (warning,) = load(tmp_path, classes).remarks
+    (warning,) = load(tmp_path, classes).notes[0].remarks
     assert "'beep' are shorter than those of 'room'" in warning
-    assert not load(tmp_path, classes, seconds=float(warning.split()[-1])).remarks
+    assert not load(tmp_path, classes, seconds=float(warning.split()[-1])).notes
 
 
 @pytest.mark.parametrize(
