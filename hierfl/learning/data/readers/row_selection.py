@@ -85,7 +85,7 @@ class RowSelection:
         self._left_out.add(
             np.asarray(missing.any(1)),
             f"with missing values, most of them in column {self._names[missing.sum(0).argmax()]}",
-            always_warns=self._settings.missing != "drop" and not has_window,
+            always_warns=self._settings.missing != "drop",  # the user expects them to be filled in
         )
         if origins is None:
             return self._left_out.is_kept
@@ -117,7 +117,7 @@ class RowSelection:
         is_short = parts < windows.length + windows.horizon
         self._left_out.add(
             order[np.repeat(is_short, parts)],
-            f"in events or stretches between gaps of at most {parts[is_short].max(initial=0)} rows",
+            f"in events or gapless stretches of at most {parts[is_short].max(initial=0)} rows",
             "only a shorter data.window",
         )
         ends = windows.ends.numpy()
