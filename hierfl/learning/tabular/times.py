@@ -133,7 +133,8 @@ def _parse_dates(cells: Sequence[str], settings: Csv, warn: Callable[[str], None
     def read_in_order(order: str) -> SecondsArray:
         # A first number above 31 can only be the year.
         years, months, days = np.where(dates[:, :1] > 31, dates, dates[:, _DATE_ORDERS[order]]).T
-        return count_days_since_epoch(add_century(years), months, days) * DAY_S + fields[:, 3]
+        midnights = count_days_since_epoch(add_century(years), months, days) * DAY_S
+        return np.asarray(midnights + fields[:, 3])
 
     is_open = (dates[:, 0] <= 31) & (dates[:, 1] > 0)
     if settings.dates or not is_open.any():
