@@ -219,7 +219,9 @@ class DeviceTrainer:
         if self.test is None:
             return
         check_metrics(self.task, self.model, self.test, evaluate)
-        trial = self._evaluate_samples(select_checked_samples(self.test), evaluate.metric)
+        samples = select_checked_samples(self.test)
+        samples.group_kind = self.test.group_kind
+        trial = self._evaluate_samples(samples, evaluate.metric)
         self.metrics_bytes = len(trial.to_bytes())
 
     def check_gradient(self, name: str) -> None:
