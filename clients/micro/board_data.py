@@ -31,6 +31,8 @@ BoardRequest = Callable[[MessageKind, bytes], bytes]
 
 _COUNTS = struct.Struct("<II")
 
+_TIME_COLUMN_NAMES = frozenset({"time", "timestamp", "date", "datetime", "ts", "millis"})
+
 _FLOAT32_ROUNDING = float(np.finfo(np.float32).eps)
 
 _MAX_ROUNDED_CONSTANT = 2.0**20
@@ -92,6 +94,12 @@ def summarize_board_data(config: Config, request: BoardRequest) -> BoardData:
     warnings = _describe_coarse_columns(columns, moments)
     if limit and not held_out:
         warnings.append("it has too few rows to hold out some for evaluation")
+    has_times = not _TIME_COLUMN_NAMES.isdisjoint(map(str.casefold, names))
+    if held_out and targets and has_times:
+        warnings.append(
+            "a board holds out single rows of its log and learns their neighbours, so the score "
+            "may be optimistic: test later rows with `hierfl evaluate`"
+        )
     moments = _remove_rounding_variance(moments)
     labels = _parse_labels(reply[end:]) if has_classes else ()
     facts = Facts(

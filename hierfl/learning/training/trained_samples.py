@@ -90,6 +90,8 @@ def check_held_out_samples(
                 f"{name}: {is_seen.sum():,} of its {len(is_seen):,} held-out samples were training "
                 "samples of an earlier run, so a model that continues that run scores too well"
             )
+            if data.test is not None and data.test.group_kind in ("blocks", "series"):
+                warning += "; if its log loses old rows, set data.split: latest"
             log.warning("%s", warning)
         content = np.concatenate([settings, np.union1d(earlier, data.sides.trained)])
         records.append(TrainedSamples(file, content, warning))

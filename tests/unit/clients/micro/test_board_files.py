@@ -30,9 +30,9 @@ def make_keys(root: Path) -> dict:
     return keys
 
 
-def summarize_rows(root: Path, rows: list[tuple]) -> tuple[Config, BoardData]:
+def summarize_rows(root: Path, rows: list[tuple], first: str = "a") -> tuple[Config, BoardData]:
     (root / "b-1").mkdir()
-    lines = [("a", "b", "y"), *rows]
+    lines = [(first, "b", "y"), *rows]
     (root / "b-1/rows.csv").write_text("".join(",".join(map(str, row)) + "\n" for row in lines))
     config = make_config(make_keys(root))
     return config, summarize_board_data(config, BoardInProcess(root / "b-1").request)
@@ -78,6 +78,11 @@ def test_frequent_inputs_are_on_both_sides_as_on_other_devices(tmp_path: Path) -
     assert data.held_out == pytest.approx(200 * 0.25, abs=15)
     expected = load_node_data(config, "b-1").test.get_batch(slice(None))[0]
     assert np.array_equal(held_out[:, :2], expected)
+
+
+def test_a_log_with_times_gets_a_warning_about_its_score(tmp_path: Path) -> None:
+    _, data = summarize_rows(tmp_path, [(i, i % 5, i % 3) for i in range(40)], first="Time")
+    assert "optimistic" in data.warnings[0]
 
 
 def test_columns_that_float32_hardly_resolves_are_named(tmp_path: Path) -> None:
