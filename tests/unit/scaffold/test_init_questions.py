@@ -250,3 +250,10 @@ def test_an_own_reader_proposes_its_settings(init, monkeypatch):
     assert topology["data"]["dataset"] == {"format": "beeps:Beeps", "options": {"files": "?.beep"}}
     assert (topology["task"], "learns: pitch" in output) == ("regression", True)
     assert "put that module beside topology.yaml" in output
+
+
+@pytest.mark.parametrize(("rows_per_unit", "series"), [(30, ["unit"]), (2, None)])
+def test_the_number_of_a_machine_with_many_rows_names_the_series(init, rows_per_unit, series):
+    rows = "".join(f"{i // rows_per_unit},{i % 7}.5,{i % 30}.5\n" for i in range(120))
+    _, topology = init({"log.csv": "unit,wear,left\n" + rows}, "--target", "left")
+    assert topology["data"]["dataset"]["csv"].get("series") == series
