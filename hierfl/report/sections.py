@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from html import escape
 
 from hierfl.config.dotted_keys import flatten_to_dotted_keys
-from hierfl.redaction import hide_value_secrets
 from hierfl.protocol.group_kinds import describe_split
+from hierfl.redaction import hide_value_secrets
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage
 from hierfl.runs.privacy_records import format_privacy_budget
 from hierfl.runs.results import EVENTS_FILE, MAIN_METRICS, RunResult

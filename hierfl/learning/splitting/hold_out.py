@@ -25,6 +25,16 @@ MAX_GAP_RESEMBLANCE = 0.3
 MAX_GAP_SHARE = 0.15
 """The share of each class's training samples that gaps may cost."""
 
+SLOW_LOG_WARNING = (
+    "its log changes so slowly that held-out rows still resemble training rows, so the score may "
+    "be optimistic: record for longer, or test later rows with `hierfl evaluate`"
+)
+
+DRIFT_WARNING = (
+    "a column of its log drifts, so later rows will be unlike the held-out ones, and the score may "
+    "be optimistic: data.split: latest tests on the newest rows"
+)
+
 
 @dataclass(frozen=True)
 class Sides:
@@ -33,12 +43,12 @@ class Sides:
     Attributes:
         is_trained: bool [n].
         is_held_out: bool [n].
-        is_optimistic: whether most held-out samples resemble training samples despite the gap.
+        warning: why the score may be too good despite the gap; "" if there is no sign of that.
     """
 
     is_trained: Mask
     is_held_out: Mask
-    is_optimistic: bool = False
+    warning: str = ""
 
 
 def hold_out_groups(
@@ -74,7 +84,10 @@ def hold_out_groups(
             is_trained[trained] = distances[trained] >= min(gap + 1, affordable)
     usual = np.median(counted.measure_distances(is_trained)[is_held_out])
     resembles = np.isfinite(usual) and resemblance.measure(int(usual)) > MIN_RESEMBLANCE
-    return Sides(is_trained, is_held_out, bool(resembles and resemblance.has_targets))
+    if resembles and resemblance.has_targets:
+        return Sides(is_trained, is_held_out, SLOW_LOG_WARNING)
+    drifts = groups.kind == "blocks" and resemblance.has_drift(layout.series)
+    return Sides(is_trained, is_held_out, DRIFT_WARNING if drifts else "")
 
 
 def keep_all_for_training(config: Config, node: Node, samples: SampleSet) -> tuple[SampleSet, None]:

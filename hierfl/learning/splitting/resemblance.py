@@ -23,7 +23,7 @@ from hierfl.learning.data.samples import (
 )
 from hierfl.learning.data.statistics import split_inputs_and_targets
 from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.learning.splitting.layout import Integers
+from hierfl.learning.splitting.layout import Integers, group_indices
 
 Floats = npt.NDArray[np.float64]
 
@@ -90,6 +90,25 @@ class NeighbourResemblance:
             return float(np.median(inputs))
         return min(float(inputs.max()), targets)
 
+    def has_drift(self, series: Integers) -> bool:
+        """Return whether an input or a target keeps rising, or falling, in the longest series.
+
+        Its medians in the thirds of that series must be in order, and the middle halves of its
+        values in the first and the last third must not overlap.
+
+        Args:
+            series: the series of each sample, [n].
+        """
+        members = max(group_indices(series), key=len)
+        if self._classes is not None:  # a change of class is no drift
+            members = members[max(group_indices(self._classes[members]), key=len)]
+        if not self.has_targets or len(members) < 3 * _MIN_SAMPLES:
+            return False
+        values = np.hstack(self._read_values(members[_spread_positions(len(members))]), dtype=float)
+        thirds = np.array_split(np.hstack([values, -values]), 3)
+        low, median, high = np.stack([np.quantile(one, (0.25, 0.5, 0.75), 0) for one in thirds], 1)
+        return bool(((np.diff(median, axis=0) > 0).all(0) & (low[-1] > high[0])).any())
+
     @cached_property
     def _period(self) -> int:
         """The distance of neighbours: more than 1 if the rows of several stations alternate."""
@@ -126,7 +145,7 @@ class NeighbourResemblance:
         indices, inverse = np.unique(self._order[positions], return_inverse=True)
         parts = []
         with seeded_rng(0, user_code=samples.runs_user_code):
-            for chunk in torch.from_numpy(indices).split(CHUNK_SAMPLES):
+            for chunk in torch.split(torch.from_numpy(indices), CHUNK_SAMPLES):
                 if isinstance(samples, TableSamples):  # without one-hot columns
                     batch = TensorSamples.get_batch(samples, chunk)
                 else:

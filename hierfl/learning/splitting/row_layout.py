@@ -13,7 +13,8 @@ from hierfl.learning.splitting.layout import (
 )
 from hierfl.learning.tabular.columns import Array
 from hierfl.learning.tabular.row_origins import RowOrigins
-from hierfl.learning.tabular.series import DAY_S, Recording
+from hierfl.learning.tabular.series import Recording
+from hierfl.learning.tabular.times import DAY_S
 
 
 def locate_rows(origins: RowOrigins | None, count: int) -> tuple[Integers, SeriesLayout, bool]:

@@ -52,11 +52,6 @@ from hierfl.protocol.group_kinds import GroupKind
 
 MAX_NAMED_CLASSES = 5
 
-OPTIMISTIC_SCORE_WARNING = (
-    "its log changes so slowly that held-out rows still resemble training rows, so the score may "
-    "be optimistic: record for longer, or test later rows with `hierfl evaluate`"
-)
-
 
 @dataclass(frozen=True)
 class SplitSampleIdentities:
@@ -126,7 +121,7 @@ def split_node_samples(
     if not is_trained.any() or not is_held_out.any():
         return ValidationSplit(*keep_all_for_training(config, node, samples), sides=all_trained)
 
-    warnings = [OPTIMISTIC_SCORE_WARNING] if sides.is_optimistic else []
+    warnings = [sides.warning] if sides.warning else []
     if classes is not None:
         warnings += _describe_missing_classes(classes, source.labels, is_trained, is_held_out)
     return ValidationSplit(

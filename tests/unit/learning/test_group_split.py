@@ -108,6 +108,13 @@ def test_only_a_log_that_is_too_slow_for_its_length_gets_a_warning(tmp_path):
         assert ("optimistic" in str(load(tmp_path, LOG).remarks)) == warns
 
 
+def test_a_drifting_sensor_gets_a_warning_unless_the_latest_rows_are_held_out(tmp_path):
+    drifting = NOISE[0] - np.linspace(0, 3, 4000)
+    write_log(tmp_path / "log.csv", slice(None), NOISE, time=TIMES, a=drifting)
+    assert "drifts" in str(load(tmp_path, LOG).remarks)
+    assert not load(tmp_path, LOG, "data.split=latest").remarks
+
+
 def test_a_run_of_format_3_keeps_its_lots_also_at_the_nodes(tmp_path):
     write_log(tmp_path / "log.csv", slice(500), time=TIMES)
     new = configure(tmp_path, LOG)
