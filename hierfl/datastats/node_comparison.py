@@ -188,7 +188,7 @@ def _describe_unit_groups(column: str, ranges: Mapping[str, ColumnRange]) -> Ite
     Only neighbours in size are compared: if there are nodes of all sizes in between, a small and a
     large one merely differ. So do constants, such as the altitude of a station.
     """
-    places = {node: i for i, (node, one) in enumerate(ranges.items()) if one.width or not one.high}
+    places = {node: i for i, (node, one) in enumerate(ranges.items()) if one.width}
     nodes = [node for node in places if ranges[node].max_level]
     nodes.sort(key=lambda node: ranges[node].min_level * ranges[node].max_level)
     groups = [nodes[:1]]

@@ -67,7 +67,8 @@ class ColumnRange:
     @classmethod
     def from_values(cls, column: npt.NDArray[Any]) -> ColumnRange | None:
         """Measure a column [n] in the order of its rows; None if it has no finite value."""
-        values = column[np.isfinite(column)].astype(np.float64)
+        values = column.astype(np.float64)
+        values = values[abs(values) <= np.finfo(np.float32).max]  # larger ones could overflow below
         if not len(values):
             return None
         sizes = np.abs(values[values != 0]) if values.any() else np.zeros(1)

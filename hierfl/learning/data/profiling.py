@@ -23,7 +23,7 @@ def measure_profile(config: Config, facts: Facts, samples: SampleSet) -> DataPro
         samples: the samples, in the order of their files.
     """
     rows = samples.rows if isinstance(samples, WindowSamples) else samples
-    has_readings = bool(facts.columns) or facts.input_kind == "readings"
+    has_readings = facts.shape is not None and (facts.columns or facts.input_kind == "readings")
     if not isinstance(rows, TensorSamples) or not has_readings or config.data.dataset.sound:
         return None
     recordings = samples.recordings if isinstance(samples, WindowSamples) else ()

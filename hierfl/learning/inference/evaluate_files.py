@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import Dataset, Npz
+from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.profiling import measure_profile

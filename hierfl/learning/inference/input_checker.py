@@ -22,6 +22,7 @@ from hierfl.datastats.mismatches import (
 )
 from hierfl.datastats.profile import (
     BLOCK_ROWS,
+    MAX_PROFILED_COLUMNS,
     ColumnRange,
     ColumnRanges,
     DataProfile,
@@ -97,7 +98,7 @@ class InputChecker:
             names: the names of the columns by position.
             rows: the unstandardized values, [n, f].
         """
-        if not self._unreported or not len(rows):
+        if not self._unreported or not len(rows) or not 0 < len(names) <= MAX_PROFILED_COLUMNS:
             return
         state = self._sources[source] = self._sources.pop(source, _SourceState())
         if len(self._sources) > MAX_TRACKED_SOURCES:
