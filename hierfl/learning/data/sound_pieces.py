@@ -24,10 +24,10 @@ BACKGROUND_MARGIN_DB = 3.0
 BACKGROUND_PEAK_MARGIN_DB = 9.0
 """The same for the frame's strongest band, which varies more than the mean of its bands."""
 
-LOUD_MARGIN_DB = 10.0
+LOUD_MARGIN_DB = 5.0
 """How far a loud frame may be below the loudest one of its piece."""
 
-RELATIVE_RANGE_DB = 30.0
+RELATIVE_RANGE_DB = 25.0
 """How far relative levels reach below the mean power of a piece's strongest band."""
 
 

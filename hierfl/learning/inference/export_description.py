@@ -189,8 +189,9 @@ def _describe_model_inputs(run: SavedModel, standardizes: bool) -> TensorDescrip
         text += ", which it standardizes itself"
     if facts.encoding is not None:
         text += f", of vectors of {run.config.data.encoder}; an .onnx file makes them"
-    elif run.config.data.dataset.sound is not None:
-        text += ", of log-mel features [frames, bands] in dB; an .onnx file makes them"
+    elif (sound := run.config.data.dataset.sound) is not None:
+        kind = "relative log-mel" if sound.levels == "relative" else "log-mel"
+        text += f", of {kind} features [frames, bands] in dB; an .onnx file makes them"
     elif facts.dtype == "uint8":
         text += ", of bytes from 0 to 255"
     if facts.columns and len(facts.shape or ()) == 2:
