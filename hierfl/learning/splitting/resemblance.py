@@ -93,8 +93,8 @@ class NeighbourResemblance:
     def has_drift(self, series: Integers) -> bool:
         """Return whether an input or a target keeps rising, or falling, in the longest series.
 
-        Its medians in the thirds of that series must be in order, and the middle halves of its
-        values in the first and the last third must not overlap.
+        Its medians in the fifths of that series must be in order, and the middle halves of its
+        values in the first and the last fifth must not overlap, which rules out a year's seasons.
 
         Args:
             series: the series of each sample, [n].
@@ -105,8 +105,8 @@ class NeighbourResemblance:
         if not self.has_targets or len(members) < 3 * _MIN_SAMPLES:
             return False
         values = np.hstack(self._read_values(members[_spread_positions(len(members))]), dtype=float)
-        thirds = np.array_split(np.hstack([values, -values]), 3)
-        low, median, high = np.stack([np.quantile(one, (0.25, 0.5, 0.75), 0) for one in thirds], 1)
+        fifths = np.array_split(np.hstack([values, -values]), 5)
+        low, median, high = np.stack([np.quantile(one, (0.25, 0.5, 0.75), 0) for one in fifths], 1)
         return bool(((np.diff(median, axis=0) > 0).all(0) & (low[-1] > high[0])).any())
 
     @cached_property
