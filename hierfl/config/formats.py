@@ -303,8 +303,7 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
     elif csv.get("brackets") == "codes":
         del csv["brackets"]
     data = tree.get("data", {})
-    if data.get("validation") and data.get("split") in (None, "groups"):
-        data[_GROUP_SPLIT_MARK] = None
+    _mark_group_split(data)
     for settings, key, former in (
         (csv, "filling", "two-sided"),
         (csv, "rules", "0.3.0"),
@@ -318,6 +317,11 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
     if sound.get("padding") == "silence":
         del sound["padding"]
     return make_format_header() | {"format": 2} | tree
+
+
+def _mark_group_split(data: RawConfig) -> None:
+    if data.get("validation") and data.get("split") in (None, "groups"):
+        data[_GROUP_SPLIT_MARK] = None
 
 
 def check_format_supported(file: Path) -> None:
