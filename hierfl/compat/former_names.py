@@ -735,7 +735,7 @@ hierfl.deploy.project.samples:ROWS hierfl.scaffold.samples:ROWS_PER_DEVICE
 hierfl.deploy.project.samples:SENTENCES hierfl.scaffold.samples:SENTENCES_PER_DEVICE
 hierfl.deploy.project.samples:SIDE hierfl.scaffold.samples:IMAGE_SIDE_PIXELS
 hierfl.deploy.project.samples:samples hierfl.scaffold.samples:generate_sample_files
-hierfl.deploy.project.write:FEW hierfl.scaffold.write:MAX_SAMPLES_FOR_ENCODER
+hierfl.deploy.project.write:FEW hierfl.scaffold.data_settings:MAX_SAMPLES_FOR_ENCODER
 hierfl.deploy.project.write:Project hierfl.scaffold.write:ProjectSettings
 hierfl.deploy.project.write:SECURITY hierfl.scaffold.write:SECURITY_COMMENTS
 hierfl.deploy.project.write:TEMPLATES hierfl.scaffold.write:TEMPLATE_FOLDER

@@ -5,38 +5,31 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from importlib.resources import files
-from importlib.util import find_spec
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import yaml
 
-from hierfl.config.data_section import Dataset
 from hierfl.config.yaml_dialect import TopologyDumper, TopologyLoader
-from hierfl.errors import ConfigError, DataError, HierflError
-from hierfl.learning.data.readers.base import (
-    ReadRequest,
-)
-from hierfl.learning.data.readers.files import describe_unused_files, find_unused_files
+from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.readers.images import ImageReader
-from hierfl.learning.data.types import TargetKind
-from hierfl.learning.runtime.user_code import is_user_reference
 from hierfl.quoting import (
     escape_markdown,
     escape_unprintable,
     format_yaml_comment,
     quote_shell_path,
 )
+from hierfl.scaffold.data_settings import (
+    build_data_section,
+    choose_model,
+)
+from hierfl.scaffold.decisions import print_decisions
 from hierfl.scaffold.detect import DataChoices, DetectedData, detect_data, sanitize_node_name
-from hierfl.scaffold.open_question import QUESTION_MARK
 from hierfl.scaffold.samples import generate_sample_files
-from hierfl.units import format_count, join_names
-
-MAX_SAMPLES_FOR_ENCODER = 5000
-"""The number of images or texts up to which `hierfl init` proposes a pretrained encoder."""
+from hierfl.units import join_names
 
 TEMPLATE_FOLDER = files("hierfl.scaffold") / "templates"
 
@@ -155,7 +148,7 @@ def create_project(project: ProjectSettings) -> None:
         raise ConfigError("NAME", f"cannot write into {folder}: {error.strerror}") from error
     print(escape_unprintable(f"{folder}: {', '.join(written)}"))
     if isinstance(data, DetectedData):
-        _print_decisions(data, project.task)
+        print_decisions(data, project.task)
     print("next:")
     first_run = texts["README.md"].partition("\n## Use")[0]
     for line in (f"cd {quote_shell_path(folder)}", *re.findall("^hierfl .*", first_run, re.M)):
@@ -182,102 +175,14 @@ def _check_task_fits_data(data: DetectedData | str | None, task: str) -> None:
             )
 
 
-def _print_decisions(data: DetectedData, task: str) -> None:
-    """Print what will be learnt, what is not used, and what the user must decide."""
-    has_encoder = _choose_encoder(data, []) is not None
-    options = _build_reader_settings(data, task, [], has_encoder)
-    print(escape_unprintable(f"learns: {_describe_learning(data, task, options)}"))
-    if columns := _describe_excluded_columns(data, options):
-        print(escape_unprintable(f"not inputs: {join_names(columns, 3)}"))
-    if unused := _find_unused_files(data):
-        print(escape_unprintable(describe_unused_files(data.root, unused)))
-    if data.proposal.question:
-        print(escape_unprintable(f"to decide: {data.proposal.question}"))
-    if data.columns is not None:
-        for question in _find_data_questions(data, task, options, has_encoder):
-            print(f"to decide: {question}")
-    if is_user_reference(data.format):
-        module = data.format.partition(":")[0]
-        print(f"unless {module} is installed, put that module beside topology.yaml")
-
-
-def _find_unused_files(data: DetectedData) -> list[Path]:
-    """Return the files in the data's folder that the new topology does not read."""
-    if not data.files:
-        return []
-    used = {*data.files}
-    if not data.devices and not is_user_reference(data.format):
-        # The proposal can leave out files of the format too, such as tests without labels.
-        reader = data.reader_class(data.reader_class.Settings(**data.reader_settings))
-        used &= {*(reader.list_used_files(data.root) or used)}
-    return find_unused_files(data.root, used)
-
-
-def _describe_learning(data: DetectedData, task: str, options: dict[str, Any]) -> str:
-    """Return what the topology learns from what, such as "predict `state` from 3 columns"."""
-    if data.proposal.summary:
-        return data.proposal.summary
-    inputs = data.reader_class.description
-    target = options.get("target") or data.proposal.target
-    if data.columns is not None:
-        usable = [name for name in data.columns.features if name != options.get("target")]
-        features = options.get("features", usable)
-        inputs = f"{format_count(len(features), 'column')} ({join_names(features, 6)})"
-    if window := data.proposal.data.get("window"):
-        inputs += f", in windows of {window} rows"
-    if task == "reconstruction":
-        has_choice = data.columns is not None and not data.proposal.question
-        return f"reconstruct {inputs}, to find unusual samples" + has_choice * (
-            "; --target COLUMN predicts a column instead"
-        )
-    if task == "next-token":
-        return f"predict the next byte of {inputs}"
-    if target is not None:
-        return f"predict `{target}` from {inputs}"
-    if data.reader_class.has_class_folders:
-        return f"predict the name of the folder from {inputs}"
-    return f"predict the targets in {inputs} from their inputs"
-
-
-def _describe_excluded_columns(data: DetectedData, options: dict[str, Any]) -> list[str]:
-    """Return each column that is neither an input nor the target, with the reason."""
-    if data.columns is None:
-        return []
-    used = [*options.get("features", ()), options.get("target")]
-    reasons = data.columns.excluded
-    return [f"{name} ({reason})" for name, reason in reasons.items() if name not in used]
-
-
-def _find_data_questions(
-    data: DetectedData, task: str, options: dict[str, Any], has_encoder: bool
-) -> Iterator[str]:
-    """Read each device's tables as a run would; yield the errors that the user must resolve."""
-    reader = data.reader_class(data.reader_class.Settings(**options))
-    targets: TargetKind = "classes" if task == "classification" else "values"
-    keys = data.proposal.data
-    request = ReadRequest(
-        data.root,
-        targets,
-        window=keys.get("window"),
-        has_encoder=has_encoder,
-        stride=keys.get("stride"),
-    )
-    for device in data.devices or [""]:
-        try:
-            reader.read(replace(request, root=data.root / device, device=device))
-        except DataError as error:
-            lines = [*error.message.split("\n"), *(error.hint or "").splitlines()]
-            yield "\n  ".join(map(escape_unprintable, lines))
-
-
 def _render_files(project: ProjectSettings, data: DetectedData | str) -> dict[str, str]:
     """Return the content of each project file, by file name."""
     tree = project.assign_devices()
-    section, notes = _build_data_section(data, project)
+    section, notes = build_data_section(data, project.task, project.folder)
     values: dict[str, Any] = {
         "name": project.name,
         "task": project.task,
-        "model": _choose_model(data, project.task),
+        "model": choose_model(data, project.task),
     }
     if "encoder" in section and project.task != "reconstruction":
         values["model"] = "linear"
@@ -358,136 +263,6 @@ def _check_yaml_round_trip(text: str, intended: YamlValues) -> None:
         "This is a bug in hierfl. Look for unusual characters in the names of your columns, "
         "classes and folders, and report them.",
     )
-
-
-def _build_data_section(
-    data: DetectedData | str, project: ProjectSettings
-) -> tuple[dict[str, Any], list[str]]:
-    """Return the section `data`, and comments about what was decided."""
-    if isinstance(data, str):
-        return {"dataset": data, "partition": {"kind": "iid"}}, []
-    folder = project.folder.resolve()
-    root = data.root.resolve()
-    notes = [*data.proposal.notes]
-    if data.proposal.question:
-        notes.append(f"{QUESTION_MARK} {data.proposal.question}")
-    data_path = root.relative_to(folder) if root.is_relative_to(folder) else root
-    if str(data_path).startswith("~"):  # it would be read as a user's home
-        data_path = root
-    if placeholder := re.search(r"\{(name|edge|role)\}", str(data_path)):
-        raise ConfigError(
-            "--data",
-            f"{data_path} has {placeholder[0]} in its path, which a topology replaces",
-            "Rename the folder.",
-        )
-    section: dict[str, Any] = {"root": str(data_path / "{name}" if data.devices else data_path)}
-    encoder = _choose_encoder(data, notes)
-    if project.task != "segmentation":
-        options = _build_reader_settings(data, project.task, notes, bool(encoder))
-        if data.format in Dataset.model_fields:
-            section["dataset"] = {data.format: options}
-        else:
-            section["dataset"] = {"format": data.format, "options": options}
-    if encoder:
-        section["encoder"] = encoder
-    elif data.reader_class.default_transforms:
-        section["transforms"] = [*data.reader_class.default_transforms]
-    section |= data.proposal.data
-    section["partition"] = {"kind": "own" if data.devices else "iid"}
-    if "test" not in data.reader_settings:
-        section["validation"] = 0.1
-    if data.devices:
-        return section, notes
-    notes.append(
-        "All nodes have these files, and each device trains on an equal share. For devices with "
-        f"their own data, give each a folder with its name: {data_path / '{name}'}, and partition: "
-        "{kind: own}."
-    )
-    return section, notes
-
-
-def _choose_encoder(data: DetectedData, notes: list[str]) -> str | None:
-    """Return a pretrained encoder's name for a small image or text set, or None; add to `notes`.
-
-    If the encoder's package is not installed, the encoder is only mentioned in the notes, unless
-    texts are the only features.
-    """
-    columns = data.columns
-    is_needed = columns is not None and {*columns.features} <= {columns.label}
-    if not data.num_samples or (data.num_samples > MAX_SAMPLES_FOR_ENCODER and not is_needed):
-        return None
-    if data.reader_class.default_encoder is None:
-        return None
-    name, package = data.reader_class.default_encoder
-    input_kind = (
-        "pictures" if columns is None else f"texts in `{'`, `'.join(columns.text_columns)}`"
-    )
-    introduction = (
-        f"There are about {data.num_samples:,} {input_kind}. "
-        f"A pretrained network, `encoder: {name}`,"
-    )
-    install = "needs pip install 'hierfl[pretrained]'"
-    if find_spec(package) is None and not is_needed:
-        notes.append(f"{introduction} learns more from them, with `model: linear`. It {install}.")
-        return None
-    notes.append(
-        f"{introduction} turns each into a vector, from which the model learns. It {install}, "
-        "and is downloaded at the first start."
-    )
-    return name
-
-
-def _build_reader_settings(
-    data: DetectedData, task: str, notes: list[str], has_encoder: bool
-) -> dict[str, Any]:
-    """Return the reader's options for the topology, and append explanations to `notes`."""
-    keys = dict(data.reader_settings)
-    if data.columns is None:
-        return keys
-    columns = data.columns
-    left_out = dict(data.columns.excluded)
-    target = None
-    proposed = data.proposal.target if data.task == task else None
-    has_class_column = task == "classification" and "class_from" not in keys
-    if has_class_column and (target := proposed or columns.label):
-        classes = join_names(columns.classes.get(target, ()), 6)
-        notes.append(f"`{target}` is the label{', with the classes ' * bool(classes)}{classes}.")
-    elif task == "regression":
-        target = proposed or columns.regression_target
-        notes.append(f"`{target}` is predicted from the other columns.")
-    elif columns.label:
-        left_out.setdefault(columns.label, "it is a label")
-    features = [name for name in columns.features if name not in (target, *left_out)]
-    if has_encoder:
-        if words := [name for name in features if name in columns.categorical_columns]:
-            keys["categories"] = words
-        features += columns.text_columns
-        left_out = {name: reason for name, reason in left_out.items() if name not in features}
-    if not features or (task == "regression" and target is None):
-        reasons = ", ".join(f"{name}: {reason}" for name, reason in left_out.items())
-        raise DataError(f"{data.root}: no column is a feature", reasons or None)
-    if target:
-        keys["target"] = target
-        left_out.pop(target, None)
-    if left_out or columns.files_differ:
-        keys["features"] = features
-        notes += [f"`{name}` is left out: {reason}." for name, reason in left_out.items()]
-    notes.append("Rows with missing values are left out; `missing: linear` fills them in instead.")
-    return {**keys, "missing": "drop"}
-
-
-def _choose_model(data: DetectedData | str, task: str) -> Any:
-    """Return a model that fits the data."""
-    if isinstance(data, DetectedData) and data.proposal.model is not None:
-        return data.proposal.model
-    is_table = isinstance(data, DetectedData) and data.columns is not None
-    if task == "reconstruction":
-        return {"autoencoder": {"hidden": [32, 3] if is_table else [128, 16]}}
-    if task == "next-token":
-        return {"transformer": {"width": 32, "heads": 2, "layers": 1}}
-    if isinstance(data, DetectedData):
-        return data.reader_class.default_model
-    return "mlp" if data == "digits" else "cnn"
 
 
 def _render_readme(project: ProjectSettings, data: DetectedData | str) -> str:

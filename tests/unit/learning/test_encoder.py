@@ -357,7 +357,7 @@ def test_the_error_for_free_text_names_the_key() -> None:
 def test_init_proposes_an_encoder(
     kind: str, installed: bool, hierfl: Run, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr("hierfl.scaffold.write.find_spec", lambda _: installed or None)
+    monkeypatch.setattr("hierfl.scaffold.data_settings.find_spec", lambda _: installed or None)
     with chdir(tempfile.mkdtemp(dir=".")):
         found = Path.cwd()
         if kind == "texts":

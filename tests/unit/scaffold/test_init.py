@@ -37,7 +37,7 @@ COMBINATIONS = [
 @pytest.fixture(autouse=True)
 def without_encoders(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their packages may be installed, or not; test_encoder.py has both."""
-    monkeypatch.setattr("hierfl.scaffold.write.find_spec", lambda _: None)
+    monkeypatch.setattr("hierfl.scaffold.data_settings.find_spec", lambda _: None)
 
 
 @pytest.fixture(autouse=True)

@@ -1,0 +1,113 @@
+"""Tells the user what `hierfl init` has decided, and what is left to decide."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from hierfl.errors import DataError
+from hierfl.learning.data.readers.base import (
+    ReadRequest,
+)
+from hierfl.learning.data.readers.files import describe_unused_files, find_unused_files
+from hierfl.learning.data.types import TargetKind
+from hierfl.learning.runtime.user_code import is_user_reference
+from hierfl.quoting import (
+    escape_unprintable,
+)
+from hierfl.scaffold.data_settings import (
+    build_reader_settings,
+    choose_encoder,
+)
+from hierfl.scaffold.detect import DetectedData
+from hierfl.units import format_count, join_names
+
+
+def print_decisions(data: DetectedData, task: str) -> None:
+    """Print what will be learnt, what is not used, and what the user must decide."""
+    has_encoder = choose_encoder(data, []) is not None
+    options = build_reader_settings(data, task, [], has_encoder)
+    print(escape_unprintable(f"learns: {_describe_learning(data, task, options)}"))
+    if columns := _describe_excluded_columns(data, options):
+        print(escape_unprintable(f"not inputs: {join_names(columns, 3)}"))
+    if unused := _find_unused_files(data):
+        print(escape_unprintable(describe_unused_files(data.root, unused)))
+    if data.proposal.question:
+        print(escape_unprintable(f"to decide: {data.proposal.question}"))
+    if data.columns is not None:
+        for question in _find_data_questions(data, task, options, has_encoder):
+            print(f"to decide: {question}")
+    if is_user_reference(data.format):
+        module = data.format.partition(":")[0]
+        print(f"unless {module} is installed, put that module beside topology.yaml")
+
+
+def _find_unused_files(data: DetectedData) -> list[Path]:
+    """Return the files in the data's folder that the new topology does not read."""
+    if not data.files:
+        return []
+    used = {*data.files}
+    if not data.devices and not is_user_reference(data.format):
+        # The proposal can leave out files of the format too, such as tests without labels.
+        reader = data.reader_class(data.reader_class.Settings(**data.reader_settings))
+        used &= {*(reader.list_used_files(data.root) or used)}
+    return find_unused_files(data.root, used)
+
+
+def _describe_learning(data: DetectedData, task: str, options: dict[str, Any]) -> str:
+    """Return what the topology learns from what, such as "predict `state` from 3 columns"."""
+    if data.proposal.summary:
+        return data.proposal.summary
+    inputs = data.reader_class.description
+    target = options.get("target") or data.proposal.target
+    if data.columns is not None:
+        usable = [name for name in data.columns.features if name != options.get("target")]
+        features = options.get("features", usable)
+        inputs = f"{format_count(len(features), 'column')} ({join_names(features, 6)})"
+    if window := data.proposal.data.get("window"):
+        inputs += f", in windows of {window} rows"
+    if task == "reconstruction":
+        has_choice = data.columns is not None and not data.proposal.question
+        return f"reconstruct {inputs}, to find unusual samples" + has_choice * (
+            "; --target COLUMN predicts a column instead"
+        )
+    if task == "next-token":
+        return f"predict the next byte of {inputs}"
+    if target is not None:
+        return f"predict `{target}` from {inputs}"
+    if data.reader_class.has_class_folders:
+        return f"predict the name of the folder from {inputs}"
+    return f"predict the targets in {inputs} from their inputs"
+
+
+def _describe_excluded_columns(data: DetectedData, options: dict[str, Any]) -> list[str]:
+    """Return each column that is neither an input nor the target, with the reason."""
+    if data.columns is None:
+        return []
+    used = [*options.get("features", ()), options.get("target")]
+    reasons = data.columns.excluded
+    return [f"{name} ({reason})" for name, reason in reasons.items() if name not in used]
+
+
+def _find_data_questions(
+    data: DetectedData, task: str, options: dict[str, Any], has_encoder: bool
+) -> Iterator[str]:
+    """Read each device's tables as a run would; yield the errors that the user must resolve."""
+    reader = data.reader_class(data.reader_class.Settings(**options))
+    targets: TargetKind = "classes" if task == "classification" else "values"
+    keys = data.proposal.data
+    request = ReadRequest(
+        data.root,
+        targets,
+        window=keys.get("window"),
+        has_encoder=has_encoder,
+        stride=keys.get("stride"),
+    )
+    for device in data.devices or [""]:
+        try:
+            reader.read(replace(request, root=data.root / device, device=device))
+        except DataError as error:
+            lines = [*error.message.split("\n"), *(error.hint or "").splitlines()]
+            yield "\n  ".join(map(escape_unprintable, lines))
