@@ -29,6 +29,7 @@ from hierfl.scaffold.data_settings import (
 from hierfl.scaffold.decisions import print_decisions
 from hierfl.scaffold.detect import DataChoices, DetectedData, detect_data, sanitize_node_name
 from hierfl.scaffold.samples import generate_sample_files
+from hierfl.scaffold.training_settings import choose_training_sections
 from hierfl.units import join_names
 
 TEMPLATE_FOLDER = files("hierfl.scaffold") / "templates"
@@ -192,7 +193,7 @@ def _render_files(project: ProjectSettings, data: DetectedData | str) -> dict[st
     for number, (edge, devices) in enumerate(tree.items()):
         address = {"address": f"{_make_example_address(number + 1)}:4701"} if project.hosts else {}
         edges.append({"name": edge, **address, "devices": devices})
-    values |= {"data": section, "edges": edges}
+    values |= {"data": section, **choose_training_sections(data), "edges": edges}
     if project.hosts:
         values |= {
             "security": {"certs": "certs"},

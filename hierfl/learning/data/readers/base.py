@@ -145,6 +145,7 @@ class ReaderProposal:
         data: further keys of the section `data`, such as `window`.
         model: the value of the key `model`; None: the usual model for the task and the reader.
         notes: sentences that explain the choices, for comments in the topology.
+        sections: keys of other sections of the topology, such as `{"loss": {"balance": True}}`.
     """
 
     settings: Mapping[str, Any]
@@ -158,6 +159,7 @@ class ReaderProposal:
     data: Mapping[str, Any] = field(default_factory=dict)
     model: Any = None
     notes: Sequence[str] = ()
+    sections: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 
 class Reader(ABC):
