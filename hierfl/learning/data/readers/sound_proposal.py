@@ -100,6 +100,7 @@ def propose_sound_settings(found: FoundFiles) -> ReaderProposal:
         settings,
         task="classification",
         target=rules[0],
+        model={"cnn-1d": {"channels": 64}},  # two points better than 32 on held-out spoken words
         summary=f"predict {describe_class_rule(rules[0])} ({classes}) from {clips}, in pieces of "
         f"{seconds:g} s",
         question=question,
