@@ -166,7 +166,9 @@ def _describe_uneven_padding(pieces: SoundPieces, labels: Sequence[str], setting
     if classes is None:
         return ""
     shares = pieces.measure_recorded_shares()
-    usual = {labels[index]: float(shares[classes == index].median()) for index in classes.unique()}
+    usual = {
+        labels[index]: float(shares[classes == index].median()) for index in np.unique(classes)
+    }
     shortest = min(usual, key=usual.__getitem__)
     longest = max(usual, key=usual.__getitem__)
     if usual[longest] - usual[shortest] <= MAX_PADDING_GAP:
