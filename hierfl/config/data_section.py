@@ -482,10 +482,12 @@ class Data(ConfigSection):
         encoder: a pretrained network, which turns each picture or text into a vector before the
             training: a name on Hugging Face's hub such as `timm/resnet18.a1_in1k`, a folder with a
             model from there, or `module:function`. The model learns from these vectors.
-        window: each CSV file is a series, and the last so many rows predict the target of the next
+        window: each CSV file is a series, and the last so many rows predict the target of a later
             one; without a target, they are a sample.
         stride: a window begins every so many rows. With classes, a window then has the class of
             its own rows, and never spans a change of class; null: a window begins at each row.
+        horizon: how many rows after a window's last row its target is; null: 1, or 0 for the
+            classes of `stride` and `class_from`.
     """
 
     dataset: Dataset = Dataset(name="fashion-mnist")
@@ -503,6 +505,18 @@ class Data(ConfigSection):
     window: Annotated[Int, Field(ge=1, le=65536)] | None = None
     split: Literal["groups", "latest", "stable", "shuffled"] | None = None
     stride: Annotated[Int, Field(ge=1, le=2**31)] | None = None
+    horizon: Annotated[Int, Field(ge=0, le=2**24)] | None = None
+
+    @model_validator(mode="after")
+    def _check_forecast(self) -> Data:
+        csv = self.dataset.csv or Csv()
+        if self.horizon is not None and self.window is None:
+            raise make_validation_error("horizon: needs the key window")
+        if self.horizon and csv.class_from is not None:
+            raise make_validation_error(
+                "horizon: should be null with class_from, since a file has one class"
+            )
+        return self
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Data:
@@ -558,6 +572,14 @@ class Data(ConfigSection):
     def has_recordings(self) -> bool:
         """Whether a window of CSV rows has the class of its own rows, and not of the next one."""
         return self.stride is not None or (self.dataset.csv or Csv()).class_from is not None
+
+    def get_horizon(self, has_classes: bool) -> int:
+        """Return how many rows after an input's last row its target is; 0 unless it is forecast."""
+        if self.window is None or (self.dataset.csv or Csv()).target is None:
+            return 0
+        if self.horizon is not None:
+            return self.horizon
+        return 0 if has_classes and self.has_recordings else 1
 
     @property
     def is_own(self) -> bool:

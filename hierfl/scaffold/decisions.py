@@ -104,6 +104,7 @@ def _find_data_questions(
         window=keys.get("window"),
         has_encoder=has_encoder,
         stride=keys.get("stride"),
+        horizon=keys.get("horizon"),
     )
     for device in data.devices or [""]:
         try:

@@ -67,6 +67,7 @@ def load_configured_dataset(config: Config, node: Node, targets: TargetKind) -> 
             max_damaged_share=config.data.max_damaged_share,
             has_encoder=config.data.encoder is not None,
             stride=config.data.stride,
+            horizon=config.data.horizon,
         )
         with report_memory_error(node.root):
             return make_reader(dataset).load(request)

@@ -192,7 +192,7 @@ class TextSamples(SampleSet):
 
 
 class WindowSamples(SampleSet):
-    """Sliding windows over time series: `length` rows, [length, f], and the next row's target.
+    """Sliding windows over time series: `length` rows, [length, f], and a later row's target.
 
     Without targets, a sample is only the window, and the last window includes the last row. The
     rows are stored once, however much the windows overlap.
@@ -204,11 +204,11 @@ class WindowSamples(SampleSet):
         ends: the index of the row after each window, int64 [n]; None: all possible windows.
         recordings: the recordings that the rows consist of, in order; by default, the series.
         stride: the number of rows between the beginnings of two windows, unless `ends` is given.
-        forecasts: whether the target is that of the next row; otherwise that of the last one.
+        forecasts: how many rows after a window's last row its target is; 0 is that row itself.
 
     Attributes:
         rows: the rows of all series.
-        horizon: how many rows after a window's last row its target is: 1 or 0.
+        horizon: how many rows after a window's last row its target is; 0 without targets.
 
     Raises:
         DataError: if no segment is long enough for a window.
@@ -222,14 +222,14 @@ class WindowSamples(SampleSet):
         ends: torch.Tensor | None = None,
         recordings: Sequence[Recording] = (),
         stride: int = 1,
-        forecasts: bool = True,
+        forecasts: int = 1,
     ) -> None:
         self.recordings = recordings or [Recording("", sum(parts)) for parts in lengths]
         self.rows = rows
         self._lengths = lengths
         self.length = length
         self.has_targets = len(rows.tensors) > 1
-        self.horizon = int(self.has_targets and forecasts)
+        self.horizon = int(forecasts) if self.has_targets else 0
         if ends is None:
             counts = np.array([0, *chain(*lengths)])
             begins = np.cumsum(counts)
@@ -243,6 +243,12 @@ class WindowSamples(SampleSet):
                     f"no recording has {length} rows, the length of data.window, of one class and "
                     f"without a gap; the longest has {counts.max()}",
                     "Use a shorter window.",
+                )
+            if not len(ends) and self.horizon > 1:
+                raise DataError(
+                    f"no series has {length + self.horizon} rows, data.window plus data.horizon, "
+                    f"without a gap; the longest has {counts.max()}",
+                    "Use a shorter window or horizon.",
                 )
             if not len(ends):
                 raise DataError(
@@ -274,7 +280,7 @@ class WindowSamples(SampleSet):
             self.length,
             ends,
             self.recordings,
-            forecasts=self.horizon > 0,
+            forecasts=self.horizon,
         )
 
     def with_classes(self, classes: torch.Tensor) -> WindowSamples:

@@ -28,7 +28,16 @@ from hierfl.process.replace_file import rename_path, replace_file
 RUN_INFO_KEYS = ("round", "metrics", "model_sha256", "threshold")
 """The keys of `model.json` about the run: round, metrics, model hash and anomaly threshold."""
 
-_STORED_DATA_KEYS = {"dataset", "encoder", "split", "standardize", "stride", "transforms", "window"}
+_STORED_DATA_KEYS = {
+    "dataset",
+    "encoder",
+    "horizon",
+    "split",
+    "standardize",
+    "stride",
+    "transforms",
+    "window",
+}
 """What a model needs of the section `data` of its run's configuration."""
 
 

@@ -66,6 +66,7 @@ def test_the_defaults() -> None:
           window: null
           split: null
           stride: null
+          horizon: null
         loss: {balance: false, normalize: null}
         evaluate: {at: null, every: 1, metric: loss, mode: null, stop_at: null, patience: null,
                    keep_best: false}

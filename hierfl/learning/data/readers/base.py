@@ -59,6 +59,7 @@ class ReadRequest:
         max_damaged_share: the share of files that may be skipped as unreadable, from 0 to 1.
         has_encoder: whether `data.encoder` is set, so that inputs may be texts.
         stride: the value of `data.stride`, in rows.
+        horizon: the value of `data.horizon`, in rows.
     """
 
     root: Path
@@ -68,6 +69,7 @@ class ReadRequest:
     max_damaged_share: float = 1.0
     has_encoder: bool = False
     stride: int | None = None
+    horizon: int | None = None
 
 
 @dataclass(frozen=True)
@@ -102,6 +104,8 @@ class FoundFiles:
         devices: the subfolders of `root` that are taken for devices; (): all share the files.
         task: the task that the user has chosen; None: the reader proposes one.
         target: what the user wants to predict, such as a column; None: the reader proposes it.
+        horizon: how far ahead `target` is to be forecast, in rows or as a duration such as "6h";
+            None: the user has asked for no forecast.
     """
 
     root: Path
@@ -112,6 +116,7 @@ class FoundFiles:
     devices: Sequence[str] = ()
     task: str | None = None
     target: str | None = None
+    horizon: str | None = None
 
     def make_patterns(self, recursive: bool, suffix: str = "") -> dict[str, str | None]:
         """Return glob patterns for the options `files` and `test`.

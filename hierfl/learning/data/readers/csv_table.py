@@ -117,6 +117,7 @@ class CsvReader(Reader):
             request.has_encoder,
             request.stride,
             scores_inputs=request.targets == "none",
+            horizon=request.horizon,
         )
         if settings.class_from is None or request.targets == "none":
             return data
@@ -199,6 +200,7 @@ def read_csv(
     has_text_encoder: bool = False,
     stride: int | None = None,
     scores_inputs: bool = False,
+    horizon: int | None = None,
 ) -> Data:
     """Return the rows of CSV files: the features as float32, and the targets if configured.
 
@@ -216,6 +218,7 @@ def read_csv(
         stride: the number of rows between the beginnings of two windows. If it is set, a window has
             the class of its own rows, and spans no change of class.
         scores_inputs: whether the task reconstructs the features; see `RowSelection`.
+        horizon: how many rows after a window's last row its target is; see `data.horizon`.
 
     Raises:
         DataError: if a file, a column or a cell is missing or invalid.
@@ -276,11 +279,12 @@ def read_csv(
         if isinstance(table, TextSamples) or not window:
             samples.append(_arrange_samples(table, is_plain))
         else:
-            forecasts = not (settings.class_from or (stride and learns_classes))
-            if learns_classes and not forecasts:
+            if horizon is None:
+                horizon = 0 if settings.class_from or (stride and learns_classes) else 1
+            if learns_classes and not horizon:
                 series_lengths = split_at_class_changes(series_lengths, rows[:, feature_count])
             windows = WindowSamples(
-                table, series_lengths, window, None, split.recordings, stride or 1, forecasts
+                table, series_lengths, window, None, split.recordings, stride or 1, horizon
             )
             samples.append(selection.select_windows(windows, series_lengths, split.order))
         notes += selection.report(source, is_test=split is not splits[0])
