@@ -83,6 +83,7 @@ class RoundMetrics:
     epsilon: float | None = None
     float32: ByLink | None = None
     node_costs: Mapping[str, Any] | None = None
+    split: Mapping[str, int] | None = None
     edge_steps: Mapping[str, int] | None = None
     evaluated_on: Mapping[str, Any] | None = None
     absent: Sequence[str] | None = None
@@ -169,10 +170,10 @@ class Summary:
     messages_down: int | None = None
     simulated: bool | None = None
     evaluated_on: Mapping[str, int] | None = None
-    split: Mapping[str, int] | None = None
     missed_rounds: Mapping[str, int] | None = None
     absences: str | None = None
     node_costs: Mapping[str, Any] | None = None
+    split: Mapping[str, int] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

@@ -34,5 +34,5 @@ if __name__ == "__main__":
     offered = list(chain(names.named(), list_reference_names()))
     names.named = lambda: iter(offered)
     # The test passes every argument by name, too, and this method takes its own by position only.
-    lines = {re.sub(r"(\.Outbox\.put_nowait) .*", r"\1", line) for line in names.lines()}
+    lines = {re.sub(r"(Outbox\.put_nowait) .*", r"\1", line) for line in names.lines()}
     print(*sorted(lines), sep="\n")
