@@ -217,7 +217,9 @@ class Csv(ConfigSection):
         test: the pattern of the test files.
         missing: what becomes of rows with missing values: `drop` leaves them out; `previous` fills
             in a feature with its last value, and `linear` from the rows around it, but with
-            `window` like `previous`; null: an error.
+            `window` like `previous`. `mean` fills in the mean of the training data, and
+            `previous-or-mean` does so where there is no last value; null: an error.
+        optional: features that a file may lack, with `missing: mean` or `previous-or-mean`.
         filling: `causal`, or null: `previous` and windows use no later rows, and `predict` fills in
             values as training does. `two-sided`, as up to 0.2.0: they do, and `predict` fills in
             nothing.
@@ -256,7 +258,8 @@ class Csv(ConfigSection):
     encoding: Annotated[str, AfterValidator(_validate_encoding)] | None = None
     names: Annotated[tuple[str, ...], AfterValidator(check_not_empty)] | None = None
     columns: dict[NodeName, dict[NonEmptyText, NonEmptyText]] | None = None
-    missing: Literal["drop", "previous", "linear"] | None = None
+    missing: Literal["drop", "previous", "linear", "mean", "previous-or-mean"] | None = None
+    optional: ColumnNames | None = None
     missing_values: (
         Annotated[tuple[NonEmptyText | Float, ...], AfterValidator(check_not_empty)] | None
     ) = None
@@ -287,6 +290,24 @@ class Csv(ConfigSection):
                 "sensor as the target"
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_optional_columns(self) -> Csv:
+        if self.optional and not self.fills_with_mean:
+            raise make_validation_error("optional: needs missing: mean or previous-or-mean")
+        if needed := {*(self.optional or ())} & {*(self.target or ()), *(self.series or ())}:
+            raise make_validation_error(f"optional: should have only features, not {min(needed)}")
+        return self
+
+    @property
+    def fills_from_series(self) -> bool:
+        """Whether a missing feature is filled in from other rows of its series."""
+        return self.missing in ("previous", "linear", "previous-or-mean")
+
+    @property
+    def fills_with_mean(self) -> bool:
+        """Whether samples can have NaN, for which the model gets the mean."""
+        return self.missing in ("mean", "previous-or-mean")
 
     @property
     def has_former_rules(self) -> bool:
@@ -580,6 +601,11 @@ class Data(ConfigSection):
         if self.horizon is not None:
             return self.horizon
         return 0 if has_classes and self.has_recordings else 1
+
+    @property
+    def fills_with_mean(self) -> bool:
+        """Whether inputs can be NaN, for which the model gets the mean."""
+        return self.dataset.csv is not None and self.dataset.csv.fills_with_mean
 
     @property
     def is_own(self) -> bool:

@@ -10,6 +10,7 @@ import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from typing import Annotated, Any, Literal
 
 import numpy as np
@@ -18,6 +19,7 @@ from pydantic import Field, StrictInt
 
 from hierfl.datastats.name_matching import (
     ABSENT_COLUMN,
+    INDICATOR_SUFFIX,
     NameIndex,
     deduplicate_class_names,
     match_column_names,
@@ -89,39 +91,54 @@ class FeatureMoments:
         count: the number of values per feature, > 0.
         mean: the mean of each feature.
         m2: the sum of squared deviations from the mean, for each feature.
+        missing: how many of each feature's `count` values are missing, and so are neither in its
+            mean nor in `m2`; empty if none is. A feature without any value has the mean 0.
     """
 
     count: Annotated[JsonCount, Field(gt=0)]
     mean: TupleOf[FiniteNumber]
     m2: TupleOf[NonNegativeNumber]
+    missing: TupleOf[JsonCount] = ()
 
     @classmethod
     def of(cls, values: Float64) -> FeatureMoments:
-        """Return the moments of the columns of `values`, float64 [n, f] with n > 0."""
-        mean = values.mean(axis=0)
-        m2 = np.square(values - mean).sum(axis=0)
-        return cls(len(values), tuple(mean.tolist()), tuple(m2.tolist()))
+        """Return the moments of the columns of `values`, float64 [n, f] with n > 0; skip NaNs."""
+        missing = np.isnan(values).sum(axis=0)
+        add = np.nansum if missing.any() else np.sum
+        mean = add(values, axis=0) / np.maximum(len(values) - missing, 1)
+        m2 = add(np.square(values - mean), axis=0)
+        counts = tuple(missing.tolist()) if missing.any() else ()
+        return cls(len(values), tuple(mean.tolist()), tuple(m2.tolist()), counts)
+
+    def count_known(self) -> npt.NDArray[np.int64]:
+        """Return the number of values of each feature that are not missing, [f]."""
+        return np.full(len(self.mean), self.count) - np.array(self.missing or 0)
 
     def __add__(self, other: FeatureMoments) -> FeatureMoments:
         """Merge two sets of moments (Chan, Golub and LeVeque 1979, Updating Formulae, eq. 2.1).
 
         Numbers that are too large are limited: a dishonest node must not make the sum malformed.
         """
-        count = self.count + other.count
+        count = min(self.count + other.count, MAX_COUNT)
+        known = self.count_known().astype(float) + other.count_known()
+        share = other.count_known() / np.maximum(known, 1)
         here = np.array(self.mean)
         there = np.array(other.mean)
-        with np.errstate(over="ignore"):
+        with np.errstate(over="ignore", invalid="ignore"):
             delta = there - here
-            mean = here + delta * (other.count / count)
+            mean = here + delta * share
             m2 = np.array(self.m2) + np.array(other.m2)
-            m2 += np.square(delta) * (self.count * (other.count / count))
+            m2 += np.square(delta) * (self.count_known() * share)
         mean = np.nan_to_num(mean)
         m2 = np.nan_to_num(m2)
-        return FeatureMoments(min(count, MAX_COUNT), tuple(mean.tolist()), tuple(m2.tolist()))
+        missing = (
+            min(a + b, count) for a, b in zip_longest(self.missing, other.missing, fillvalue=0)
+        )
+        return FeatureMoments(count, tuple(mean.tolist()), tuple(m2.tolist()), tuple(missing))
 
     def deviation(self) -> Float64:
         """Return the population standard deviation of each feature, float64 [f]."""
-        return np.sqrt(np.array(self.m2) / self.count)
+        return np.sqrt(np.array(self.m2) / np.maximum(self.count_known(), 1))
 
     def at(self, features: Sequence[int]) -> FeatureMoments:
         """Return the moments of the features at the given positions.
@@ -131,7 +148,17 @@ class FeatureMoments:
         """
         mean = (0.0 if i == ABSENT_COLUMN else self.mean[i] for i in features)
         m2 = (float(self.count) if i == ABSENT_COLUMN else self.m2[i] for i in features)
-        return FeatureMoments(self.count, tuple(mean), tuple(m2))
+        missing = (0 if i == ABSENT_COLUMN else self.missing[i] for i in features if self.missing)
+        return FeatureMoments(self.count, tuple(mean), tuple(m2), tuple(missing))
+
+    def complete_from(self, other: FeatureMoments | None) -> FeatureMoments:
+        """Return these moments with those of `other` for the features without any value."""
+        is_empty = self.count_known() == 0
+        if other is None or not is_empty.any():
+            return self
+        mean = np.where(is_empty, other.mean, self.mean)
+        m2 = np.square(np.where(is_empty, other.deviation(), self.deviation())) * self.count
+        return FeatureMoments(self.count, tuple(mean.tolist()), tuple(m2.tolist()))
 
 
 @dataclass(frozen=True)
@@ -166,7 +193,8 @@ class Facts:
         shape: the shape of one input; None if the input of a sample is not one tensor.
         dtype: the dtype of inputs: float32, uint8, int64 or bool; "" if `shape` is None.
         columns: the names of the features, if they have names. A categorical column has been
-            replaced by one-hot columns named COLUMN=WORD.
+            replaced by one-hot columns named COLUMN=WORD. COLUMN=<missing> is 1 where a number is
+            missing.
         labels: the classes among the targets, sorted: names or, if they have none, integers. Empty
             if the targets are not classes.
         highest: the largest value of integer inputs, such as tokens.
@@ -207,9 +235,17 @@ class Facts:
     def sources(self) -> tuple[str, ...]:
         """The column names in the nodes' files: numeric, then categorical, then text columns."""
         made = {f"{name}={word}" for name, found in self.categories.items() for word in found}
+        made.update(name for name in self.columns if name.endswith(INDICATOR_SUFFIX))
         if (encoding := self.encoding) is not None:
             made.update(*map(encoding.names, encoding.columns))
         return (*(name for name in self.columns if name not in made), *self.categories, *self.texts)
+
+    @property
+    def indicated_columns(self) -> list[str]:
+        """The numeric columns with a further input that says whether their value is missing."""
+        names = [name + INDICATOR_SUFFIX for name in self.columns]
+        places = match_column_names(names, self.columns)
+        return [name for name, at in zip(self.columns, places, strict=True) if at != ABSENT_COLUMN]
 
     @property
     def texts(self) -> tuple[str, ...]:
@@ -317,6 +353,10 @@ class Facts:
                 del tree[key]
         if self.input_kind == _infer_input_kind(self):  # earlier releases refuse keys that are new
             tree.pop("input_kind", None)
+        for key in tree.keys() & {"inputs", "targets"}:
+            tree[key] = dict(vars(tree[key]))
+            if not tree[key]["missing"]:
+                del tree[key]["missing"]
         if not with_profile:
             tree.pop("profile", None)
         return json.dumps(tree, separators=(",", ":"), allow_nan=False, default=vars).encode()
@@ -346,8 +386,10 @@ def _check_consistency(facts: Facts) -> Facts:
         raise ValueError("too many labels, or unsorted labels")
     if len(facts.counts) not in (0, len(labels)):
         raise ValueError("counts that do not match the labels")
-    if any(len(one.mean) != len(one.m2) for one in (facts.inputs, facts.targets) if one):
-        raise ValueError("invalid moments")
+    for moments in filter(None, (facts.inputs, facts.targets)):
+        lengths = {len(moments.mean), len(moments.m2), len(moments.missing or moments.mean)}
+        if len(lengths) > 1 or max(moments.missing, default=0) > moments.count:
+            raise ValueError("invalid moments")
     are_vectors = facts.shape is not None and len(facts.shape) == 1
     widths = {len(columns), *(facts.shape or ()), _count_features(facts.inputs)} - {None}
     if columns and are_vectors and len(widths) > 1:

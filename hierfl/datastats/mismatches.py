@@ -69,8 +69,9 @@ def find_usual_ranges(config: Config, facts: Facts) -> ColumnRanges:
     ):
         if moments is None or not any(moments.m2):  # with secure sums, a device sends zeros
             continue
+        known = moments.count_known()
         for i, pair in enumerate(zip(moments.mean, moments.deviation().tolist(), strict=True)):
-            if i in names:
+            if i in names and known[i]:
                 ranges[names[i]] = ColumnRange.from_moments(*pair)
     return ranges
 

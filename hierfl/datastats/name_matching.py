@@ -11,6 +11,9 @@ from unicodedata import normalize
 ABSENT_COLUMN = -1
 """The position that is returned for a column that a table does not have."""
 
+INDICATOR_SUFFIX = "=<missing>"
+"""Follows a numeric column's name in the name of the input that is 1 where it has no value."""
+
 _BOOLEAN_WORDS = {"true", "false", "yes", "no"}
 
 

@@ -95,9 +95,14 @@ def _subtract_moments(
     if total is None or part is None or total.count <= part.count:
         return total
     count = total.count - part.count
-    delta = np.subtract(total.mean, part.mean) * (total.count / count)
-    m2 = np.subtract(total.m2, part.m2) - np.square(delta) * (count * part.count / total.count)
-    return FeatureMoments(count, tuple((delta + part.mean).tolist()), tuple(m2.clip(0).tolist()))
+    known = (total.count_known() - part.count_known()).clip(0, count)
+    ratio = np.maximum(total.count_known(), 1) / np.maximum(known, 1)
+    delta = np.subtract(total.mean, part.mean) * ratio
+    m2 = np.subtract(total.m2, part.m2) - np.square(delta) * (part.count_known() / ratio)
+    missing = tuple((count - known).tolist()) if total.missing else ()
+    return FeatureMoments(
+        count, tuple((delta + part.mean).tolist()), tuple(m2.clip(0).tolist()), missing
+    )
 
 
 def _name_data_holder(config: Config, node: str) -> str:

@@ -56,7 +56,7 @@ def encode_statistics(facts: Facts, cluster_facts: Facts) -> LimbArray:
         (cluster_facts.targets, aligned.targets),
     ):
         if blank is not None:
-            numbers += _moments_to_sums(own, len(blank.mean))
+            numbers += _moments_to_sums(own, blank)
     if cluster_facts.counts:
         found = {
             normalize_class_name(str(label)): count
@@ -107,23 +107,25 @@ def _make_zero_moments(moments: FeatureMoments | None) -> FeatureMoments | None:
     if moments is None:
         return None
     zeros = (0.0,) * len(moments.mean)
-    return FeatureMoments(1, zeros, zeros)
+    return FeatureMoments(1, zeros, zeros, (0,) * len(moments.missing))
 
 
-def _moments_to_sums(moments: FeatureMoments | None, features: int) -> list[int]:
-    """Return the count, the sum of each feature, and the sum of its squares."""
+def _moments_to_sums(moments: FeatureMoments | None, blank: FeatureMoments) -> list[int]:
+    """Return the count and each feature's sum, sum of squares and, like `blank`, missing values."""
     if moments is None:
-        return [0] * (1 + 2 * features)
-    count = moments.count
+        return [0] * (1 + 2 * len(blank.mean) + len(blank.missing))
     sums = []
     squares = []
-    for mean, m2 in zip(moments.mean, moments.m2, strict=True):
+    for count, mean, m2 in zip(
+        moments.count_known().tolist(), moments.mean, moments.m2, strict=True
+    ):
         # Exact integer arithmetic, with mean = a / b and m2 = c / d.
         a, b = mean.as_integer_ratio()
         c, d = m2.as_integer_ratio()
         sums.append((count * a << FRACTION_BITS) // b)
         squares.append((count * a * a << FRACTION_BITS) // (b * b) + (c << FRACTION_BITS) // d)
-    return [count << FRACTION_BITS, *sums, *squares]
+    missing = (moments.count - moments.count_known()).tolist() if blank.missing else ()
+    return [moments.count << FRACTION_BITS, *sums, *squares, *missing]
 
 
 def _sums_to_moments(blank: FeatureMoments | None, numbers: Iterable[int]) -> FeatureMoments | None:
@@ -134,13 +136,14 @@ def _sums_to_moments(blank: FeatureMoments | None, numbers: Iterable[int]) -> Fe
     features = len(blank.mean)
     sums = [next(taken) for _ in range(features)]
     squares = [next(taken) for _ in range(features)]
-    scaled_count = count << FRACTION_BITS
-    mean = tuple(each / scaled_count for each in sums)
+    missing = tuple(min(max(0, next(taken)), count) for _ in blank.missing)
+    scaled_counts = [max(1, count - each) << FRACTION_BITS for each in missing or [0] * features]
+    mean = tuple(each / scaled for each, scaled in zip(sums, scaled_counts, strict=True))
     m2 = tuple(
         max(0, square * scaled_count - each * each) / (scaled_count << FRACTION_BITS)
-        for each, square in zip(sums, squares, strict=True)
+        for each, square, scaled_count in zip(sums, squares, scaled_counts, strict=True)
     )
-    return FeatureMoments(count, mean, m2)
+    return FeatureMoments(count, mean, m2, missing)
 
 
 def _decode_count(number: int) -> int:

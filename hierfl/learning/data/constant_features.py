@@ -93,7 +93,8 @@ def _collect_distinct_values(samples: SampleSet, features: list[int]) -> dict[in
             assert inputs is not None  # they have moments
             table = to_feature_matrix(inputs)
             for feature in list(distinct):
-                distinct[feature] = np.union1d(distinct[feature], table[:, feature])
+                values = table[:, feature]
+                distinct[feature] = np.union1d(distinct[feature], values[~np.isnan(values)])
                 if len(distinct[feature]) > MAX_DISTINCT_VALUES:
                     del distinct[feature]
             if not distinct:

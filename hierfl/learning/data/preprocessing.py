@@ -62,6 +62,11 @@ class InputStandardizer:
         return (inputs.float() - self.mean.float()).div_(self.std.float())
 
 
+def fill_with_mean(standardized: torch.Tensor) -> torch.Tensor:
+    """Return standardized inputs with their mean, which is 0, in place of NaN."""
+    return standardized.masked_fill(standardized.isnan(), 0.0)
+
+
 class StandardizingModel(nn.Module):
     """A model that standardizes its inputs itself.
 
@@ -70,14 +75,20 @@ class StandardizingModel(nn.Module):
         standard: the mean and deviation, which are stored as buffers of this module.
         is_table: whether the inputs are rows of a table. Training has subtracted their means in
             float64, so the means must not be rounded for float32 inputs either.
+        allows_nan: whether NaN stands for the mean.
     """
 
     def __init__(
-        self, module: nn.Module, standard: InputStandardizer, is_table: bool = False
+        self,
+        module: nn.Module,
+        standard: InputStandardizer,
+        is_table: bool = False,
+        allows_nan: bool = False,
     ) -> None:
         super().__init__()
         self.module = module
         self._is_table = is_table
+        self._allows_nan = allows_nan
         self.mean: torch.Tensor
         self.std: torch.Tensor
         self.register_buffer("mean", standard.mean)
@@ -90,7 +101,8 @@ class StandardizingModel(nn.Module):
             # Subtract the rounded mean first, and then the remainder: some runtimes lack float64.
             inputs = inputs - mean.float()
             mean = mean - mean.float()
-        return self.module(InputStandardizer(mean, self.std)(inputs))
+        inputs = InputStandardizer(mean, self.std)(inputs)
+        return self.module(fill_with_mean(inputs) if self._allows_nan else inputs)
 
 
 def to_feature_matrix(inputs: torch.Tensor) -> npt.NDArray[np.float64]:
@@ -122,6 +134,7 @@ class PreparedSamples(SampleSet):
         map_targets: converts the targets; None: they are unchanged.
         columns: the positions of the model's columns in the inputs, int64 [f]; None: all, in order.
             A column that is `ABSENT_COLUMN` is 0.
+        allows_nan: whether NaN stands for the mean.
     """
 
     def __init__(
@@ -130,11 +143,13 @@ class PreparedSamples(SampleSet):
         standard: Callable[[torch.Tensor], torch.Tensor] | None,
         map_targets: Callable[[torch.Tensor], torch.Tensor] | None = None,
         columns: torch.Tensor | None = None,
+        allows_nan: bool = False,
     ) -> None:
         self.samples = samples
         self.standard = standard
         self.map_targets = map_targets
         self.columns = columns
+        self.allows_nan = allows_nan
         self.runs_user_code = samples.runs_user_code
         self.group_kind = samples.group_kind
 
@@ -157,7 +172,11 @@ class PreparedSamples(SampleSet):
 
     def take_subset(self, indices: torch.Tensor) -> PreparedSamples:
         return PreparedSamples(
-            self.samples.take_subset(indices), self.standard, self.map_targets, self.columns
+            self.samples.take_subset(indices),
+            self.standard,
+            self.map_targets,
+            self.columns,
+            self.allows_nan,
         )
 
     def describe_sample(self, index: int) -> str:
@@ -167,5 +186,7 @@ class PreparedSamples(SampleSet):
         if self.columns is not None:
             inputs = inputs[:, self.columns].where(self.columns != ABSENT_COLUMN, 0)
         if self.standard is not None:
-            return self.standard(inputs)
-        return inputs.float() if inputs.dtype == torch.float64 else inputs
+            inputs = self.standard(inputs)
+        elif inputs.dtype == torch.float64:
+            inputs = inputs.float()
+        return fill_with_mean(inputs) if self.allows_nan else inputs

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from hierfl.datastats.facts import MAX_LABELS, MAX_NAME_CHARS, EncoderInfo, Facts, FeatureMoments
-from hierfl.datastats.name_matching import ABSENT_COLUMN, normalize_class_name
+from hierfl.datastats.name_matching import ABSENT_COLUMN, INDICATOR_SUFFIX, normalize_class_name
 from hierfl.errors import DataError
 from hierfl.learning.data.preprocessing import to_feature_matrix
 from hierfl.learning.data.samples import CHUNK_SAMPLES, Batch, SampleSet, get_stored_targets
@@ -231,9 +231,10 @@ class _FactsAccumulator:
             raise DataError(f"targets have more than {MAX_LABELS} different values")
 
     def _check_inputs_finite(self, inputs: torch.Tensor, samples: SampleSet, start: int) -> None:
-        if torch.isfinite(inputs).all():
+        is_invalid = inputs.isinf() if self.data.allows_nan else ~inputs.isfinite()
+        if not is_invalid.any():
             return
-        place = (~torch.isfinite(inputs)).nonzero()[0].tolist()
+        place = is_invalid.nonzero()[0].tolist()
         value = inputs[tuple(place)].item()
         column = ""
         if len(place) == 2 and self.data.columns:
@@ -253,6 +254,7 @@ class _FactsAccumulator:
         columns = tuple(self.data.columns)
         categories = {name: tuple(words) for name, words in self.data.categories.items()}
         words = {f"{name}={word}" for name, found in categories.items() for word in found}
+        words.update(name for name in columns if name.endswith(INDICATOR_SUFFIX))
         if self.inputs is not None and words:
             # One-hot columns are not standardized, so they get mean 0 and deviation 1.
             numbers = [ABSENT_COLUMN if name in words else i for i, name in enumerate(columns)]
@@ -362,4 +364,5 @@ def _extrapolate_moments(moments: FeatureMoments | None, scale: float) -> Featur
         return moments
     count = round(moments.count * scale)
     m2 = tuple(value * count / moments.count for value in moments.m2)
-    return replace(moments, count=count, m2=m2)
+    missing = tuple(round(value * scale) for value in moments.missing)
+    return replace(moments, count=count, m2=m2, missing=missing)

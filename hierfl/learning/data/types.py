@@ -62,6 +62,7 @@ class Data:
             `data.validation` holds out whole groups. None: a sample is known by its inputs.
         origins: the file, series and time of each training row, from the reader `csv`.
         notes: what a built-in reader has left out or could not check.
+        allows_nan: whether an input can be NaN, as with `missing: mean` of the reader `csv`.
     """
 
     train: Any
@@ -76,6 +77,7 @@ class Data:
     groups: Sequence[object] | None = None
     origins: RowOrigins | None = None
     notes: Sequence[DataNote] = ()
+    allows_nan: bool = False
 
     def __post_init__(self) -> None:
         """Normalize class and column names to Unicode NFC, so that they match between nodes."""

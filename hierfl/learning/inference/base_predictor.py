@@ -28,6 +28,7 @@ from hierfl.learning.tabular.columns import (
 )
 from hierfl.learning.tabular.csv_file import DIALECT_SAMPLE_LINES, join_text_columns
 from hierfl.learning.tabular.dialect import find_column_positions
+from hierfl.learning.tabular.missing_indicators import append_indicators
 from hierfl.learning.tabular.series import TimeSeriesIndex, fill_series
 
 log = logging.getLogger(__name__)
@@ -55,6 +56,7 @@ class BasePredictor(ABC):
         self.threshold: float | None = None
         self.checker = InputChecker(facts)
         self.columns = TableColumns.from_facts(facts)
+        self._indicated_columns = facts.indicated_columns
         self._reported_category_counts = {
             place: len(words.names) for place, words in self.columns.encoders.items()
         }
@@ -100,6 +102,7 @@ class BasePredictor(ABC):
             scores = self.score_unnamed_inputs(data)
             self._check_unnamed_inputs(data)
             return scores
+        columns = self._add_optional_columns(columns)
         positions = find_column_positions(facts.sources, [*columns])
         if ABSENT_COLUMN in positions:
             raise DataError(
@@ -120,6 +123,16 @@ class BasePredictor(ABC):
             self.checker.check_time_steps(series.iter_time_steps())
         return self.score_rows(rows, np.arange(len(rows)), previous_rows)
 
+    def _add_optional_columns(self, columns: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return a table in memory with missing values for the optional columns that it lacks."""
+        optional = self.csv_settings.optional or ()
+        known = max(find_column_positions(self.facts.sources, [*columns]))
+        if not optional or known == ABSENT_COLUMN:
+            return columns
+        blank = np.full(np.shape([*columns.values()][known]), np.nan).tolist()
+        places = zip(optional, find_column_positions(optional, [*columns]), strict=True)
+        return {**columns, **{name: blank for name, at in places if at == ABSENT_COLUMN}}
+
     def _check_unnamed_inputs(self, inputs: Any) -> None:
         """Compare an array or a tensor [n, ..., f] with the training data."""
         if self.facts.profile is None or getattr(inputs, "shape", ())[1:] != self.facts.shape:
@@ -136,7 +149,7 @@ class BasePredictor(ABC):
     @property
     def _fills_missing(self) -> bool:
         settings = self.csv_settings
-        return settings.missing in ("previous", "linear") and settings.filling != "two-sided"
+        return settings.fills_from_series and settings.filling != "two-sided"
 
     def fill_missing_cells(self, rows: Array, series: TimeSeriesIndex) -> None:
         """Fill in the missing cells of rows [n, f] in place, if and as the training has done."""
@@ -179,6 +192,7 @@ class BasePredictor(ABC):
         }
         self.checker.check_rows(source, numeric, rows[chosen])
         columns, rows = self.embed_text_columns(rows)
+        columns, rows = append_indicators(columns, rows, self._indicated_columns)
         window_rows = [chosen]
         for place, words in columns.encoders.items():
             for new in words.names[self._reported_category_counts[place] :]:
@@ -195,7 +209,8 @@ class BasePredictor(ABC):
             :, match_column_names(facts.columns, columns.list_feature_names(facts.categories))
         ]
         inputs = table.reshape(len(chosen), *(facts.shape or table.shape[1:]))
-        has_all_values = np.isfinite(table).all(1).reshape(-1, self.window).all(1)
+        is_usable = ~np.isinf(table) if self.csv_settings.fills_with_mean else np.isfinite(table)
+        has_all_values = is_usable.all(1).reshape(-1, self.window).all(1)
         is_complete = (window_rows[0] >= 0) & has_all_values
         # The names of the scores are needed even if no row has some.
         row_scores = self.score_array(

@@ -14,6 +14,7 @@ from torch import nn
 
 from hierfl.config import Config
 from hierfl.errors import ConfigError, HierflError, format_pip_command
+from hierfl.learning.data.preprocessing import fill_with_mean
 from hierfl.learning.data.samples import Batch
 from hierfl.learning.inference.device_scaling import POOLED_SCALING_KEY, lacks_device_scaling
 from hierfl.learning.inference.export_description import (
@@ -174,6 +175,8 @@ class _TaskScoresModule(nn.Module):
     def prepare_batch(self, rows: torch.Tensor) -> Batch:
         """Return rows, float64, as the task needs them."""
         inputs = rows.float() if self.standard is None else self.standard(rows)
+        if self._task.config.data.fills_with_mean:
+            inputs = fill_with_mean(inputs)
         return add_placeholder_targets(inputs, self._task.facts)
 
     def forward(self, rows: torch.Tensor) -> tuple[torch.Tensor, ...]:

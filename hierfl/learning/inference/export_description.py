@@ -196,6 +196,10 @@ def _describe_model_inputs(run: SavedModel, standardizes: bool) -> TensorDescrip
         text += ", of bytes from 0 to 255"
     if facts.columns and len(facts.shape or ()) == 2:
         text += "; a sample is a window of consecutive rows, the oldest first"
+    if run.config.data.fills_with_mean:
+        text += f"; a missing number is {'NaN' if standardizes and run.standard else 0}"
+    if facts.indicated_columns:
+        text += ", and its COLUMN=<missing> is 1 instead of 0"
     text += _describe_preparation(run)
     if facts.columns:
         text += "; the columns, in this order"

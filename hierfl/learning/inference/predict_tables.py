@@ -124,7 +124,9 @@ class CsvScorer:
         self._input = TableInput(self._settings, self._select_columns)
         self._has_times: bool | None = None
         self._last_lines: dict[Path, int] = {}
-        self._unanswered = UnansweredRows(model.columns, model.window)
+        self._unanswered = UnansweredRows(
+            model.columns, model.window, allows_nan=settings.fills_with_mean
+        )
         self._reported_unanswered = 0
         self._reported_checks = {""}
 

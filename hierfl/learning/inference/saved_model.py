@@ -84,7 +84,7 @@ class SavedModel:
 
         Returns:
             The classes; for several values per sample [n, k]. A row in which a number is missing
-            has None or NaN.
+            has None or NaN, unless the reader's key `missing` fills it in.
 
         Raises:
             DataError: if the model has not learnt from samples like these.
@@ -151,7 +151,12 @@ class SavedModel:
             parameter.data = parameter.data.clone()
             parameter.grad = None
         if standardizes and self.standard is not None:
-            module = StandardizingModel(module, self.standard, is_table=bool(self.facts.columns))
+            module = StandardizingModel(
+                module,
+                self.standard,
+                is_table=bool(self.facts.columns),
+                allows_nan=self.config.data.fills_with_mean,
+            )
         if standardizes and self.config.data.encoder is not None:
             module = ModelWithEncoder(load_encoder(self.config.data.encoder), module, self.facts)
         if standardizes and (sound := self.config.data.dataset.sound) is not None:

@@ -16,12 +16,14 @@ class UnansweredRows:
     Args:
         columns: the model's columns.
         window: the number of rows in one input of the model.
+        allows_nan: whether the model gets the mean for a missing number.
 
     Attributes:
         count: the number of rows without an answer so far.
     """
 
-    def __init__(self, columns: TableColumns, window: int) -> None:
+    def __init__(self, columns: TableColumns, window: int, allows_nan: bool = False) -> None:
+        self._allows_nan = allows_nan
         self._names = columns.names
         # A missing word is an input like any other.
         self._is_number = np.array([at not in columns.encoders for at in range(len(columns.names))])
@@ -34,18 +36,22 @@ class UnansweredRows:
 
     def add_rows(self, rows: Array, chosen: Array, previous_rows: Array) -> None:
         """Count some rows, given the arguments of `BasePredictor.score_rows`."""
-        missing = ~np.isfinite(rows[chosen]) & self._is_number
+        missing = self._find_unusable_cells(rows[chosen])
         is_incomplete = missing.any(1)
         is_unanswered = is_incomplete.copy()
         earlier = chosen
         for _ in range(self._window - 1):
             earlier = np.where(earlier < 0, -1, previous_rows[earlier])
-            is_unanswered |= (earlier < 0) | (~np.isfinite(rows[earlier]) & self._is_number).any(1)
+            is_unanswered |= (earlier < 0) | self._find_unusable_cells(rows[earlier]).any(1)
         self._missing_cells += Counter(dict(zip(self._names, missing.sum(0).tolist(), strict=True)))
         self._total += len(chosen)
         self._incomplete += int(is_incomplete.sum())
         self._too_early += int(((earlier < 0) & ~is_incomplete).sum())
         self.count += int(is_unanswered.sum())
+
+    def _find_unusable_cells(self, rows: Array) -> Array:
+        is_unusable = np.isinf(rows) if self._allows_nan else ~np.isfinite(rows)
+        return np.asarray(is_unusable & self._is_number)
 
     def describe(self) -> str:
         """Return a sentence with the counts."""

@@ -236,7 +236,7 @@ class CsvFile:
         return str(self.path)
 
     def locate_columns(self, names: Sequence[str]) -> list[int]:
-        """Return the position of each named column.
+        """Return the position of each named column; `ABSENT_COLUMN` if it is `optional`.
 
         Raises:
             DataError: if the file has rows but only some of the columns, as after a firmware
@@ -245,18 +245,20 @@ class CsvFile:
         """
         distinct_names = list(dict.fromkeys(names))
         positions = dict(zip(distinct_names, self.index.places(distinct_names), strict=True))
-        missing = [name for name, at in positions.items() if at == ABSENT_COLUMN]
+        optional = ColumnIndex(self._settings.optional or ())
+        absent = [name for name, at in positions.items() if at == ABSENT_COLUMN]
+        missing = [name for name in absent if optional.place(name) == ABSENT_COLUMN]
         for name, at in positions.items():
-            if at == ABSENT_COLUMN:
+            if name in missing:
                 device = next(iter(self._settings.columns or ["DEVICE"]))
-                has_other_layout = len(self.sample_cells[0]) > 0 and len(missing) < len(positions)
+                has_other_layout = len(self.sample_cells[0]) > 0 and len(absent) < len(positions)
                 error_type = DataError if has_other_layout else UnreadableTableError
                 present = ", ".join(filter(None, self.names))
                 raise error_type(
                     f"{self}: there is no column {name!r}",
                     f"It has {present}.\n{format_column_rename_hint(device, missing)}",
                 )
-            if self.names[at] in self.repeated:
+            if at != ABSENT_COLUMN and self.names[at] in self.repeated:
                 raise UnreadableTableError(
                     f"{self}: two columns are named {name!r}",
                     f"Rename one, or select the other columns with {CSV_KEY}.features.",
@@ -351,7 +353,7 @@ class CsvFile:
         at = {
             at
             for i, at in enumerate(self.locate_columns(columns.names))
-            if i not in columns.encoders
+            if i not in columns.encoders and at != ABSENT_COLUMN
         }
         ambiguity_error = None
         parts = parts or chain([self._first_records], self._iter_record_chunks())
@@ -382,7 +384,8 @@ class CsvFile:
         positions = self.locate_columns(columns.names)
         lines = self._decode_windows_letters(lines)
         text_columns = {*chain(*texts), *(positions[place] for place in columns.encoders)}
-        numeric_columns = {*positions} - text_columns
+        text_columns.discard(ABSENT_COLUMN)
+        numeric_columns = {*positions} - text_columns - {ABSENT_COLUMN}
         line_numbers: Sequence[int] = range(first, first + len(lines))
         if (cells := self._parse_with_numpy(lines, numeric_columns, text_columns)) is None:
             records = self._parse_rows(lines, first, numeric_columns, max(positions) + 1)
@@ -392,7 +395,9 @@ class CsvFile:
         self._next_row_line = line_numbers[-1] + 1 if line_numbers else self._next_row_line
         rows = np.empty((len(line_numbers), len(positions)), order="F")  # used column by column
         for place, column in enumerate(positions):
-            if (words := columns.encoders.get(place)) is None:
+            if column == ABSENT_COLUMN:
+                rows[:, place] = np.nan
+            elif (words := columns.encoders.get(place)) is None:
                 rows[:, place] = self._parse_numeric_column(cells[column], column, line_numbers)
                 for missing_number in self._missing_numbers:
                     rows[rows[:, place] == missing_number, place] = np.nan
@@ -409,6 +414,7 @@ class CsvFile:
         settings = self._settings
         source = self.source
         wanted = (*(settings.target or ()), *(settings.features or ()))
+        wanted = tuple(name for name in wanted if name not in (settings.optional or ()))
         if source.names is not None:
             names = tuple(map(normalize_nfc, self._decode_windows_letters(source.names)))
             return CsvDialect(source.separator or ",", names, 0, len(names))

@@ -548,12 +548,14 @@ def prepare_samples(
     mode = config.data.standardize
     local_facts = None if loaded.facts is None else loaded.facts.arranged(facts.columns)
     local_moments = local_facts.inputs if mode == "device" and local_facts else None
-    moments = local_moments or facts.inputs
+    moments = local_moments.complete_from(facts.inputs) if local_moments else facts.inputs
     standard = loaded.data.standard if mode is None else None
     if standard is None and mode != "none" and moments is not None and facts.shape is not None:
         standard = InputStandardizer.of(moments, facts.shape, facts.dtype)
     map_targets = make_class_mapper(loaded.data.labels, facts.labels) if facts.labels else None
-    return PreparedSamples(samples, standard, map_targets, _find_model_columns(loaded.data, facts))
+    columns = _find_model_columns(loaded.data, facts)
+    allows_nan = loaded.data.allows_nan or config.data.fills_with_mean
+    return PreparedSamples(samples, standard, map_targets, columns, allows_nan)
 
 
 def _find_model_columns(data: Data, facts: Facts) -> torch.Tensor | None:

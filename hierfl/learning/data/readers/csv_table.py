@@ -77,6 +77,7 @@ from hierfl.learning.tabular.dialect import ColumnIndex, find_column_positions
 from hierfl.learning.tabular.left_out import LeftOutRows
 from hierfl.learning.tabular.long_table import WideTableSource
 from hierfl.learning.tabular.made_up import CellOrigin, classify_filled_cells
+from hierfl.learning.tabular.missing_indicators import append_indicators, find_incomplete_columns
 from hierfl.learning.tabular.row_origins import RowOrigins
 from hierfl.learning.tabular.series import (
     Recording,
@@ -261,20 +262,17 @@ def read_csv(
         labels = columns.encoders[feature_count].sort_and_renumber(label_columns)
     data_warnings.warn_about_suspicious_categories(source, categories, labels or (), row_count)
 
-    target_dtype = np.int64 if learns_classes else np.float32
+    has_indicators = settings.missing == "mean" and not (window or scores_inputs)
+    indicated = find_incomplete_columns(features, *tables) if has_indicators else []
     samples: list[Batch] = []
     notes: list[DataNote] = []
     for split, split_paths in zip(splits, paths, strict=True):
         left_out = split.make_counter(split_paths, labels)
         selection = RowSelection(settings, columns.names, feature_count, left_out, scores_inputs)
         rows, series_lengths = split.clean_and_order_rows(source, selection)
-        target_values = None
-        if settings.target:
-            target_values = torch.from_numpy(rows[:, feature_count:].astype(target_dtype))
-            target_values = target_values.squeeze(1)
-        table, feature_names = make_table_samples(
-            features, categories, rows[:, :feature_count], target_values
-        )
+        target_values = _convert_targets(rows[:, feature_count:], learns_classes)
+        input_columns, inputs = append_indicators(features, rows[:, :feature_count], indicated)
+        table, feature_names = make_table_samples(input_columns, categories, inputs, target_values)
         is_plain = not categories and not needs_float64
         if isinstance(table, TextSamples) or not window:
             samples.append(_arrange_samples(table, is_plain))
@@ -294,10 +292,18 @@ def read_csv(
         columns=feature_names,
         categories=categories,
         raw=True,
+        allows_nan=settings.fills_with_mean,
         origins=None if window else splits[0].row_origins,
         remarks=remarks or (),
         notes=(*notes, *report_skipped_checks(root, [split.skipped_check for split in splits])),
     )
+
+
+def _convert_targets(cells: Array, are_classes: bool) -> torch.Tensor | None:
+    """Return the target columns [n, k] as [n] or [n, k]; None if there is no such column."""
+    if not cells.shape[1]:
+        return None
+    return torch.from_numpy(cells.astype(np.int64 if are_classes else np.float32)).squeeze(1)
 
 
 def _report_damage(
@@ -396,7 +402,8 @@ def _choose_feature_names(
         for position, name in enumerate(file.names)
         if position not in excluded and not UNNAMED_COLUMN_PATTERN.fullmatch(name)
     )
-    names = [normalize_nfc(name) for name in settings.features or default_names]
+    absent = [name for name in settings.optional or () if file.index.place(name) == ABSENT_COLUMN]
+    names = [normalize_nfc(name) for name in settings.features or sorted(default_names + absent)]
     if not names:
         raise DataError(f"{file}: it has no other column than the target")
     return names
@@ -510,7 +517,7 @@ class _CsvSplitRows:
         self._columns = columns
         self._feature_count = feature_count
         self._window = window
-        self._fills_missing = settings.missing in ("previous", "linear")
+        self._fills_missing = settings.fills_from_series
         self._series = (
             TimeSeriesIndex(settings, window)
             if window or settings.series or self._fills_missing
@@ -574,6 +581,7 @@ class _CsvSplitRows:
                 values_between_rows = file.source.list_skipped_values(positions[-1])
                 self._skipped_classes = [*filter(None, map(parse_class_label, values_between_rows))]
             origins = file.source.classify_cells(positions)
+            origins[:, np.equal(positions, ABSENT_COLUMN)] = CellOrigin.STATE
             self._held_origins = origins[np.concatenate(grid_lines) - 1]
         warn_once_per_folder(file.path, str(file.dialect))
         values = np.frombuffer(self._values, self._dtype, offset=size)
@@ -607,8 +615,8 @@ class _CsvSplitRows:
         raise DataError(
             f"{file.format_cell_location(line, column)}: {problem}",
             f"Remove rows with missing values, or select the columns with {CSV_KEY}.features.\n"
-            f"{CSV_KEY}.missing: drop leaves such rows out; in a series, previous fills in such "
-            "cells.",
+            f"{CSV_KEY}.missing: drop leaves such rows out; mean or, in a series, previous fills "
+            "in such cells.",
         )
 
     def make_counter(self, paths: Sequence[Path], labels: Sequence[str] | None) -> LeftOutRows:
@@ -660,6 +668,7 @@ class _CsvSplitRows:
         missing = np.isnan(rows)
         needs_words = settings.missing == "drop" and settings.missing_words != "keep"
         missing[:, [place for place in words if place < self._feature_count]] &= needs_words
+        missing[:, : self._feature_count] &= not settings.fills_with_mean
         selection.add_skipped_classes(self._skipped_classes)
         is_complete = selection.select_rows(missing, origins, has_window=bool(self._window))
         if not (self._window or settings.series) or not series:

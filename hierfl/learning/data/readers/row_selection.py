@@ -85,7 +85,8 @@ class RowSelection:
         self._left_out.add(
             np.asarray(missing.any(1)),
             f"with missing values, most of them in column {self._names[missing.sum(0).argmax()]}",
-            always_warns=self._settings.missing != "drop",  # the user expects them to be filled in
+            # With the mean, only rows without a target are left out, as the user expects.
+            always_warns=self._settings.missing != "drop" and not self._settings.fills_with_mean,
         )
         if origins is None:
             return self._left_out.is_kept
