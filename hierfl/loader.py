@@ -23,7 +23,12 @@ _MAIN_MODULE_HINT = (
 _SEARCH_FOLDERS: list[Path] = []
 
 imported_modules: set[str] = set()
-"""The modules that `import_object` has imported."""
+"""The modules that `import_object` has imported, and other files of the user's that have run."""
+
+
+def has_run_user_code() -> bool:
+    """Return whether hierfl has loaded a module in this process that is not its own."""
+    return any(name.partition(".")[0] != "hierfl" for name in imported_modules)
 
 
 def add_search_folder(folder: Path) -> None:
@@ -68,8 +73,8 @@ def import_object(reference: str, config_key: str, folder: Path | None = None) -
         if str(search_folder) not in sys.path:
             sys.path.insert(0 if folder else len(sys.path), str(search_folder))
             importlib.invalidate_caches()
+    imported_modules.add(module_name)  # first, since a module that fails has run, too
     target: Any = _import_module(module_name, reference, config_key, search_folders)
-    imported_modules.add(module_name)
     for part in attribute.split("."):
         try:
             target = getattr(target, part)

@@ -18,6 +18,7 @@ from hierfl.config.addresses import split_address
 from hierfl.config.boards import list_boards
 from hierfl.config.validators import make_unknown_node_error
 from hierfl.errors import ConfigError, DataError
+from hierfl.loader import imported_modules
 from hierfl.process.replace_file import replace_file
 from hierfl.tls.identity import NodeIdentity
 from hierfl.tls.policy import load_identity
@@ -220,6 +221,7 @@ def run_local_board(config: Config, name: str, state: Path, token: str) -> None:
     write_board_folder(config, name, folder, BoardOptions(token=token, is_local=True))
     os.chdir(folder)
     if config.repeat is not None and not token:
+        imported_modules.add("main")
         runpy.run_path("main.py")
     client = runpy.run_path(str(CLIENT_FILE))
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from hierfl.deploy.loadtest.node import main
+from hierfl.process.teardown import run_and_exit
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    run_and_exit(lambda: main(*sys.argv[1:]))

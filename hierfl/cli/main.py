@@ -35,6 +35,7 @@ from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
 from hierfl.process.file_limits import get_open_file_limit, raise_open_file_limit
 from hierfl.process.interrupts import INTERRUPTED_EXIT_CODE, install_interrupt_handlers
+from hierfl.process.teardown import run_and_exit
 from hierfl.quoting import format_shell_command
 from hierfl.redaction import hide_option_secrets
 
@@ -206,7 +207,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     warnings.formatwarning = _format_warning
     if isinstance(sys.stdout, TextIOWrapper):  # names of files may not be valid Unicode
         sys.stdout.reconfigure(errors="backslashreplace")
-    sys.exit(_run_command_line(sys.argv[1:] if arguments is None else list(arguments)))
+    run_and_exit(lambda: _run_command_line(sys.argv[1:] if arguments is None else list(arguments)))
 
 
 def open_missing_streams() -> None:

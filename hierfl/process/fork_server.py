@@ -2,8 +2,7 @@
 
 Importing torch takes seconds and a hundred megabytes per process. A forked process finds the
 modules imported, and shares their memory. In all other respects it behaves like a new process: no
-user code has been imported, random generators are seeded anew, and Python exits normally (see
-`teardown`).
+user code has been imported, random generators are seeded anew, and it exits in the same way.
 
 The server (`hierfl warm` in `ps`) has one thread. Its standard input is a socket, from which it
 reads JSON requests:
@@ -23,6 +22,7 @@ If the launcher or the fork server dies, the kernel kills all forked programs.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import importlib
@@ -43,8 +43,8 @@ from setproctitle import setproctitle
 
 from hierfl.encoding import format_path
 from hierfl.process import preimport
+from hierfl.process.heap import unfreeze_heap
 from hierfl.process.program import build_python_command, detach_stdin, run_python_arguments
-from hierfl.process.teardown import InheritedState
 
 MAX_REQUEST_BYTES = 1 << 18
 
@@ -171,7 +171,6 @@ class ForkServerLoop:
 
     def __init__(self, control: socket.socket) -> None:
         self._initial_environment = {**os.environ}
-        self._inherited_state = InheritedState()
         self._pids: dict[socket.socket, int] = {}  # the pid of each caller's program
         self._selector = selectors.PollSelector()  # a key's data is its handler
         # SIGCHLD writes a byte to this socket pair, which wakes the selector. Python does that
@@ -204,9 +203,9 @@ class ForkServerLoop:
             os._exit(0)  # the kernel kills all that was forked
         request = json.loads(packet)
         if "import" in request:
-            with self._inherited_state.record_own_libraries(), _keep_cuda_uninitialized():
+            with _keep_cuda_uninitialized():
                 preload_modules(request["import"])
-            self._inherited_state.freeze_imports()
+            gc.freeze()  # a collection in a fork would write to the memory that is shared
         elif "program" in request:
             self._preimport_packages(request["program"], request["folder"])
         elif "listen" in request:
@@ -231,7 +230,7 @@ class ForkServerLoop:
                 _die_with_parent(parent)
                 if unsafe_number := preimport.import_until_fork_unsafe(modules):
                     os._exit(unsafe_number)
-                self._inherited_state.freeze_imports()
+                gc.freeze()
                 return
             code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
             if code <= 0:  # the child was killed, or served until the launcher exited
@@ -424,5 +423,6 @@ def main(arguments: Sequence[str]) -> None:
     # Collections would leave holes in memory pages, which forked processes would fill and thereby
     # copy.
     gc.disable()
+    atexit.register(unfreeze_heap)
     run_task = ForkServerLoop(socket.socket(fileno=detach_stdin())).serve()
     run_task()

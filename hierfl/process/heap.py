@@ -5,12 +5,9 @@ from __future__ import annotations
 import atexit
 import ctypes
 import gc
-import os
-import stat
 import sys
-from contextlib import suppress
 
-from hierfl.loader import imported_modules
+from hierfl.loader import has_run_user_code
 
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
@@ -38,9 +35,9 @@ def freeze_heap() -> None:
     A node that has imported torch and Flower has 200,000 objects that live as long as the process.
     A full collection visits all of them and takes 0.1 s, in which the cluster waits for the node.
 
-    Python does not finalize frozen objects at exit, so nothing is frozen if user code is loaded.
+    Nothing is frozen if a user's code is loaded, whose objects may not live that long.
     """
-    if any(name.partition(".")[0] != "hierfl" for name in imported_modules):
+    if has_run_user_code():
         return
     gc.collect()
     gc.freeze()
@@ -48,23 +45,5 @@ def freeze_heap() -> None:
 
 
 def unfreeze_heap() -> None:
-    """Undo `freeze_heap` at exit if a file is still open, so that Python flushes the file.
-
-    A file or a pipe that only frozen objects refer to would lose its last lines. Finalizing takes
-    up to a second, so it is skipped if no file is open.
-    """
-    if has_open_file():
-        gc.unfreeze()
-
-
-def has_open_file() -> bool:
-    """Whether this process has a file or a pipe open, other than its standard streams."""
-    try:
-        descriptors = {int(name) for name in os.listdir("/proc/self/fd")}
-    except OSError:  # only Linux lists them
-        descriptors = set(range(1024))
-    for descriptor in descriptors - {0, 1, 2}:
-        with suppress(OSError):
-            if stat.S_IFMT(os.fstat(descriptor).st_mode) in (stat.S_IFREG, stat.S_IFIFO):
-                return True
-    return False
+    """Undo `gc.freeze` at exit, since Python would not close a file that a frozen object holds."""
+    gc.unfreeze()

@@ -172,9 +172,8 @@ class ProcessManager:
         self._ended: SimpleQueue[ManagedProcess] = SimpleQueue()
         self._fork_server: ForkServer | None = None
         if sys.platform == "linux":
-            from hierfl.process import fork_server, teardown
+            from hierfl.process import fork_server
 
-            teardown.skip_last_collections()
             self._fork_server = fork_server.ForkServer({**os.environ, **self._environment})
         self.send_setup_request({"import": [*imports]})
 

@@ -1,7 +1,8 @@
-"""A forked process leaves inherited packages alone at its end, unless a file could suffer."""
+"""A process ends as Python does, unless it has run only hierfl's code."""
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from hierfl.process.manager import ProcessManager
+from hierfl.process.manager import ProcessManager, ProcessSpec
 from tests.unit.process.test_processes import end, script
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks programs")
@@ -31,13 +32,6 @@ import atexit, ctypes, functools, logging, os, sys, threading, weakref
 import package
 libc = ctypes.CDLL(None)
 write = functools.partial(package.Log.__del__, None)
-"""
-
-# Like a library's destructor, this has C's `exit` make a folder.
-WITNESS = """
-witness = b"destructors"
-ctypes.pythonapi.Py_IncRef(ctypes.py_object(witness))
-libc["__cxa_atexit"](libc.mkdir, witness, None)
 """
 
 WRITERS = {
@@ -109,22 +103,27 @@ def test_no_byte_is_lost(processes: ProcessManager, tmp_path: Path, writer: str)
     assert (tmp_path / "result").read_text() == "whole"
 
 
-@pytest.mark.parametrize(
-    ("text", "is_taken_apart"),
-    [
-        ("", False),
-        ("with open('closed', 'w') as package.file: pass", False),
-        (WRITERS["logging"], False),
-        (WRITERS["file in a package"], True),
-        (WRITERS["finalizer in a module"], True),
-    ],
-)
-def test_libraries_are_taken_apart_only_if_something_waits_for_the_end(
-    processes: ProcessManager, tmp_path: Path, text: str, is_taken_apart: bool
+def test_a_command_skips_the_teardown_unless_it_has_run_own_code(
+    site: Path, tmp_path: Path
 ) -> None:
-    processes.start(script(tmp_path, START + WITNESS + text))
-    assert end(processes).exit_code == 0
-    assert (tmp_path / "destructors").exists() is is_taken_apart
+    (site / "witness.py").write_text("import package\npackage.Registry.log = package.Log()")
+    (tmp_path / "fails.py").write_text("raise ValueError('no such algorithm')")
+    (tmp_path / "tree.yaml").write_text("edges: [{name: east, devices: 1}]")
+    with ProcessManager(["witness", "hierfl.cli"], {"PYTHONPATH": str(site)}) as processes:
+        for algorithm, is_torn_down in (("unknown", False), ("fails:Mine", True)):
+            command = f"-m hierfl edge tree.yaml --name east --set algorithm.name={algorithm}"
+            processes.start(ProcessSpec("edge", "east", command.split(), tmp_path / "log"))
+            process = end(processes)
+            assert process.exit_code == 2
+            assert algorithm in process.format_log_tail()
+            assert (tmp_path / "result").exists() is is_torn_down
+
+
+def test_a_sitecustomize_is_own_code(site: Path, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(START + WRITERS["atexit"])
+    environment = {**os.environ, "PYTHONPATH": f"{tmp_path}:{site}"}
+    subprocess.run([sys.executable, "-m", "hierfl", "--version"], check=True, env=environment)
+    assert (tmp_path / "result").read_text() == "whole"
 
 
 def test_the_exit_code_and_unfinished_lines_arrive(
@@ -139,9 +138,9 @@ def test_the_exit_code_and_unfinished_lines_arrive(
 
 
 @pytest.mark.parametrize("writer", ["file in a package", "finalizer in a cycle"])
-def test_a_launcher_loses_nothing_either(site: Path, tmp_path: Path, writer: str) -> None:
-    launch = "from hierfl.process.teardown import skip_last_collections\nskip_last_collections()"
-    text = f"import sys\nsys.path.append({str(site)!r}){START}{launch}\n{WRITERS[writer]}"
+def test_a_script_that_calls_hierfl_loses_nothing(site: Path, tmp_path: Path, writer: str) -> None:
+    launch = "from hierfl.process.teardown import run_and_exit\nrun_and_exit(lambda: 0)"
+    text = f"import sys\nsys.path.append({str(site)!r}){START}{WRITERS[writer]}\n{launch}"
     subprocess.run([sys.executable, "-c", text], check=True)
     assert (tmp_path / "result").read_text() == "whole"
 
