@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import threading
@@ -29,6 +28,7 @@ from hierfl.errors import RunFailed
 from hierfl.planning.plan import resolve_config
 from hierfl.process.fork_server import enter_network_namespace
 from hierfl.process.manager import ProcessManager, ProcessSpec, make_exit_error
+from hierfl.process.ports import wait_until_listening
 from hierfl.runs import interface_counters
 
 FEDAVG = "flower-fedavg"
@@ -96,11 +96,7 @@ def _await(wiring: NetnsLayout, address: str) -> None:
 
     def look() -> None:
         enter_network_namespace(wiring.namespaces[SERVER])
-        while True:
-            try:
-                return socket.create_connection(split_address(address), 1).close()
-            except OSError:
-                time.sleep(LOOK_S)
+        wait_until_listening(*split_address(address))
 
     there = threading.Thread(target=look, daemon=True)
     there.start()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-import socket
 import sys
 import threading
 import time
@@ -33,7 +32,7 @@ from hierfl.errors import LINUX_ONLY, ConfigError, require_platform
 from hierfl.link.bind import wait_for_address
 from hierfl.process.commands import run_command
 from hierfl.process.manager import ProcessManager
-from hierfl.process.ports import PortReservations
+from hierfl.process.ports import PortReservations, wait_until_listening
 
 PRELOADED_MODULES = (
     "flwr.cli.app",
@@ -207,7 +206,7 @@ def _register_and_announce(
 ) -> None:
     """Register the children's public keys, then print the `flwr run` command for the user."""
     for link in links:
-        _wait_until_listening(link.address)
+        wait_until_listening(*split_address(link.address))
         for key in link.list_public_keys():
             _register_key(home, link.name, key)
     components = [f"SuperLink {link.name} at {link.address}" for link in links]
@@ -216,16 +215,6 @@ def _register_and_announce(
     if any(link.name == CLOUD for link in links):
         command = shlex.join(["flwr", "run", str(write_hierfl_app(home)), CLOUD, "--stream"])
         print(f"run: FLWR_HOME={shlex.quote(str(home))} {command}", flush=True)
-
-
-def _wait_until_listening(address: str) -> None:
-    """Wait until a process listens at an address."""
-    while True:
-        try:
-            socket.create_connection(split_address(address), 1).close()
-            return
-        except OSError:
-            time.sleep(0.2)
 
 
 def _register_key(home: Path, link: str, key: Path) -> None:

@@ -13,10 +13,8 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import sys
 import threading
-import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -50,6 +48,7 @@ from hierfl.planning.plan import RunPlan, make_lr_schedule
 from hierfl.process.file_limits import raise_open_file_limit
 from hierfl.process.flower_log import silence_flower_log
 from hierfl.process.heap import freeze_heap
+from hierfl.process.ports import wait_until_listening
 from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.protocol.vectors import hash_model
 from hierfl.rounds.follower import make_base_app
@@ -121,19 +120,12 @@ def serve_fake_devices(
     ]
     freeze_heap()
     for number, address in enumerate(edges):
-        _wait_until_listening(address)
+        # Thousands of retrying devices would slow down the start of the edge.
+        wait_until_listening(*split_address(address), CONNECT_POLL_INTERVAL_S)
         if not number:
             on_first_edge()
     for _ in serve_clients(clients):
         pass
-
-
-def _wait_until_listening(address: str) -> None:
-    """Wait until an edge listens; thousands of retrying devices would slow down its start."""
-    while True:
-        with suppress(OSError), socket.create_connection(split_address(address)):
-            return
-        time.sleep(CONNECT_POLL_INTERVAL_S)
 
 
 def run_load_test_cloud(

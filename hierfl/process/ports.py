@@ -1,4 +1,4 @@
-"""Reserves the ports of a federation's nodes on this machine.
+"""Reserves the ports of a federation's nodes on this machine, and waits for their servers.
 
 Run as a program with the arguments `FOLDER ADDRESS ...`, the module serves a launcher on another
 machine: it prints the addresses with their ports, and holds the ports until it is stopped.
@@ -10,6 +10,7 @@ import os
 import socket
 import sys
 import threading
+import time
 from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
@@ -81,6 +82,14 @@ def _has_address_conflict(one: IPv4Address | IPv6Address, other: IPv4Address | I
         every.is_unspecified and (every.version == 6 or single.version == 4)
         for every, single in ((one, other), (other, one))
     )
+
+
+def wait_until_listening(host: str, port: int, interval_s: float = 0.2) -> None:
+    """Try to connect to a TCP port every `interval_s` seconds until that succeeds."""
+    while True:
+        with suppress(OSError), socket.create_connection((host, port), timeout=1):
+            return
+        time.sleep(interval_s)
 
 
 if __name__ == "__main__":
