@@ -465,6 +465,10 @@ class _SeparatorCandidate:
         units = set(filter(_is_text_cell, above_numbers))
         if any(map(is_number_or_time, units)):
             return False  # values with their units, such as 5 kg
+        below = zip(self.rows[i + 1 :], self.data_cell_counts[i + 1 :], strict=True)
+        for other in (other for other, data_cells in below if data_cells):
+            # A word that rows of data have in its column is a value, as `fault` among 0 and 1.
+            units -= {cell for cell, value in zip(row, other, strict=False) if cell == value}
         min_units = 2 if any(cell.strip("-") for cell in elsewhere) else 1
         has_only_dashes = bool(self.numeric_columns) and set(row) <= {"", "-"}
         return len(units) >= min_units or has_only_dashes
