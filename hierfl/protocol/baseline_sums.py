@@ -6,6 +6,7 @@ is a float64 vector. For c classes and v target values per sample, they are:
 - `examples` [1]: the number of samples that the sums cover.
 - `targets` [c]: the number of targets of each class; `hits` [c]: the correctly predicted ones.
 - `confusion` [c * c]: the counts by true class (row) and predicted class (column).
+- `predictions` [c]: how often each class was predicted, if they are too many for `confusion`.
 - `last_squared` [v], `last_absolute` [v]: the errors of repeating a window's last target.
 - `zero_squared` [1], `zero_absolute` [1]: the errors of reconstructing standardized inputs as 0.
 

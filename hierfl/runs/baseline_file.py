@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -13,6 +14,9 @@ from hierfl.quoting import escape_unprintable
 from hierfl.units import format_metric
 
 BASELINE_FILE = "baseline.json"
+
+BEST_BASELINE_FILE = "best-baseline.json"
+"""The same for the best model, with `evaluate.keep_best`."""
 
 Count = Annotated[int, Field(ge=0, lt=1 << 63)]
 
@@ -46,6 +50,7 @@ class ClassCounts(BaseModel):
         targets: the number of targets of each class, [c].
         hits: how many of them were predicted correctly, [c]; the recall is hits / targets.
         confusion: the counts by true class and predicted class, [c][c]; None for many classes.
+        predictions: how often each class was predicted, [c]; None if `confusion` tells, or unknown.
     """
 
     names: list[str]
@@ -53,15 +58,32 @@ class ClassCounts(BaseModel):
     targets: list[Count]
     hits: list[Count]
     confusion: list[list[Count]] | None = None
+    predictions: list[Count] | None = None
 
     @model_validator(mode="after")
     def _check_lengths(self) -> ClassCounts:
         lengths = {len(self.names), len(self.targets), len(self.hits)}
         if self.confusion is not None:
             lengths |= {len(self.confusion), *map(len, self.confusion)}
+        if self.predictions is not None:
+            lengths.add(len(self.predictions))
         if len(lengths) > 1:
             raise ValueError("there must be one count for each class")
         return self
+
+    def score_class(self, index: int) -> tuple[float | None, float | None, float | None]:
+        """Return a class's precision, recall and F1; None for each that is 0 / 0 or unknown."""
+        hits = self.hits[index]
+        targets = self.targets[index]
+        recall = hits / targets if targets else None
+        if self.confusion is not None:
+            predictions = sum(row[index] for row in self.confusion)
+        elif self.predictions is not None:
+            predictions = self.predictions[index]
+        else:
+            return None, recall, None
+        f1 = 2 * hits / (targets + predictions) if targets or predictions else None
+        return hits / predictions if predictions else None, recall, f1
 
 
 class BaselineRecord(BaseModel):
@@ -79,8 +101,10 @@ class BaselineRecord(BaseModel):
     classes: ClassCounts | None = None
     notes: list[str] = []
 
-    def describe_unbeaten_baseline(self, metrics: Mapping[str, float | None]) -> str:
-        """Return a warning if a model with these metrics is no better than a baseline, or ""."""
+    def describe_unbeaten_baseline(
+        self, metrics: Mapping[str, float | None], kind: str = "last"
+    ) -> str:
+        """Return a warning if the "last" or "best" model is no better than a baseline, or ""."""
         for baseline in self.baselines:
             name = next(iter(baseline.metrics), "")
             value = metrics.get(name)
@@ -90,30 +114,31 @@ class BaselineRecord(BaseModel):
             gain = value - trivial if METRIC_MODES[name] == "max" else trivial - value
             if gain <= _ROUNDING_TOLERANCE * abs(trivial):
                 rule = escape_unprintable(baseline.rule)
-                return f"the last model's {name} is no better than that of {rule}"
+                return f"the {kind} model's {name} is no better than that of {rule}"
         return ""
 
 
 def read_baseline_record(folder: Path, round_: int) -> BaselineRecord | None:
-    """Return a run's baseline.json; None if it is missing, damaged, or of another round."""
-    try:
-        record = BaselineRecord.model_validate_json((folder / BASELINE_FILE).read_bytes())
-    except (OSError, ValueError):
-        return None
-    return record if record.round == round_ else None
+    """Return the record of a run's last or best round; None if it is missing or damaged."""
+    for name in (BASELINE_FILE, BEST_BASELINE_FILE):
+        with suppress(OSError, ValueError):
+            record = BaselineRecord.model_validate_json((folder / name).read_bytes())
+            if record.round == round_:
+                return record
+    return None
 
 
 def format_baseline_lines(
-    folder: Path, round_: int, metrics: Mapping[str, float | None]
+    folder: Path, round_: int, metrics: Mapping[str, float | None], kind: str = "last"
 ) -> Iterator[str]:
-    """Yield a line with the scores of each trivial predictor (baseline) in a run's last round.
+    """Yield a line with the scores of each trivial predictor (baseline) in a round.
 
-    A warning follows if the trained model, whose scores are `metrics`, is no better than one.
+    A warning follows if the model of this `kind`, whose scores are `metrics`, is no better.
     """
     record = read_baseline_record(folder, round_)
     if record is None or not metrics:
         return
     for baseline in record.baselines:
         yield f"baseline: {baseline.describe()}"
-    if warning := record.describe_unbeaten_baseline(metrics):
+    if warning := record.describe_unbeaten_baseline(metrics, kind):
         yield f"warning: {warning}"

@@ -85,6 +85,7 @@ class BaselineCounter:
         if not self._has_all_predictions:
             sums.pop("hits", None)
             sums.pop("confusion", None)
+            sums.pop("predictions", None)
         is_finite = all(np.isfinite(vector).all() for vector in sums.values())
         if not (sums and is_finite and self._has_all_batches):
             return {}
@@ -113,6 +114,8 @@ class BaselineCounter:
             # A model may have more outputs than there are classes; such predictions have no cell.
             cells = (expected * classes + predicted)[predicted < classes]
             self._add("confusion", torch.bincount(cells, minlength=classes * classes))
+        else:
+            self._add("predictions", torch.bincount(predicted, minlength=classes)[:classes])
 
     def _find_labels(self, batch: Batch) -> torch.Tensor | None:
         """Return a batch's class indices, int64 on the CPU; None if it has none."""

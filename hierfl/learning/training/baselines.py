@@ -119,12 +119,16 @@ def _add_class_results(
         )
     elif len(sums.get("confusion", ())) == classes * classes:
         confusion = sums["confusion"].reshape(classes, classes).astype(int).tolist()
+    predictions = sums.get("predictions", np.zeros(0))
+    # Devices of release 0.3.0 do not count their predictions.
+    has_predictions = len(predictions) == classes and predictions.sum() == total
     record.classes = ClassCounts(
         names=names,
         unit=unit,
         targets=targets.astype(int).tolist(),
         hits=hits.astype(int).tolist(),
         confusion=confusion,
+        predictions=predictions.astype(int).tolist() if has_predictions else None,
     )
 
 
