@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -25,6 +25,8 @@ from hierfl.link import link_pb2 as pb
 from hierfl.numerics.client_sampling import rank_encoded_positions, rank_sampled_devices
 from hierfl.planning.plan import RunPlan
 from hierfl.protocol.messages import (
+    AdaptRequest,
+    AdaptStatus,
     Base,
     BaseAck,
     OutOfSync,
@@ -101,6 +103,7 @@ class TrainingDevice(RoundFollower):
         algorithm: the training algorithm.
         replica: the device's copy of the model, with its algorithm state.
         round_state: the device's progress within the current round.
+        answer_adaptation: set by an `AdaptationWorker`; by default, the device does not adapt.
     """
 
     def __init__(
@@ -132,6 +135,7 @@ class TrainingDevice(RoundFollower):
             if shared_model is None
             else SharedReplica(trainer, plan.algorithm, plan.downlink, shared_model)
         )
+        self.answer_adaptation: Callable[[AdaptRequest], AdaptStatus] = lambda _: AdaptStatus()
         self._ledger = ledger
         if ledger is not None:
             ledger.attach(trainer)
@@ -401,6 +405,19 @@ class TrainingDevice(RoundFollower):
         self.replica.restore_checkpoint(checkpoint, self.start)
         return checkpoint.round - 1
 
+    def read_final_checkpoint(self, best: int) -> Checkpoint | None:
+        """Return the checkpoint with the run's model; None if the device has missed that model.
+
+        Args:
+            best: the round that started from the run's best model; 0: unknown.
+        """
+        self.pin_best_round(best)
+        checkpoint = self._read_best_checkpoint()
+        if checkpoint is None or checkpoint.round < 2:
+            return None
+        has_last = not self.start.lr or self.config.evaluate.decides
+        return checkpoint if (checkpoint.round == best if best else has_last) else None
+
     def export_state(self) -> Checkpoint:
         """Return the whole state, with which another process can continue the round."""
         round_state = self.round_state
@@ -445,5 +462,10 @@ def make_device_app(
         content = from_record_dict(Redo, message.content)
         with compute_lock:
             return make_reply(message, device.redo_round(parse_round(message), content))
+
+    @app.train("adapt")
+    def adapt(message: Message, context: Context) -> Message:
+        request = from_record_dict(AdaptRequest, message.content)
+        return make_reply(message, device.answer_adaptation(request))
 
     return app

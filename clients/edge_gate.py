@@ -12,6 +12,8 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.responder import VoteHandler
 from hierfl.protocol.messages import (
     AbsenceReply,
+    AdaptRequest,
+    AdaptStatus,
     Base,
     Redo,
     from_record_dict,
@@ -52,6 +54,7 @@ class EdgeGate:
         self.app = ClientApp()
         self.app.train("base")(self._answer_base)
         self.app.train("redo")(self._answer_redo)
+        self.app.train("adapt")(self._answer_adaptation)
 
     def handle_welcome(self, welcome: pb.Welcome) -> None:
         """Join the edge's run, unless the device is in another run already."""
@@ -88,6 +91,12 @@ class EdgeGate:
             if not self._is_followed:
                 return self._decline(message)
             return make_reply(message, self._device.redo_round(parse_round(message), redo))
+
+    def _answer_adaptation(self, message: Message, context: Context) -> Message:
+        if not self._is_followed:  # the device counts at one edge only
+            return make_reply(message, AdaptStatus())
+        request = from_record_dict(AdaptRequest, message.content)
+        return make_reply(message, self._device.answer_adaptation(request))
 
     def _decline(self, message: Message) -> Message:
         reason = "it is in another run" if self._is_other_run else f"it is at {self._device.edge}"

@@ -11,12 +11,13 @@ import math
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.clients.adaptation import AdaptationWorker
 from hierfl.clients.device import TrainingDevice, make_device_app
 from hierfl.clients.edge_gate import EdgeGate
 from hierfl.clients.edge_search import call_any_edge
@@ -68,6 +69,7 @@ from hierfl.process.heap import freeze_heap
 from hierfl.process.parallel import run_parallel
 from hierfl.rounds.enrolment import enrol_with_facts
 from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND, fetch_missed_model, fetch_parent_model
+from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.new_rows import save_sample_count
 from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json
@@ -111,6 +113,7 @@ class DeviceProcess:
             self._upstream[name] = make_child_options(config, name, identity, token, patience)
         self._compute_lock = threading.Lock()  # one device computes at a time
         self._resources = ExitStack()
+        self._adaptation = self._resources.enter_context(closing(AdaptationWorker()))
         self._missed_final_model: list[str] = []
         # Filled by `startup`, without the devices that skip this run:
         self._ledgers: dict[str, PrivacyLedger] = {}
@@ -142,6 +145,7 @@ class DeviceProcess:
             self._devices[name] = TrainingDevice(
                 name, config, plan, trainer, store, self._ledgers.get(name)
             )
+            self._adaptation.add_device(self._devices[name], trainer, self._get_folder(name))
         # All devices train the same model, so the last device's plan is valid for each of them.
         ballot_sums = get_ballot_sum_factory(config, plan.algorithm)
         connections = ConnectionPool(len(self._devices) > 1, ballot_sums)
@@ -159,8 +163,12 @@ class DeviceProcess:
             if isinstance(client, FailoverClient):  # a missed model is fetched from that edge
                 options_by_edge = self._make_options_by_edge(client.name)
                 self._upstream[client.name] = options_by_edge[client.last_parent]
-            if self._keeps_model:
+            is_saved = self._adaptation.finish_device(self._devices[client.name], client.best)
+            if self._keeps_model and not is_saved:
                 self._save_model(client)
+            elif self._keeps_model and client.missed_end:
+                folder = self._get_folder(client.name)
+                fetch_parent_model(self._config, self._upstream[client.name], folder)
             self._devices[client.name].finish_run()
 
     def shutdown(self) -> None:
@@ -350,7 +358,7 @@ def load_previous_model(config: Config, trainer: DeviceTrainer, name: str, state
     state_folders = [state]
     if config.start_from is not None:  # `hierfl run` has a state folder in each run folder
         state_folders.append(config.start_from.parent / state.name)
-    for last in (place / f"{name}.model" for place in state_folders):
+    for last in (find_common_model(place / f"{name}.model") for place in state_folders):
         if last.exists():
             with suppress(HierflError):
                 WarmStart(config, trainer.task, build_flat_model).load_into(trainer.model, last)
@@ -365,7 +373,7 @@ def _load_personal_start(
     run_folder = start.parent if start.is_file() else start
     run_hashes = {read_model_hash(file) for file in run_folder.glob("*.json")} - {""}
     for place in (run_folder / "checkpoints", state):
-        folder = place / f"{name}.model"
+        folder = find_common_model(place / f"{name}.model")
         # The state folder has the model of the device's last run, which may be another one.
         if read_model_hash(folder / MODEL_DESCRIPTION_FILE) in run_hashes:
             with suppress(HierflError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from hierfl.quoting import escape_unprintable
@@ -139,6 +139,7 @@ class Summary:
         missed_rounds: by node, the number of rounds from which it was absent; None if all nodes
             have taken part in all rounds. See `hierfl.runs.participation`.
         absences: the same as a sentence.
+        adaptation: with `adapt`, the fields of an `AdaptationRecord`.
         node_costs: the energy of a simulated run with `watts` or `radio_watts`, as in a line.
     """
 
@@ -172,6 +173,7 @@ class Summary:
     evaluated_on: Mapping[str, int] | None = None
     missed_rounds: Mapping[str, int] | None = None
     absences: str | None = None
+    adaptation: Mapping[str, Any] | None = field(default=None, kw_only=True)
     node_costs: Mapping[str, Any] | None = None
     split: Mapping[str, int] | None = None
 

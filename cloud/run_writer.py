@@ -224,8 +224,13 @@ class RunWriter:
         selection: ModelSelection,
         unchanged: Sequence[str],
         worse: Mapping[str, Any] | None,
+        adapt: Callable[[int], Mapping[str, Any] | None] = lambda devices: None,
     ) -> None:
-        """Write the last model, which is in `state`, the report, and the `Summary`."""
+        """Write the last model, which is in `state`, the report, and the `Summary`.
+
+        `adapt` gets the number of devices, and returns `Summary.adaptation`. It is called once the
+        model is safe, and its time does not count as training.
+        """
         wall = self._clock() - self._started_at
         wire_bytes = read_interface_counters()
         config = self._config
@@ -280,5 +285,7 @@ class RunWriter:
         )
         if worse is not None:
             log.warning("%s", describe_worse_model(worse))
+        else:
+            summary = replace(summary, adaptation=adapt(summary.devices))
         write_summary(self._out, summary.to_json())
         self._view.handle(RunFinished(summary))

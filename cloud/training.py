@@ -16,6 +16,7 @@ from flwr.serverapp import Grid, ServerApp
 
 from hierfl.algorithms.schedule import LearningRateSchedule
 from hierfl.checkpoint.store import RunCheckpoints
+from hierfl.cloud.adaptation import adapt_on_devices
 from hierfl.cloud.evaluation import ModelEvaluation, ModelEvaluator
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.latest_model import LatestModelWriter
@@ -69,6 +70,7 @@ class CloudTraining:
         self._evaluator = ModelEvaluator(config, initial, self._on_evaluation)
         self._config = config
         self._grid = grid
+        self._adapt = partial(adapt_on_devices, config, initial.task, grid, view)
         self._checkpoints = initial.checkpoints
         self._state = _restore_parent_state(config, initial)
         self._run_writer = RunWriter(config, initial, out, view, grid.now, read_energy)
@@ -136,7 +138,8 @@ class CloudTraining:
         unchanged = [
             name for name in final_checksums if final_checksums[name] == initial_checksums[name]
         ]
-        self._run_writer.write_results(state, traffic, faults, selection, unchanged, worse)
+        adapt = partial(self._adapt, state.round)
+        self._run_writer.write_results(state, traffic, faults, selection, unchanged, worse, adapt)
         self._latest_model.delete_files()
         if self._checkpoints is not None:
             # Only now: until the summary is written, a restart may need the older checkpoints.

@@ -40,6 +40,7 @@ from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.protocol.vectors import FLOAT32_LE, hash_model, vector_from_bytes, vector_to_bytes
 from hierfl.rounds.absence import AbsenceRule
+from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory
 from hierfl.rounds.follower import InnerNodeFollower, decode_whole_model
@@ -102,6 +103,7 @@ class EdgeCluster(InnerNodeFollower):
         self.explain_absence: AbsenceRule = lambda device: ""
         self._min_devices = config.tree.min_children.get(name, 1)
         self._has_trained = False  # whether steps have changed the state since the round's start
+        self.poll_adaptation = AdaptationPoller(config, grid).poll
         self._grid = grid
         self._config = config
         self._send_progress = send_progress

@@ -22,6 +22,7 @@ from hierfl.link.base_grid import BaseGrid
 from hierfl.link.frames import REVISION_ACCEPTS_ABSENT_NODES
 from hierfl.protocol.messages import (
     AbsenceReply,
+    AdaptRequest,
     Report,
     Round,
     from_record_dict,
@@ -78,5 +79,10 @@ def make_inner_node_app(node: AnyInnerNode) -> ClientApp:
         if isinstance(reply, Report) and node.parent_revision < REVISION_ACCEPTS_ABSENT_NODES:
             reply = replace(reply, absent="")
         return make_reply(message, reply)
+
+    @app.train("adapt")
+    def adapt(message: Message, context: Context) -> Message:
+        best = node.pin_best_round(from_record_dict(AdaptRequest, message.content).best)
+        return make_reply(message, node.poll_adaptation(parse_round(message), AdaptRequest(best)))
 
     return app

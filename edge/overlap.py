@@ -31,7 +31,15 @@ from hierfl.edge.cluster import EdgeCluster
 from hierfl.edge.executors import SerialExecutor
 from hierfl.edge.trained_model import TrainedWeights
 from hierfl.planning.plan import make_lr_schedule
-from hierfl.protocol.messages import Base, BaseAck, OutOfSync, Report, check_round_and_step
+from hierfl.protocol.messages import (
+    AdaptRequest,
+    AdaptStatus,
+    Base,
+    BaseAck,
+    OutOfSync,
+    Report,
+    check_round_and_step,
+)
 from hierfl.protocol.vectors import hash_model
 from hierfl.rounds.follower import RoundFollower, decode_whole_model
 
@@ -113,6 +121,10 @@ class OverlappedCluster(RoundFollower):
         self._restart_pending_rounds(round_)
         report = self._reports[round_]() if round_ in self._reports else NEEDS_WHOLE_MODEL
         return NEEDS_WHOLE_MODEL if isinstance(report, OutOfSync) else report
+
+    def poll_adaptation(self, round_: int, request: AdaptRequest) -> AdaptStatus:
+        """Pass a request to adapt the model on to the devices; see `AdaptationPoller.poll`."""
+        return self._executor.submit(partial(self._cluster.poll_adaptation, round_, request))()
 
     @property
     def _must_repeat(self) -> bool:

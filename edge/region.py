@@ -36,6 +36,7 @@ from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.quantities import encode_quantities
 from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.protocol.vectors import FLOAT32_LE, hash_model, vector_from_bytes, vector_to_bytes
+from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.follower import InnerNodeFollower, decode_whole_model
 from hierfl.rounds.placer import make_placer
 from hierfl.rounds.runner import RoundRunner
@@ -104,6 +105,7 @@ class RegionNode(InnerNodeFollower):
         start = Step(config.seed, name, 0, 0, np.float32(0))
         super().__init__(start, config.rounds_of(name), store)
         self.placer = make_placer(config, name, grid)
+        self.poll_adaptation = AdaptationPoller(config, grid).poll
         self._grid = grid
         self._config = config
         self._rounds_per_parent_round = config.tree.find(name).node.rounds

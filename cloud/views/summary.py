@@ -8,9 +8,10 @@ from pathlib import Path
 from hierfl.cloud.metrics import Figures, Summary, Worst, figures_text, worst_text
 from hierfl.config import Config
 from hierfl.planning.forecast import TrafficForecast, format_compression_ratio
-from hierfl.quoting import escape_unprintable
-from hierfl.runs.baseline_file import format_baseline_lines
 from hierfl.protocol.group_kinds import describe_split
+from hierfl.quoting import escape_unprintable
+from hierfl.runs.adaptation_record import format_adaptation_lines
+from hierfl.runs.baseline_file import format_baseline_lines
 from hierfl.runs.coverage import Coverage
 from hierfl.runs.model_choice import ModelChoice
 from hierfl.runs.privacy_records import format_privacy_budget
@@ -47,6 +48,7 @@ def format_summary_lines(summary: Summary, folder: Path) -> Iterator[str]:
         yield f"evaluated on {coverage.describe(summary.devices)}"
     if summary.split:
         yield f"held out: {describe_split(summary.split)}"
+    yield from format_adaptation_lines(summary.adaptation)
     yield from format_traffic_lines(summary)
     if summary.wire is not None:  # on a testbed
         yield f"{'':<12}{'payload':>9}{'messages':>11}{'wire':>11}"

@@ -6,7 +6,7 @@ import logging
 import math
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.clients.adaptation import AdaptationWorker
 from hierfl.clients.cluster_prefetch import MAX_PREFETCHED_VALUES, ClusterPrefetcher
 from hierfl.clients.device import TrainingDevice
 from hierfl.clients.device import make_device_app as device_app
@@ -95,7 +96,7 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
     with ExitStack() as stack:
         state = None
         # Devices that have models of their own keep the best one in checkpoints.
-        if config.has_device_models or can_devices_undo_rounds(config):
+        if config.has_device_models or config.adapt or can_devices_undo_rounds(config):
             state = Path(stack.enter_context(TemporaryDirectory(dir=out)))
 
         def make_grid(parent: str, children: Mapping[str, RequestResponder]) -> BaseGrid:
@@ -207,9 +208,10 @@ def run_with_loaded_data(
     read_energy = None if simulation is None else simulation.energy.summarize_energy
     app = make_server_app(config, initial, out, view, read_energy)
     edges = nodes.build_grid(CLOUD)
-    app(edges, _make_context())
-    if state is not None and config.has_device_models:
-        nodes.save_best_models(CLOUD, edges.best)
+    with closing(nodes.adaptation):
+        app(edges, _make_context())
+        if state is not None and config.has_device_models:
+            nodes.save_best_models(CLOUD, edges.best)
 
 
 @dataclass
@@ -226,6 +228,7 @@ class _InProcessNodes:
         simulation: the simulated clocks and network; None if the run is not simulated.
         state_folder: the folder for the devices' checkpoints; None if they write none.
         models_folder: the folder for the devices' own models.
+        adaptation: adapts the model to the devices after the last round.
     """
 
     config: Config
@@ -237,6 +240,7 @@ class _InProcessNodes:
     simulation: FederationSimulation | None
     state_folder: Path | None
     models_folder: Path
+    adaptation: AdaptationWorker = field(default_factory=AdaptationWorker)
     _nodes: dict[str, TrainingDevice | AnyInnerNode] = field(default_factory=dict)
     _prefetchers: dict[str, ClusterPrefetcher] = field(default_factory=dict)
 
@@ -251,7 +255,8 @@ class _InProcessNodes:
             node = self._nodes[name]
             if isinstance(node, TrainingDevice):
                 path = self.models_folder / f"{name}.model"
-                save_device_model(node, self.trainers[name], path, best_round)
+                if not self.adaptation.finish_device(node, best_round):
+                    save_device_model(node, self.trainers[name], path, best_round)
             else:
                 self.save_best_models(name, node.pin_best_round(best_round))
 
@@ -305,6 +310,7 @@ class _InProcessNodes:
         device = TrainingDevice(name, self.config, plan, trainer, store, None, self._shared_model)
         self._nodes[name] = device
         device.join_run("memory")
+        self.adaptation.add_device(device, trainer, self.models_folder / f"{name}.model")
         if self.simulation is not None:
             self.simulation.track_gradient_time(name, device)
         return device

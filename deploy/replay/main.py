@@ -57,6 +57,7 @@ def replay_run(config: Config, folder: Path) -> None:
             "", f"{folder} holds no finished run", f"Finish it: {format_resume_command(folder)}"
         )
     _check_schedule_allows_replay(config, folder)
+    config = config.model_copy(update={"adapt": None})  # it changes no step
     if config.is_masked:
         config = config.model_copy(update={"privacy": None})  # masks change no decision
     if not drop_shared_metrics(summary).get("simulated"):  # a simulation computes who was late

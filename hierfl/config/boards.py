@@ -29,6 +29,7 @@ KEYS_WITH_BOARDS: Mapping[str, tuple[str, ...] | None] = {
             "data.validation",
             "data.max_examples",
             "evaluate",
+            "adapt",
             "device",
             "algorithm.lr",
             "algorithm.adapt_lr",

@@ -207,8 +207,38 @@ class Report:
     quantities: str = ""
 
 
-RequestContent = Base | Round | Redo
-ReplyContent = BaseAck | Redone | Report | OutOfSync | AbsenceReply
+@dataclass(frozen=True)
+class AdaptRequest:
+    """Request after the last round, with `adapt`: begin to adapt the model, or say how far it is.
+
+    Attributes:
+        best: the round whose base is the run's model; 0: the last base.
+    """
+
+    best: int = 0
+
+
+@dataclass(frozen=True)
+class AdaptStatus:
+    """Reply to `AdaptRequest`, for one device or for all devices below a node.
+
+    Attributes:
+        working: the number of devices that are still at work.
+        finished: the number of devices that have finished.
+        progress: the sum of the working devices' progress, from 0 to 1 each.
+        evaluated: the evaluations of `AdaptationSums`.
+        counts: the counts of `AdaptationSums`.
+    """
+
+    working: int = 0
+    finished: int = 0
+    progress: float = 0.0
+    evaluated: list[bytes] = field(default_factory=list)
+    counts: list[int] = field(default_factory=list)
+
+
+RequestContent = Base | Round | Redo | AdaptRequest
+ReplyContent = BaseAck | Redone | Report | OutOfSync | AbsenceReply | AdaptStatus
 MessageContent = RequestContent | ReplyContent
 C = TypeVar("C", bound=MessageContent)
 
@@ -342,7 +372,12 @@ def _make_wrong_kind_error(kind: type, content: RecordDict) -> PayloadError:
     )
 
 
-_MESSAGE_TYPES: dict[type, str] = {Base: "train.base", Round: "train.round", Redo: "train.redo"}
+_MESSAGE_TYPES: dict[type, str] = {
+    Base: "train.base",
+    Round: "train.round",
+    Redo: "train.redo",
+    AdaptRequest: "train.adapt",
+}
 _CONTENT_CLASSES: tuple[type[MessageContent], ...] = (
     Base,
     BaseAck,
@@ -352,6 +387,8 @@ _CONTENT_CLASSES: tuple[type[MessageContent], ...] = (
     Report,
     OutOfSync,
     AbsenceReply,
+    AdaptRequest,
+    AdaptStatus,
 )
 _MAX_INT = 2**63 - 1
 _MAX_FLOAT32 = (2 - 2.0**-23) * 2.0**127

@@ -15,6 +15,7 @@ from hierfl.learning.inference.model_folder import replace_model_folder
 from hierfl.link.connector import ParentConnector, RetryPolicy
 from hierfl.link.options import ChildOptions
 from hierfl.link.pause import download_model_parts, read_model_hash
+from hierfl.runs.adapted_folder import find_common_model
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +38,7 @@ def fetch_parent_model(
 
     def download(channel: grpc.Channel) -> bool:
         parts = download_model_parts(
-            connector, channel, read_model_hash(folder / MODEL_DESCRIPTION_FILE)
+            connector, channel, read_model_hash(find_common_model(folder) / MODEL_DESCRIPTION_FILE)
         )
         # No part means that there is nothing new; the folder must stay untouched then.
         if (first := next(parts, None)) is None:

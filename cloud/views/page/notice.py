@@ -12,6 +12,7 @@ from hierfl.cloud.views.page.nodes import get_moved_devices
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.cloud.views.summary import format_metrics
 from hierfl.config import CLOUD
+from hierfl.runs.adaptation_record import format_adaptation_lines
 from hierfl.runs.metric_keys import get_line_metrics
 from hierfl.runs.status import ABSENT_STATES
 from hierfl.units import format_count, join_names
@@ -127,4 +128,5 @@ def _build_result_notice(state: RunState) -> PageNotice:
     metrics = format_metrics(summary.figures)
     title = f"Done: {metrics} after {rounds}" if metrics else f"Done after {rounds}"
     stopped = summary.stopped and f"stopped early: {summary.stopped}"
-    return PageNotice("result", title, [line for line in (summary.absences, stopped) if line])
+    lines = (*format_adaptation_lines(summary.adaptation), summary.absences, stopped)
+    return PageNotice("result", title, [line for line in lines if line])

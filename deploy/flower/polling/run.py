@@ -13,7 +13,7 @@ import json
 import threading
 from collections.abc import Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -22,6 +22,7 @@ from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid
 
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.clients.adaptation import AdaptationWorker
 from hierfl.clients.device import TrainingDevice
 from hierfl.clients.device import make_device_app as device_app
 from hierfl.clients.privacy_ledger import PrivacyLedger
@@ -252,7 +253,9 @@ def handle_device_frame(node: FlowerNode, request: pb.Tunnelled) -> bytes:
     if (paused := pause_checkpoints.read_last()) is not None:
         device.import_state(paused)
     child = _make_responder(device_app(device), node.name, device.vote)
-    answer = _answer_frame(child, request)
+    with closing(AdaptationWorker(waits=True)) as adaptation:
+        adaptation.add_device(device, trainer, folder / f"{node.name}.model")
+        answer = _answer_frame(child, request)
     pause_checkpoints.write(device.export_state())
     return answer
 

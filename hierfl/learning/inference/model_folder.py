@@ -24,9 +24,19 @@ from hierfl.learning.inference.device_scaling import POOLED_SCALING_KEY
 from hierfl.learning.models.stored_model import STORED_CONFIG_KEYS, parse_model_json
 from hierfl.loader import add_search_folder
 from hierfl.process.replace_file import rename_path, replace_file
+from hierfl.runs.adaptation_record import ADAPTATION_KEY
+from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY, HOLDS_KEY
 
-RUN_INFO_KEYS = ("round", "metrics", "model_sha256", "threshold")
-"""The keys of `model.json` about the run: round, metrics, model hash and anomaly threshold."""
+RUN_INFO_KEYS = (
+    "round",
+    "metrics",
+    "model_sha256",
+    "threshold",
+    HOLDS_KEY,
+    GUARDED_CLASSES_KEY,
+    ADAPTATION_KEY,
+)
+"""The keys of `model.json` about the run: round, metrics, model hash, threshold, and `adapt`."""
 
 _STORED_DATA_KEYS = {
     "dataset",

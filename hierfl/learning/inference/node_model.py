@@ -23,7 +23,14 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.protocol.vectors import hash_model
 
 
-def save_device_model(folder: Path, config: Config, trainer: DeviceTrainer, rounds: int) -> None:
+def save_device_model(
+    folder: Path,
+    config: Config,
+    trainer: DeviceTrainer,
+    rounds: int,
+    run_info: Mapping[str, object] = {},
+    name: str = "",
+) -> None:
     """Write a device's model to a model folder, with its CSV dialect and anomaly threshold.
 
     Args:
@@ -31,6 +38,8 @@ def save_device_model(folder: Path, config: Config, trainer: DeviceTrainer, roun
         config: the configuration.
         trainer: the device's trainer, which holds the model.
         rounds: the number of rounds that the model has been trained for.
+        run_info: further keys of `model.json`.
+        name: the device's name; by default, the folder's without its suffix.
 
     Raises:
         HierflError: if the folder cannot be written; an existing folder is then unchanged.
@@ -43,12 +52,12 @@ def save_device_model(folder: Path, config: Config, trainer: DeviceTrainer, roun
                 facts, inputs=standard.moments(trainer.examples), profile=trainer.profile
             )
     # The files that this model will score are written like those that it was trained on.
-    config = add_device_dialect(config, folder.stem, facts)
+    config = add_device_dialect(config, name or folder.stem, facts)
     anomaly_threshold = compute_anomaly_threshold(trainer.task, trainer.model, [trainer.samples])
     details: dict[str, object] = {POOLED_SCALING_KEY: False} if config.scales_per_device else {}
     if anomaly_threshold is not None:
         details["threshold"] = anomaly_threshold
-    _write_node_model(folder, config, trainer.model, facts, rounds, details)
+    _write_node_model(folder, config, trainer.model, facts, rounds, {**details, **run_info})
 
 
 def save_edge_model(

@@ -287,10 +287,10 @@ def make_trainer(
         samples = samples.take_subset(torch.from_numpy(shares[name]))
         test = (
             _select_matching_test_samples(data.test, samples)
-            if config.devices_evaluate and data.test
+            if (config.devices_evaluate or config.adapt) and data.test
             else None
         )
-        data = replace(data, test=test)
+        data = replace(data, test=test, held_out_groups=None)
     samples = apply_transforms(samples, config.data.augment, "data.augment")
     dishonest = config.faults.devices_by_kind
     attack_class = next(
@@ -307,6 +307,8 @@ def make_trainer(
         test = prepare_evaluation_samples(config, data, facts)
         trainer = kind(data.task, model, samples, config.algorithm.batch_size, test)
         trainer.clip = config.algorithm.clip
+    trainer.held_out = trainer.test or prepare_evaluation_samples(config, data, facts)
+    trainer.held_out_groups = data.held_out_groups
     trainer.profile = data.facts.profile if data.facts else None
     if (device := select_compute_device(config, name)).type != "cpu":
         trainer.model.to(device)

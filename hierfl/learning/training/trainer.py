@@ -71,6 +71,8 @@ class DeviceTrainer:
         model: receives the gradients; the trainer does not change its weights.
         samples: the training samples, prepared for the model.
         test: the samples that the device holds out for evaluation; None: there are none.
+        held_out: the same for use on the device alone, also where `privacy` allows no `test`.
+        held_out_groups: see `NodeData`.
         former_test: these samples with the scaling of the last run's model; None: `test` has it.
         batch_size: the size of a minibatch, at most the number of samples.
         clip: the maximum norm of a gradient; None: no clipping.
@@ -95,6 +97,8 @@ class DeviceTrainer:
         self.model = model
         self.samples = samples
         self.test = test
+        self.held_out = test
+        self.held_out_groups: np.ndarray | None = None
         self.former_test: SampleSet | None = None
         self.batch_size = min(batch_size, len(samples))
         self.clip: float | None = None

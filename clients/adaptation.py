@@ -1,0 +1,160 @@
+"""Adapts the run's model on devices, in a thread, while they go on answering their edges."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from copy import copy
+from pathlib import Path
+
+import numpy as np
+
+from hierfl.algorithms.base import count_local_steps
+from hierfl.checkpoint.state import Checkpoint
+from hierfl.clients.device import TrainingDevice
+from hierfl.clients.personal import WEIGHTS_ARRAY_NAME
+from hierfl.errors import HierflError, format_error
+from hierfl.learning.adaptation.candidates import CandidateTrainer, build_model_like
+from hierfl.learning.adaptation.chosen_folder import describe_choice, save_chosen_model
+from hierfl.learning.inference.node_model import save_device_model
+from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.protocol.adaptation_sums import AdaptationSums
+from hierfl.protocol.messages import AdaptRequest, AdaptStatus
+from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND
+from hierfl.runs.adapted_folder import HOLDS_KEY
+
+log = logging.getLogger(__name__)
+
+LOG_INTERVAL_S = 10.0
+
+
+class AdaptationWorker:
+    """The thread in which the devices of one process adapt, one after the other.
+
+    Args:
+        waits: whether a device answers only when it has finished, because its process ends then.
+    """
+
+    def __init__(self, waits: bool = False) -> None:
+        self.waits = waits
+        self.executor = ThreadPoolExecutor(1, "adaptation")
+        self.is_closed = threading.Event()
+        self._adapters: dict[TrainingDevice, _DeviceAdapter] = {}
+
+    def add_device(self, device: TrainingDevice, trainer: DeviceTrainer, folder: Path) -> None:
+        """With `adapt`, let a device answer requests to adapt, and write its model folder."""
+        if device.config.adapt is not None:
+            self._adapters[device] = _DeviceAdapter(self, device, trainer, folder)
+            device.answer_adaptation = self._adapters[device].answer
+
+    def finish_device(self, device: TrainingDevice, best: int) -> bool:
+        """Wait for a device's work after the run; return False if it has no model to adapt.
+
+        Args:
+            device: the device; it begins now if no request has reached it.
+            best: the round that started from the run's best model; 0: unknown.
+        """
+        job = self._adapters[device].start(best) if device in self._adapters else None
+        return job is not None and job.result() is not None
+
+    def close(self) -> None:
+        """Stop the work after its current step."""
+        self.is_closed.set()
+        self.executor.shutdown(cancel_futures=True)
+
+
+class _DeviceAdapter:
+    """The work of one device. Its replica is not touched: a restarted cloud may still need it."""
+
+    def __init__(
+        self, worker: AdaptationWorker, device: TrainingDevice, trainer: DeviceTrainer, folder: Path
+    ) -> None:
+        self._worker = worker
+        self._device = device
+        self._config = device.config
+        self._name = device.start.node
+        self._trainer = trainer
+        self._folder = folder
+        self._jobs: dict[int, Future[AdaptationSums]] = {}  # by last round: a run can be extended
+        self._progress = 0.0
+        self._logged_at = 0.0
+
+    def answer(self, request: AdaptRequest) -> AdaptStatus:
+        """Begin the work if necessary, and return its status."""
+        job = self.start(request.best)
+        if job is None:
+            return AdaptStatus()
+        is_private = self._config.privacy is not None  # then nothing about the data may leave
+        if not (job.done() or self._worker.waits):
+            return AdaptStatus(working=1, progress=0.0 if is_private else self._progress)
+        sums = job.result()
+        if is_private:
+            return AdaptStatus(finished=1)
+        return sums.add_to_status(AdaptStatus(finished=1)) if sums.evaluations else AdaptStatus()
+
+    def start(self, best: int) -> Future[AdaptationSums] | None:
+        """Return the work, which begins with the first call; None without the run's model."""
+        device = self._device
+        if device.start.round not in self._jobs and best != NO_IMPROVEMENT_ROUND:
+            checkpoint = device.read_final_checkpoint(best)
+            if checkpoint is None:
+                return None
+            trainer = self._copy_trainer(checkpoint)
+            rounds = checkpoint.round - 1
+            try:  # first, so that the device has the common model even if it is killed
+                details = {HOLDS_KEY: "common"}
+                save_device_model(self._folder, self._config, trainer, rounds, details)
+            except HierflError as error:
+                log.warning("%s", error.message)
+                return None
+            log.info("the model after round %d: %s", rounds, self._folder)
+            job = self._worker.executor.submit(self._adapt, trainer, rounds)
+            self._jobs[device.start.round] = job
+        return self._jobs.get(device.start.round)
+
+    def _copy_trainer(self, checkpoint: Checkpoint) -> DeviceTrainer:
+        """Return a trainer with the device's samples, and a model of its own from a checkpoint."""
+        model = build_model_like(self._config, self._trainer)
+        model.weights[:] = checkpoint.get_array("base", np.float32)
+        model.set_buffers(checkpoint.get_array("buffers", np.float32))
+        if model.personal_layout.d:
+            model.set_personal(checkpoint.get_array(WEIGHTS_ARRAY_NAME, np.float32))
+        trainer = copy(self._trainer)
+        trainer.model = model
+        return trainer
+
+    def _adapt(self, trainer: DeviceTrainer, rounds: int) -> AdaptationSums:
+        self._logged_at = time.monotonic()
+        try:
+            chosen = CandidateTrainer(
+                self._config, self._name, trainer, self._count_gradients(), self._note_progress
+            ).choose_model()
+            save_chosen_model(self._folder, self._config, trainer, rounds, chosen)
+        except HierflError as error:
+            log.warning("%s keeps the common model: %s", self._name, format_error(error))
+        except Exception:  # such as a lack of memory; the run has its model nevertheless
+            log.exception("%s keeps the common model", self._name)
+        else:
+            for line in describe_choice(self._name, trainer, chosen):
+                log.info("%s", line)
+            return chosen.sums
+        return AdaptationSums()
+
+    def _count_gradients(self) -> int:
+        """Return the run's gradients; from the settings, so that a restart changes nothing."""
+        device = self._device
+        settings = self._config.algorithm
+        if settings.round_time and device.replica.gradient_count:
+            return device.replica.gradient_count
+        steps = (device.start.round - 1) * settings.edge_steps * settings.participation
+        return max(1, round(steps * count_local_steps(device.algorithm)))
+
+    def _note_progress(self, share: float) -> None:
+        if self._worker.is_closed.is_set():
+            raise HierflError("it was stopped")
+        self._progress = share
+        if time.monotonic() >= self._logged_at + LOG_INTERVAL_S:
+            self._logged_at = time.monotonic()
+            log.info("%s adapts the model: %.0f%%", self._name, 100 * share)

@@ -1,0 +1,1 @@
+"""The step after a run, in which a device adapts the common model and chooses its own."""

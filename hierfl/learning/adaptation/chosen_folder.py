@@ -1,0 +1,56 @@
+"""Writes the model folder of a device that has chosen its model."""
+
+from __future__ import annotations
+
+from copy import copy
+from pathlib import Path
+
+from hierfl.config import Config
+from hierfl.learning.adaptation.candidates import ChosenModel, summarize_adaptation
+from hierfl.learning.inference.model_folder import replace_model_folder
+from hierfl.learning.inference.node_model import save_device_model
+from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.runs.adaptation_record import ADAPTATION_KEY, MODEL_PHRASES
+from hierfl.runs.adapted_folder import COMMON_MODEL_FOLDER, GUARDED_CLASSES_KEY, HOLDS_KEY
+from hierfl.runs.strict_json import nan_to_none
+from hierfl.units import join_names
+
+
+def save_chosen_model(
+    folder: Path, config: Config, trainer: DeviceTrainer, rounds: int, chosen: ChosenModel
+) -> None:
+    """Write the chosen model with the device's figures and, unless it is that, the common model.
+
+    Args:
+        folder: the model folder, which is replaced as a whole.
+        config: the configuration.
+        trainer: the device's samples and the common model.
+        rounds: the number of rounds that the common model has been trained for.
+        chosen: the device's choice.
+
+    Raises:
+        HierflError: if the folder cannot be written; an existing folder is then unchanged.
+    """
+    record = summarize_adaptation(trainer.task, chosen.sums, devices=1)
+    details = {HOLDS_KEY: chosen.kind, ADAPTATION_KEY: nan_to_none(record.model_dump())}
+    if chosen.guarded_classes:
+        details[GUARDED_CLASSES_KEY] = chosen.guarded_classes
+    own = copy(trainer)
+    own.model = chosen.model
+    with replace_model_folder(folder, config) as new:
+        save_device_model(new, config, own, rounds, details, folder.stem)
+        if chosen.kind != "common":
+            inner = new / COMMON_MODEL_FOLDER
+            save_device_model(inner, config, trainer, rounds, {HOLDS_KEY: "common"}, folder.stem)
+
+
+def describe_choice(name: str, trainer: DeviceTrainer, chosen: ChosenModel) -> list[str]:
+    """Return lines with a device's figures and its choice."""
+    record = summarize_adaptation(trainer.task, chosen.sums, devices=1)
+    choice = f"{name} uses {MODEL_PHRASES[chosen.kind]}"
+    if chosen.kind == "common":
+        choice += ": no other is clearly better and keeps what the other devices have taught it"
+    elif chosen.guarded_classes:
+        labels = [repr(trainer.task.facts.labels[position]) for position in chosen.guarded_classes]
+        choice += f"; the common model decides on classes that are rare here: {join_names(labels)}"
+    return [record.describe_figures(f"{record.samples:,} held-out samples of {name}"), choice]

@@ -1,0 +1,175 @@
+"""Compares models on blocks of held-out samples, and scores a choice without flattering it.
+
+Neighbouring rows of a log are nearly equal, so the unit of evidence is a block, not a sample. What
+is chosen on held-out samples is scored by cross-validation: each block with the model that the
+other blocks choose.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import NormalDist
+
+import numpy as np
+
+from hierfl.protocol.evaluation_sums import Float64
+
+MAX_BLOCKS = 20
+MIN_GROUPS = 5
+"""With fewer groups of held-out samples, the groups are cut into `CUT_BLOCKS` blocks."""
+CUT_BLOCKS = 10
+MIN_BLOCKS = 3
+"""With fewer blocks, no difference counts."""
+
+SIGNIFICANCE = 0.05
+"""The probability with which one test takes a model for better that is not."""
+
+Sums = Mapping[str, Float64]
+
+
+def divide_into_blocks(count: int, groups: np.ndarray | None) -> list[np.ndarray]:
+    """Return the positions of the samples in each block: whole groups, or consecutive samples.
+
+    Args:
+        count: the number of held-out samples.
+        groups: the group of each, int64 [count]; None: unknown.
+    """
+    numbers = np.unique(np.zeros(count) if groups is None else groups, return_inverse=True)[1]
+    group_count = int(numbers.max()) + 1
+    if group_count < MIN_GROUPS:
+        return np.array_split(np.argsort(numbers, kind="stable"), min(count, CUT_BLOCKS))
+    size = min(group_count, MAX_BLOCKS)
+    return [np.flatnonzero(numbers % size == block) for block in range(size)]
+
+
+@dataclass(frozen=True)
+class BlockSums:
+    """The sums of a model's metrics on each of k blocks, [k, ...] by name."""
+
+    arrays: Sums
+
+    @classmethod
+    def stack(cls, blocks: Sequence[Sums]) -> BlockSums:
+        """Join the sums of single blocks; a sum that a block lacks is 0."""
+        zeros = {name: np.zeros_like(value) for sums in blocks for name, value in sums.items()}
+        return cls({n: np.stack([sums.get(n, zeros[n]) for sums in blocks]) for n in zeros})
+
+    def __len__(self) -> int:
+        return len(self.arrays["examples"])
+
+    def get_block(self, block: int) -> Sums:
+        """Return the sums of one block."""
+        return {name: array[block] for name, array in self.arrays.items()}
+
+    def drop_block(self, block: int) -> BlockSums:
+        """Return the sums of all other blocks."""
+        return BlockSums({name: np.delete(array, block, 0) for name, array in self.arrays.items()})
+
+    def add_blocks(self) -> Sums:
+        """Return the sums over all blocks."""
+        return {name: np.asarray(array.sum(0)) for name, array in self.arrays.items()}
+
+
+Stages = Sequence[BlockSums]
+"""The evaluations of one model at several stages of its training."""
+
+
+def find_best_stage(stages: Stages, without_block: int | None = None) -> int:
+    """Return the position of the first stage with the lowest loss."""
+    losses = np.stack([stage.arrays["loss"] for stage in stages])
+    if without_block is not None:
+        losses = np.delete(losses, without_block, 1)
+    return int(np.nan_to_num(losses.sum(1), nan=np.inf).argmin())
+
+
+def score_best_stage(stages: Stages) -> BlockSums:
+    """Return each block's sums at the stage that is the best on the other blocks."""
+    blocks = range(len(stages[0]))
+    return BlockSums.stack([stages[find_best_stage(stages, i)].get_block(i) for i in blocks])
+
+
+@dataclass(frozen=True)
+class ModelJudge:
+    """Decides whether a model is better than another by more than chance explains.
+
+    Attributes:
+        compute: returns the metrics for sums.
+        metric: the metric that users read.
+        higher_is_better: whether its higher values are better.
+    """
+
+    compute: Callable[[Sums], Mapping[str, float]]
+    metric: str
+    higher_is_better: bool
+
+    def compare(self, first: BlockSums, second: BlockSums) -> int:
+        """Return 1 if the first model has a clearly better metric, -1 if the second has, else 0."""
+        gains, margins = self._measure_gains(first, second)
+        return int(gains[0] > margins[0]) - int(gains[0] < -margins[0])
+
+    def choose_model(self, models: Mapping[str, Stages]) -> str:
+        """Return the first model's name, unless a later one is clearly better than the choice.
+
+        The loss can show this too, with fewer samples than an accuracy needs, unless the metric
+        gets worse.
+        """
+        chosen, *others = models
+        if len(models[chosen][0]) < MIN_BLOCKS:
+            return chosen
+        scores = {name: score_best_stage(stages) for name, stages in models.items()}
+        for name in others:
+            gains, margins = self._measure_gains(scores[name], scores[chosen])
+            if (gains > margins).any() and not gains[0] < 0:
+                chosen = name
+        return chosen
+
+    def score_choice(self, models: Mapping[str, Stages]) -> BlockSums:
+        """Return each block's sums with the model and the stage that the other blocks choose."""
+        blocks = []
+        for block in range(len(next(iter(models.values()))[0])):
+            rest = {name: [one.drop_block(block) for one in models[name]] for name in models}
+            stages = models[self.choose_model(rest)]
+            blocks.append(stages[find_best_stage(stages, block)].get_block(block))
+        return BlockSums.stack(blocks)
+
+    def _measure_gains(self, first: BlockSums, second: BlockSums) -> tuple[Float64, Float64]:
+        """Return by how much the first model is better, and how much chance explains.
+
+        Both results have the metric and the loss, [2]. This is a paired t-test with the jackknife's
+        standard error, which also exists for metrics that are no means, such as r2.
+        """
+        count = len(first)
+        with np.errstate(invalid="ignore", over="ignore"):  # NaN is never a gain
+            gains = self._rate(first) - self._rate(second)
+            if count < MIN_BLOCKS:
+                return gains, np.full(2, np.inf)
+            others = [
+                self._rate(first.drop_block(block)) - self._rate(second.drop_block(block))
+                for block in range(count)
+            ]
+            errors = np.std(others, axis=0) * math.sqrt(count - 1)
+        return gains, compute_t_quantile(count - 1) * errors
+
+    def _rate(self, sums: BlockSums) -> Float64:
+        """Return the metric and the loss, with signs that make higher values better."""
+        total = sums.add_blocks()
+        metrics = self.compute(total)
+        value = metrics.get(self.metric, math.nan)
+        loss = metrics.get("loss", total["loss"] / total["examples"])
+        return np.array([value if self.higher_is_better else -value, -loss])
+
+
+def compute_t_quantile(degrees: int) -> float:
+    """Return the value that Student's t exceeds with the probability `SIGNIFICANCE`.
+
+    This is Fisher's expansion in 1 / degrees, which is within 1% from 2 degrees of freedom on.
+    """
+    z = NormalDist().inv_cdf(1 - SIGNIFICANCE)
+    return (
+        z
+        + (z**3 + z) / (4 * degrees)
+        + (5 * z**5 + 16 * z**3 + 3 * z) / (96 * degrees**2)
+        + (3 * z**7 + 19 * z**5 + 17 * z**3 - 15 * z) / (384 * degrees**3)
+    )

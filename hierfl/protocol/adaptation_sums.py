@@ -1,0 +1,72 @@
+"""The comparison of the devices' models after a run: sums and counts, which each parent adds up."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from hierfl.errors import PayloadError
+from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
+from hierfl.protocol.messages import AdaptStatus
+
+MODEL_KINDS = ("alone", "common", "adapted")
+VERDICTS = ("better", "level", "worse")
+"""How the model that a device uses compares with the one that it has trained alone."""
+
+_EVALUATED = (*MODEL_KINDS, "used")
+_COUNTED = (*MODEL_KINDS, *VERDICTS)
+
+
+@dataclass(frozen=True)
+class AdaptationSums:
+    """The comparison on one or several devices; empty if there is none.
+
+    Attributes:
+        evaluations: by kind of model, and as "used" for the models that the devices have chosen.
+        counts: the number of devices that use each kind, and of those with each of `VERDICTS`.
+    """
+
+    evaluations: Mapping[str, EvaluationSums] = field(default_factory=dict)
+    counts: Mapping[str, int] = field(default_factory=dict)
+
+    def add_to_status(self, status: AdaptStatus) -> AdaptStatus:
+        """Return a reply that has these sums."""
+        if not self.evaluations:
+            return status
+        evaluations = map(self.evaluations.get, _EVALUATED)
+        return replace(
+            status,
+            evaluated=[b"" if one is None else one.to_bytes() for one in evaluations],
+            counts=[self.counts.get(name, 0) for name in _COUNTED],
+        )
+
+    @classmethod
+    def from_status(cls, status: AdaptStatus) -> AdaptationSums:
+        """Return the sums of a reply.
+
+        Raises:
+            PayloadError: if they are malformed.
+        """
+        if not status.evaluated:
+            return cls()
+        payloads = zip(_EVALUATED, status.evaluated, strict=False)
+        evaluations = {name: EvaluationSums.from_bytes(data) for name, data in payloads if data}
+        if "common" not in evaluations or len(status.counts) != len(_COUNTED):
+            raise PayloadError("an incomplete comparison of models")
+        return cls(evaluations, dict(zip(_COUNTED, status.counts, strict=True)))
+
+
+def merge_adaptation_sums(children: Mapping[str, AdaptationSums]) -> AdaptationSums:
+    """Add the sums of children in their order.
+
+    A kind of model that one of them lacks is left out, so that all figures cover the same samples.
+    """
+    compared = {child: sums.evaluations for child, sums in children.items() if sums.evaluations}
+    evaluations = {}
+    for name in _EVALUATED:
+        parts = {child: sums[name] for child, sums in compared.items() if name in sums}
+        if len(parts) == len(compared) and (merged := merge_evaluations(parts, False)):
+            evaluations[name] = merged[0]
+    counts = sum((Counter(sums.counts) for sums in children.values()), Counter[str]())
+    return AdaptationSums(evaluations, counts)
