@@ -219,6 +219,8 @@ class Csv(ConfigSection):
             in a feature with its last value, and `linear` from the rows around it, but with
             `window` like `previous`. `mean` fills in the mean of the training data, and
             `previous-or-mean` does so where there is no last value; null: an error.
+        padding: `first`: the first rows of a series, and those after a gap, end windows too, in
+            which the earliest row is repeated. It needs `data.horizon: 0`.
         optional: features that a file may lack, with `missing: mean` or `previous-or-mean`.
         filling: `causal`, or null: `previous` and windows use no later rows, and `predict` fills in
             values as training does. `two-sided`, as up to 0.2.0: they do, and `predict` fills in
@@ -259,6 +261,7 @@ class Csv(ConfigSection):
     names: Annotated[tuple[str, ...], AfterValidator(check_not_empty)] | None = None
     columns: dict[NodeName, dict[NonEmptyText, NonEmptyText]] | None = None
     missing: Literal["drop", "previous", "linear", "mean", "previous-or-mean"] | None = None
+    padding: Literal["first"] | None = None
     optional: ColumnNames | None = None
     missing_values: (
         Annotated[tuple[NonEmptyText | Float, ...], AfterValidator(check_not_empty)] | None
@@ -533,6 +536,8 @@ class Data(ConfigSection):
         csv = self.dataset.csv or Csv()
         if self.horizon is not None and self.window is None:
             raise make_validation_error("horizon: needs the key window")
+        if csv.padding and self.horizon != 0:
+            raise make_validation_error("dataset.csv.padding: needs the key window, and horizon: 0")
         if self.horizon and csv.class_from is not None:
             raise make_validation_error(
                 "horizon: should be null with class_from, since a file has one class"
@@ -556,7 +561,8 @@ class Data(ConfigSection):
             )
         csv = self.dataset.csv or Csv()
         both = {*(csv.target or ())} & {*(csv.features or ())}
-        if both and self.window is None:  # in a series, a feature is earlier than the target
+        # Only in a forecast is a feature earlier than the target.
+        if both and (self.window is None or self.horizon == 0):
             raise make_validation_error(
                 f"dataset.csv: {min(both)} is a target and a feature: a model would be given its "
                 "answer"

@@ -205,6 +205,7 @@ class WindowSamples(SampleSet):
         recordings: the recordings that the rows consist of, in order; by default, the series.
         stride: the number of rows between the beginnings of two windows, unless `ends` is given.
         forecasts: how many rows after a window's last row its target is; 0 is that row itself.
+        is_padded: whether a segment's first rows end windows too, which repeat its first row.
 
     Attributes:
         rows: the rows of all series.
@@ -223,6 +224,7 @@ class WindowSamples(SampleSet):
         recordings: Sequence[Recording] = (),
         stride: int = 1,
         forecasts: int = 1,
+        is_padded: bool = False,
     ) -> None:
         self.recordings = recordings or [Recording("", sum(parts)) for parts in lengths]
         self.rows = rows
@@ -230,11 +232,13 @@ class WindowSamples(SampleSet):
         self.length = length
         self.has_targets = len(rows.tensors) > 1
         self.horizon = int(forecasts) if self.has_targets else 0
+        self.is_padded = is_padded
+        counts = np.array([0, *chain(*lengths)])
+        begins = np.cumsum(counts)
+        self._begins = torch.from_numpy(begins)
         if ends is None:
-            counts = np.array([0, *chain(*lengths)])
-            begins = np.cumsum(counts)
             parts = [
-                np.arange(begin + length, end + 1 - self.horizon, stride)
+                np.arange(begin + (1 if is_padded else length), end + 1 - self.horizon, stride)
                 for begin, end in pairwise(begins.tolist())
             ]
             ends = torch.from_numpy(np.concatenate([np.zeros(0, np.int64), *parts]))
@@ -266,8 +270,11 @@ class WindowSamples(SampleSet):
 
     def get_batch(self, where: torch.Tensor | slice) -> Batch:
         ends = self.ends[where]
-        before = (ends[:, None] + torch.arange(-self.length, 0)).flatten()
-        rows = self.rows.get_batch(before)
+        before = ends[:, None] + torch.arange(-self.length, 0)
+        if self.is_padded:
+            segments = torch.searchsorted(self._begins, ends.contiguous()) - 1
+            before = before.maximum(self._begins[segments, None])
+        rows = self.rows.get_batch(before.flatten())
         inputs = rows[0] if self.has_targets else rows
         inputs = inputs.reshape(len(ends), self.length, -1)
         return (inputs, self._select_targets(ends)) if self.has_targets else inputs
@@ -281,13 +288,20 @@ class WindowSamples(SampleSet):
             ends,
             self.recordings,
             forecasts=self.horizon,
+            is_padded=self.is_padded,
         )
 
     def with_classes(self, classes: torch.Tensor) -> WindowSamples:
         """Return the same windows with the class of their rows, given for all rows, int64 [m]."""
         rows = TableSamples(self.rows.tensors[0], classes, self.rows.category_counts)
         return WindowSamples(
-            rows, self._lengths, self.length, self.ends, self.recordings, forecasts=False
+            rows,
+            self._lengths,
+            self.length,
+            self.ends,
+            self.recordings,
+            forecasts=0,
+            is_padded=self.is_padded,
         )
 
     def get_targets(self) -> torch.Tensor | None:

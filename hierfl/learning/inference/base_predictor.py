@@ -26,7 +26,11 @@ from hierfl.learning.tabular.columns import (
     get_column_names,
     one_hot_encode,
 )
-from hierfl.learning.tabular.csv_file import DIALECT_SAMPLE_LINES, join_text_columns
+from hierfl.learning.tabular.csv_file import (
+    DIALECT_SAMPLE_LINES,
+    join_text_columns,
+    warn_once_per_folder,
+)
 from hierfl.learning.tabular.dialect import find_column_positions
 from hierfl.learning.tabular.missing_indicators import append_indicators
 from hierfl.learning.tabular.series import TimeSeriesIndex, fill_series
@@ -115,6 +119,11 @@ class BasePredictor(ABC):
             cells = [*map(convert_durations, cells)]
         is_row = all(np.ndim(cell) == 0 for cell in cells)
         rows = self.columns.encode_rows([[cell] for cell in cells] if is_row else cells)
+        if self.csv_settings.padding and len(rows) < self.window:
+            warn_once_per_folder(
+                Path("the table"),
+                f"it is taken for the start of a series; if it is not, pass {self.window} rows",
+            )
         previous_rows = np.full(len(rows), -1)
         if self.needs_earlier_rows and len(rows) > 1:
             series = self._index_series(columns, len(rows))
@@ -193,6 +202,7 @@ class BasePredictor(ABC):
         self.checker.check_rows(source, numeric, rows[chosen])
         columns, rows = self.embed_text_columns(rows)
         columns, rows = append_indicators(columns, rows, self._indicated_columns)
+        previous_rows = self.pad_series(previous_rows)
         window_rows = [chosen]
         for place, words in columns.encoders.items():
             for new in words.names[self._reported_category_counts[place] :]:
@@ -219,6 +229,12 @@ class BasePredictor(ABC):
         return {
             name: _fill_incomplete_rows(values, is_complete) for name, values in row_scores.items()
         }
+
+    def pad_series(self, previous_rows: Array) -> Array:
+        """Return each row's predecessor, [n]; with `csv.padding`, a first row is its own."""
+        if self.csv_settings.padding is None:
+            return previous_rows
+        return np.where(previous_rows < 0, np.arange(len(previous_rows)), previous_rows)
 
     def of_columns(
         self, numbers: Sequence[Array], words: Sequence[Sequence[str | None]]

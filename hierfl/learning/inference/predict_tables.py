@@ -213,7 +213,7 @@ class CsvScorer:
         """Return the file of a block that begins at `rows[start]`, and its scores and times."""
         chosen = start + np.arange(len(block.rows))
         scores = self._model.score_rows(rows, chosen, previous_rows, str(block.path))
-        self._unanswered.add_rows(rows, chosen, previous_rows)
+        self._unanswered.add_rows(rows, chosen, self._model.pad_series(previous_rows))
         if self._has_times is None:  # all files get the columns of the first
             self._has_times = any(block.texts[0]) and "time" not in scores
         if self._model.threshold is not None:

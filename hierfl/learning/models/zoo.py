@@ -12,6 +12,7 @@ from torch import nn
 from hierfl.datastats.facts import InputKind
 from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.types import ModelShapes
+from hierfl.learning.models.window_models import build_signal_net, build_trend_net
 from hierfl.learning.runtime.torch_settings import import_torchvision
 
 
@@ -203,6 +204,8 @@ BUILTIN_MODELS: dict[str, Callable[..., nn.Module]] = {
     "cnn": _build_cnn,
     "cnn-large": _build_large_cnn,
     "cnn-1d": _build_cnn_1d,
+    "signal": build_signal_net,
+    "trend": build_trend_net,
     "resnet18": _build_resnet18,
     "autoencoder": _build_autoencoder,
     "transformer": _build_transformer,
@@ -214,6 +217,8 @@ MODEL_INPUT_KINDS: dict[str, InputKind] = {
     "cnn": "pixels",
     "cnn-large": "pixels",
     "cnn-1d": "readings",
+    "signal": "readings",
+    "trend": "readings",
     "resnet18": "pixels",
     "autoencoder": "readings",
     "transformer": "tokens",

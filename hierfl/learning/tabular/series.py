@@ -180,9 +180,15 @@ class TimeSeriesIndex:
         Files can grow at the same time, so each of the latest `MAX_CONTINUED_FILES` files keeps as
         many rows as all files together, which may continue each other.
         """
+        # A machine can be silent while the others write many rows.
+        groups = np.nan_to_num(self._groups, nan=-1)
+        order = np.argsort(groups, kind="stable")
+        ends = np.searchsorted(groups[order], groups[order], side="right")
+        latest = order[ends - np.arange(len(order)) <= count]
         count *= len(self.series_encoder)
         files = np.array(self._files)
         is_needed = np.arange(len(files)) >= len(files) - count
+        is_needed[latest] = True
         numbers, distances_from_end = np.unique(files[::-1], return_index=True)
         for number in numbers[np.argsort(distances_from_end)[:MAX_CONTINUED_FILES]]:
             is_needed[np.flatnonzero(files == number)[-count:]] = True

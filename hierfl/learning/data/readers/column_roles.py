@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
@@ -53,6 +53,8 @@ _ROW_ID_COLUMN_PATTERN = re.compile(
 )
 """Matches common names of timestamp and row-number columns."""
 
+ROW_NUMBER_REASON = "it is a row number or a timestamp"
+
 _FREE_TEXT_REASON = "nearly each row has a text of its own"
 
 WordsAndRows = tuple[list[str], int]
@@ -78,6 +80,11 @@ class ColumnRoles:
     files_differ: bool
     text_columns: Sequence[str]
     categorical_columns: Sequence[str]
+
+    def exclude(self, reasons: Mapping[str, str]) -> ColumnRoles:
+        """Return the roles without some features, given the reason for each."""
+        features = [name for name in self.features if name not in reasons]
+        return replace(self, features=features, excluded={**self.excluded, **reasons})
 
     @property
     def label(self) -> str | None:
@@ -268,7 +275,7 @@ def _inspect_column(
     if _ROW_ID_COLUMN_PATTERN.fullmatch(name) and all(
         _is_monotonic(collect_sample_cells([table], name)) for table in tables
     ):
-        return classes, "it is a row number or a timestamp"
+        return classes, ROW_NUMBER_REASON
     return classes, ""
 
 

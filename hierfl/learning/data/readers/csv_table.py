@@ -234,7 +234,7 @@ def read_csv(
     split_files = [open_tables(split, settings, unreadable) for split in paths]
     all_files = [file for split in split_files for file in split]
     features, columns = _select_columns(
-        all_files, settings, learns_classes, window, has_text_encoder
+        all_files, settings, learns_classes, window, has_text_encoder, horizon
     )
     feature_count = len(features.names)
     source = root / settings.files
@@ -279,10 +279,19 @@ def read_csv(
         else:
             if horizon is None:
                 horizon = 0 if settings.class_from or (stride and learns_classes) else 1
-            if learns_classes and not horizon:
+            is_padded = settings.padding is not None
+            # Padding after a change of class would give that change away.
+            if learns_classes and not horizon and not is_padded:
                 series_lengths = split_at_class_changes(series_lengths, rows[:, feature_count])
             windows = WindowSamples(
-                table, series_lengths, window, None, split.recordings, stride or 1, horizon
+                table,
+                series_lengths,
+                window,
+                None,
+                split.recordings,
+                stride or 1,
+                horizon,
+                is_padded,
             )
             samples.append(selection.select_windows(windows, series_lengths, split.order))
         notes += selection.report(source, is_test=split is not splits[0])
@@ -359,9 +368,11 @@ def _select_columns(
     learns_classes: bool,
     window: int | None,
     has_text_encoder: bool,
+    horizon: int | None,
 ) -> tuple[TableColumns, TableColumns]:
     """Return the feature columns, and all columns to read: the features and then the targets."""
-    features = _choose_feature_names(files, settings, learns_classes, window)
+    uses_past_targets = window is not None and horizon != 0 and not learns_classes
+    features = _choose_feature_names(files, settings, uses_past_targets, window)
     feature_encoders = _make_feature_encoders(files, settings, features, has_text_encoder)
     # In a series, a target can be a feature too; both then get the same spelling.
     targets = settings.target or ()
@@ -382,18 +393,18 @@ def _select_columns(
 
 
 def _choose_feature_names(
-    files: Sequence[CsvFile], settings: Csv, learns_classes: bool, window: int | None
+    files: Sequence[CsvFile], settings: Csv, uses_past_targets: bool, window: int | None
 ) -> list[str]:
     """Return the names of the features: those of the option `features`, or else the default ones.
 
     By default, all named columns are features, except the targets and the columns that identify a
-    row's series and time. In windows, the past values of real-valued targets are features too. The
+    row's series and time. With `uses_past_targets`, as in a forecast, targets are features too. The
     names are sorted, because the files of other nodes may have another column order.
     """
     # A file with rows is preferred, because time columns are recognized by their cells.
     file = next((file for file in files if len(file.sample_cells[0]) > 0), files[0])
     excluded = {*find_column_positions(settings.series or (), file.names)}
-    if learns_classes or window is None:
+    if not uses_past_targets:
         excluded.update(find_column_positions(settings.target or (), file.names))
     if window or settings.long:
         excluded.update(_find_excluded_time_columns(file, settings))

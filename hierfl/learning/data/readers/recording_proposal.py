@@ -1,7 +1,7 @@
 """Recognizes labelled recordings for `hierfl init`, and proposes their windows and their model.
 
-Tables are recordings if each file has a class, or if their rows are regularly sampled and their
-label changes seldom.
+Tables are recordings if each file has a class, or if their rows are quickly sampled signals whose
+target changes slowly.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import numpy as np
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.base import FoundFiles, ReaderProposal
-from hierfl.learning.data.readers.column_roles import ColumnRoles
+from hierfl.learning.data.readers.column_roles import ROW_NUMBER_REASON
 from hierfl.learning.data.readers.file_classes import (
     are_numbered_names,
     describe_class_rule,
@@ -29,6 +29,14 @@ from hierfl.learning.data.readers.file_classes import (
     list_classes,
     parse_file_class,
 )
+from hierfl.learning.data.readers.row_order import (
+    are_labelled_signals,
+    is_clock,
+    is_smooth,
+    oscillates,
+    probe_columns,
+)
+from hierfl.learning.data.readers.series_proposal import propose_trend_windows
 from hierfl.learning.tabular.cells import is_missing, parse_number_any_decimal
 from hierfl.learning.tabular.columns import Array
 from hierfl.learning.tabular.csv_file import CsvFile, collect_sample_cells
@@ -51,7 +59,13 @@ MIN_WINDOWS = 2000
 """With few rows, windows overlap by more than half, so that there are about this many."""
 
 MIN_LOG_STEP_S = 10.0
-"""Files with rows this far apart are a device's log: their folder or name is taken for no class."""
+"""Files with rows this far apart are a device's log, and no recordings."""
+
+MAX_SIGNAL_COLUMNS = 100
+"""A wider table without times has features that were computed from windows, not signals."""
+
+MAX_UNBALANCED_RATIO = 3
+"""If a class has more than so many times the rows of another, `loss.balance` is proposed."""
 
 _CLOCK_PATTERN = re.compile(
     r"t|ts|ms|millis|micros|(t|sec(ond)?s?|elapsed)[\W_].*|sec(ond)?s?|.*time(stamp)?([\W_].*)?",
@@ -86,11 +100,18 @@ class _RowTiming:
         is_regular: whether most steps between rows are about equal; None without a column of times.
         step_s: the usual step in seconds; None if its unit is not known.
         gap_share: the share of steps that the reader takes for gaps.
+        is_unordered: whether the times often go back.
     """
 
     is_regular: bool | None = None
     step_s: float | None = None
     gap_share: float = 0.0
+    is_unordered: bool = False
+
+    @property
+    def is_log(self) -> bool:
+        """Whether the rows are too far apart for a recording."""
+        return self.step_s is not None and self.step_s >= MIN_LOG_STEP_S
 
 
 def may_have_class_folders(found: FoundFiles) -> bool:
@@ -152,12 +173,16 @@ def propose_recordings(
         labelled = propose_target(
             replace(found, target=activity, task="classification"), proposal, tables
         )
-        if (windowed := _propose_label_windows(labelled, tables, sampling)) is not labelled:
-            return windowed
+        if lasting := _propose_lasting_label(labelled, tables, sampling):
+            return lasting
     proposal = propose_target(found, proposal, tables)
     if proposal.target is not None:
-        is_label = proposal.task == "classification"
-        return _propose_label_windows(proposal, tables, sampling) if is_label else proposal
+        if proposal.task == "classification":
+            return _propose_lasting_label(proposal, tables, sampling) or proposal
+        if found.horizon is not None or sampling.is_unordered or proposal.task != "regression":
+            return proposal
+        windowed = _propose_signal_regression(proposal, tables, sampling)
+        return windowed or propose_trend_windows(proposal, tables)
     if found.task not in (None, "classification"):
         return proposal
     return _propose_classes_of_unlabelled_files(found, proposal, tables, sampling)
@@ -179,24 +204,62 @@ def _find_activity_column(
     return candidates[0] if len(candidates) == 1 and is_in_all and not has_other_label else None
 
 
-def _propose_label_windows(
+def _propose_lasting_label(
     proposal: ReaderProposal, tables: Sequence[CsvFile], sampling: _RowTiming
-) -> ReaderProposal:
-    """Add windows if the label column belongs to recordings; otherwise return the same object."""
+) -> ReaderProposal | None:
+    """Add windows for recordings, and else a note; None if the label changes often."""
     label = proposal.target
     assert label is not None and proposal.columns is not None
-    # A table that is only sorted by class has neither times nor rows like their neighbours.
-    if sampling.is_regular is False or (
-        sampling.is_regular is None and not _are_readings_smooth(tables, proposal.columns, label)
-    ):
-        return proposal
+    if sampling.is_unordered:
+        return None
     runs = _measure_label_runs(tables, label)
     # A rare, short class does not decide; its rows are reported as unused when they are read.
     lasting = {name: rows for name, rows in runs.items() if median(rows) >= MIN_RUN_ROWS}
     if len(lasting) < 2 or sum(chain(*lasting.values())) < 0.99 * sum(chain(*runs.values())):
-        return proposal
+        return None
     columns = replace(proposal.columns, classes={**proposal.columns.classes, label: sorted(runs)})
-    return _add_windows(replace(proposal, columns=columns), tables, sampling, lasting)
+    proposal = replace(proposal, columns=columns)
+    numbers = _list_numeric_inputs(proposal)
+    if not sampling.is_log and (
+        sampling.is_regular
+        or (
+            len(numbers) <= MAX_SIGNAL_COLUMNS
+            and are_labelled_signals(probe_columns(tables, numbers, [label]), label)
+        )
+    ):
+        return _add_windows(proposal, tables, sampling, lasting)
+    window, stride = _choose_window(lasting)
+    note = (
+        f"Each row is classified alone. If only the course of the rows shows `{label}`, set "
+        f"`window: {window}` and `stride: {stride}` here, and `model: signal`."
+    )
+    return replace(proposal, notes=[*proposal.notes, note])
+
+
+def _propose_signal_regression(
+    proposal: ReaderProposal, tables: Sequence[CsvFile], sampling: _RowTiming
+) -> ReaderProposal | None:
+    """Add windows if most inputs oscillate while the target, such as a load, is slow; else None."""
+    target = proposal.target
+    assert target is not None
+    numbers = _list_numeric_inputs(proposal)
+    if sampling.is_log or len(numbers) > MAX_SIGNAL_COLUMNS:
+        return None
+    probes = probe_columns(tables, [target, *numbers])
+    values = [one[target] for one in probes]
+    is_slow = is_smooth(values, 0.95) or not any(np.ptp(one) for one in values)
+    signals = sum(oscillates([one[name] for one in probes]) for name in numbers)
+    if not is_slow or oscillates(values) or 2 * signals < max(1, len(numbers)):
+        return None
+    lengths = [*filter(None, map(count_table_rows, tables))]
+    proposal = _add_windows(proposal, tables, sampling, {target: lengths})
+    return replace(proposal, data={**proposal.data, "horizon": 0})
+
+
+def _list_numeric_inputs(proposal: ReaderProposal) -> list[str]:
+    assert proposal.columns is not None
+    others = (proposal.target, *proposal.columns.categorical_columns)
+    return [name for name in proposal.columns.features if name not in others]
 
 
 def _propose_classes_of_unlabelled_files(
@@ -206,7 +269,7 @@ def _propose_classes_of_unlabelled_files(
     files = [table.path for table in tables]
     in_folders = may_have_class_folders(replace(found, files=files))
     rules = ["folder"] if in_folders else find_name_rules(files)
-    is_log = sampling.step_s is not None and sampling.step_s >= MIN_LOG_STEP_S
+    is_log = sampling.is_log
     if not rules:
         is_open = found.task is None and not is_log and not proposal.question
         return _ask_about_folders(found, proposal, files) if is_open else proposal
@@ -273,7 +336,7 @@ def _propose_file_classes(
         raise DataError(f"{tables[0].path}: no file has rows that can be read")
     # A column of words may repeat the class, and would give the answer away.
     words = dict.fromkeys(proposal.columns.categorical_columns, "it may name the class")
-    columns = replace(_exclude_columns(proposal.columns, words), classes={})
+    columns = replace(proposal.columns.exclude(words), classes={})
     proposal = replace(
         proposal,
         settings={**proposal.settings, "class_from": rule},
@@ -302,14 +365,22 @@ def _add_windows(
     assert columns is not None
     settings = dict(proposal.settings)
     window, stride = _choose_window(runs)
-    notes = [
-        f"A sample is {format_count(window, 'row')} of one class; whole recordings are held out."
-    ]
+    notes = [f"A sample is {format_count(window, 'row')} of one recording."]
+    sections = dict(proposal.sections)
+    totals = [*map(sum, runs.values())]
+    if max(totals) > MAX_UNBALANCED_RATIO * min(totals):
+        sections["loss"] = {"balance": True}
+        notes.append("With `loss.balance`, rare classes count as much as frequent ones.")
     others = [name for name in (*columns.features, *columns.excluded) if name != proposal.target]
+    numbers = _list_numeric_inputs(proposal)
+    probes = probe_columns(tables, numbers)
     clocks = [
-        name for name in others if name in columns.features and _is_counter_column(name, tables)
+        name
+        for name in numbers
+        if _is_counter_column(name, tables)
+        or (len(numbers) > 1 and is_clock([one[name] for one in probes]))
     ]
-    reasons = dict.fromkeys(clocks, "it is a row number or a timestamp")
+    reasons = dict.fromkeys(clocks, ROW_NUMBER_REASON)
     series = [
         name
         for name in others
@@ -325,9 +396,10 @@ def _add_windows(
     return replace(
         proposal,
         settings=settings,
-        columns=_exclude_columns(columns, reasons),
+        columns=columns.exclude(reasons),
         data={**proposal.data, "window": window, "stride": stride},
-        model="cnn-1d",
+        model="signal",
+        sections=sections,
         notes=[*proposal.notes, *notes],
     )
 
@@ -341,11 +413,6 @@ def _choose_window(runs: RunLengths) -> tuple[int, int]:
     shortest = int(min(median(rows) for rows in runs.values()))
     window = max(1, min(USUAL_WINDOW, shortest // 2))
     return window, max(1, min(window // 2, sum(lengths) // MIN_WINDOWS))
-
-
-def _exclude_columns(columns: ColumnRoles, reasons: Mapping[str, str]) -> ColumnRoles:
-    features = [name for name in columns.features if name not in reasons]
-    return replace(columns, features=features, excluded={**columns.excluded, **reasons})
 
 
 def _parse_numbers(cells: Sequence[str]) -> Array:
@@ -366,8 +433,10 @@ def _measure_sampling(table: CsvFile) -> _RowTiming:
         times = _parse_numbers(collect_sample_cells([table], clock))
     steps = np.diff(times[np.isfinite(times)])
     forward = steps[steps > 0]
-    if not len(forward) or 4 * (steps < 0).sum() > len(forward):
-        return _RowTiming(is_regular=False)
+    if 4 * (steps < 0).sum() > len(forward):
+        return _RowTiming(is_regular=False, is_unordered=True)
+    if 100 * len(forward) <= len(steps):  # the clock is too coarse, such as a date or the minute
+        return _RowTiming()
     step = float(np.median(forward))
     is_regular = bool((abs(forward - step) <= step / 2).mean() >= 0.8)
     if not is_in_seconds:
@@ -381,23 +450,6 @@ def _is_counter_column(name: str, tables: Sequence[CsvFile]) -> bool:
         return False
     steps = np.diff(_parse_numbers(collect_sample_cells(tables[:1], name)))
     return bool((steps > 0).sum() > 9 * (steps < 0).sum())
-
-
-def _are_readings_smooth(tables: Sequence[CsvFile], columns: ColumnRoles, label: str) -> bool:
-    """Return whether most features correlate with their previous row, apart from their class."""
-    table = max(tables, key=lambda table: len(table.sample_cells[0]))
-    labels = np.unique(collect_sample_cells([table], label), return_inverse=True)[1]
-    correlations = []
-    for name in columns.features:
-        values = _parse_numbers(collect_sample_cells([table], name))
-        if name == label or len(values) != len(labels) or np.isfinite(values).sum() < MIN_RUN_ROWS:
-            continue
-        classes = labels[np.isfinite(values)]
-        values = values[np.isfinite(values)]
-        residuals = values - np.bincount(classes, values)[classes] / np.bincount(classes)[classes]
-        if variance := residuals @ residuals:
-            correlations.append(residuals[1:] @ residuals[:-1] / variance)
-    return bool(correlations) and bool(np.quantile(correlations, 0.5, method="lower") > 0.5)
 
 
 def _measure_label_runs(tables: Sequence[CsvFile], label: str) -> RunLengths:

@@ -115,7 +115,7 @@ class RowSelection:
             order: for each row of `windows`, its index among the rows that were read.
         """
         parts = np.array([*chain(*lengths)])
-        is_short = parts < windows.length + windows.horizon
+        is_short = (parts < windows.length + windows.horizon) & (not windows.is_padded)
         self._left_out.add(
             order[np.repeat(is_short, parts)],
             f"in events or gapless stretches of at most {parts[is_short].max(initial=0)} rows",
@@ -125,8 +125,8 @@ class RowSelection:
         self._sample_rows = order[ends + windows.horizon - 1]
         if self._scores_inputs:
             filled_before = np.append(0, np.cumsum(self._has_filled_target[order]))
-            is_filled = filled_before[ends] > filled_before[ends - windows.length]
-        elif windows.horizon:
+            is_filled = filled_before[ends] > filled_before[(ends - windows.length).clip(0)]
+        elif windows.horizon or not self._left_out.labels:
             is_filled = self._has_filled_target[self._sample_rows]
         else:  # the class is that of all rows, not of a single reading
             return windows

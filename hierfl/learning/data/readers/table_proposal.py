@@ -25,6 +25,7 @@ from hierfl.learning.data.readers.column_roles import (
     classify_table_columns,
     find_axis_columns,
 )
+from hierfl.learning.data.readers.identifier_columns import exclude_identifiers
 from hierfl.learning.data.readers.long_proposal import propose_long_table
 from hierfl.learning.data.readers.misleading_columns import (
     MIN_ROWS_PER_CLASS,
@@ -139,6 +140,8 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
         groups = _group_by_device(found, train_files)
         tables = [table for files in groups for table in open_tables(files, Csv(**settings), {})]
     columns = classify_table_columns(found.root, tables)
+    if "long" not in settings:
+        columns = exclude_identifiers(columns, tables, found.target)
     num_texts = 0
     if columns.text_columns:
         num_texts = sum(map(count_table_rows, tables))
@@ -167,9 +170,7 @@ def _exclude_label_copies(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
             f"each class. If not, leave it out with {CSV_KEY}.features."
         )
         proposal = replace(proposal, question=question)
-    features = [name for name in columns.features if name not in named]
-    excluded = {**columns.excluded, **dict.fromkeys(named, "it repeats the label")}
-    return replace(proposal, columns=replace(columns, features=features, excluded=excluded))
+    return replace(proposal, columns=columns.exclude(dict.fromkeys(named, "it repeats the label")))
 
 
 def _split_words(name: str) -> list[str]:

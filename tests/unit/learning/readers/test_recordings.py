@@ -141,7 +141,7 @@ def test_init_proposes_windows_for_regular_rows_whose_label_changes_seldom(
     proposal = detect_data(tmp_path).proposal
     assert (proposal.task, proposal.target) == ("classification", [*columns][-1])
     assert proposal.data.get("window") == window
-    assert proposal.model == ("cnn-1d" if window else None)
+    assert proposal.model == ("signal" if window else None)
     assert {*proposal.columns.features} - {proposal.target} == {"x", "z"}
 
 

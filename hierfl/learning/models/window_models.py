@@ -1,0 +1,145 @@
+"""Small models that learn from statistics of each column of a window.
+
+Most of what they compute is fixed, as in MiniRocket (Dempster et al. 2021), so a few recordings
+suffice. The number of weights does not depend on the length of a window.
+"""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from torch import nn
+
+from hierfl.learning.data.types import ModelShapes
+from hierfl.learning.models.head import WideAndDeepHead
+
+LAGS = (1, 2, 4, 8, 16)
+"""The distances in rows over which changes are measured; each responds to another octave."""
+
+SIGNAL_MOMENTS = 4
+
+MOMENT_GAIN = 2.0
+"""The factor of the moments, without which the larger logarithms would hide them at first."""
+
+CONTRAST_GAIN = 2.0
+"""The factor of a column's log deviation relative to the mean of all columns."""
+
+_FILTER_GAIN = 0.25
+"""Filters learn the details of a recording by heart if they count as much as the statistics."""
+
+_FILTER_ROWS = 9
+_FIRST_VARIANCE_FLOOR = 1e-4
+
+
+def compute_moments(windows: torch.Tensor, count: int) -> torch.Tensor:
+    """Return the mean, the slope and further Legendre coefficients along time.
+
+    Args:
+        windows: [k, steps, f].
+        count: the number of coefficients, from 2 to 4.
+
+    Returns:
+        [k, count, f]. Only the mean depends on a column's offset.
+    """
+    steps = windows.shape[1]
+    time = (2 * torch.arange(steps, dtype=windows.dtype, device=windows.device) + 1) / steps - 1
+    curves = [3**0.5 * time, 5**0.5 * 1.5 * time**2, 7**0.5 * (2.5 * time**3 - 1.5 * time)]
+    mean = windows.mean(1, keepdim=True)
+    return torch.cat([mean, torch.stack(curves[: count - 1]) / steps @ (windows - mean)], 1)
+
+
+class TrendNet(nn.Module):
+    """Maps each column's last value, mean and slope to the outputs, for slow changes such as wear.
+
+    Args:
+        columns: the number of values in each step.
+        outputs: the number of outputs.
+        hidden: the size of the hidden layer.
+    """
+
+    def __init__(self, columns: int, outputs: int, hidden: int) -> None:
+        super().__init__()
+        self.head = WideAndDeepHead(3 * columns, outputs, hidden)
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the outputs, [k, outputs], for series [k, steps, columns] or [k, steps]."""
+        windows = inputs[:, :, None] if inputs.ndim == 2 else inputs
+        statistics = torch.cat([windows[:, -1:], compute_moments(windows, 2)], 1)
+        outputs: torch.Tensor = self.head(statistics.flatten(1))
+        return outputs
+
+
+class SignalNet(nn.Module):
+    """Maps the course, strength, frequencies and shapes of signals to the outputs.
+
+    The head gets these statistics of each column, in this order: `SIGNAL_MOMENTS` moments; the log
+    deviation; its contrast to the other columns; and the log size of the changes over each of
+    `LAGS`, relative to the deviation. The strength and the peak of each learnt filter follow. The
+    filters see all columns, each standardized within the window.
+
+    Args:
+        columns: the number of values in each step.
+        outputs: the number of outputs.
+        hidden: the size of the hidden layer.
+        filters: the number of learnt filters.
+
+    Attributes:
+        log_floor: the logarithm of what is added to each column's variances, which can be 0.
+    """
+
+    def __init__(self, columns: int, outputs: int, hidden: int, filters: int) -> None:
+        super().__init__()
+        self.log_floor = nn.Parameter(torch.full((columns,), math.log(_FIRST_VARIANCE_FLOOR)))
+        self.filters = nn.Conv1d(columns, filters, _FILTER_ROWS, 2, _FILTER_ROWS // 2)
+        features = (SIGNAL_MOMENTS + 2 + len(LAGS)) * columns + 2 * filters
+        self.head = WideAndDeepHead(features, outputs, hidden, linear_gain=2.0)
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the outputs, [k, outputs], for series [k, steps, columns] or [k, steps]."""
+        windows = inputs[:, :, None] if inputs.ndim == 2 else inputs
+        moments = compute_moments(windows, SIGNAL_MOMENTS)
+        # Sums along the last axis are several times faster.
+        centred = (windows - moments[:, :1]).transpose(1, 2).contiguous()
+        powers = [centred.square().mean(2)]
+        for lag in LAGS:
+            fits = 4 * lag < windows.shape[1]  # a few differences would be mostly noise
+            changes = centred[:, :, lag:] - centred[:, :, :-lag] if fits else centred
+            powers.append(changes.square().mean(2) / 2)
+        levels = (torch.stack(powers, 1) + self.log_floor.exp()).log() / 2
+        level = levels[:, :1]
+        contrast = CONTRAST_GAIN * (level - level.mean(2, keepdim=True))
+        statistics = torch.cat([MOMENT_GAIN * moments, level, contrast, levels[:, 1:] - level], 1)
+
+        # A gradient for the filters' inputs would cost much time, and serve only `log_floor`.
+        responses = self.filters(centred / level.detach().exp().transpose(1, 2))
+        # The offsets bring both near 0 for new filters.
+        strengths = (responses.relu().square().mean(2) + 0.01).log() / 2 + 1
+        peaks = responses.amax(2) / 2 - 0.5
+        features = [statistics.flatten(1), _FILTER_GAIN * strengths, _FILTER_GAIN * peaks]
+        outputs: torch.Tensor = self.head(torch.cat(features, 1))
+        return outputs
+
+
+def build_trend_net(shapes: ModelShapes, hidden: int = 64) -> nn.Module:
+    """A small network on each column's last value, mean and slope in a window."""
+    _check_sizes(hidden=hidden)
+    return TrendNet(_count_columns(shapes), shapes.classes, hidden)
+
+
+def build_signal_net(shapes: ModelShapes, hidden: int = 64, filters: int = 16) -> nn.Module:
+    """A small network on statistics of a window and on learnt filters, for motion and vibration."""
+    _check_sizes(hidden=hidden, filters=filters)
+    return SignalNet(_count_columns(shapes), shapes.classes, hidden, filters)
+
+
+def _count_columns(shapes: ModelShapes) -> int:
+    if shapes.shape is None or len(shapes.shape) not in (1, 2):
+        raise ValueError(f"it needs series [steps, features], not inputs of shape {shapes.shape}")
+    return shapes.shape[1] if len(shapes.shape) == 2 else 1
+
+
+def _check_sizes(**sizes: int) -> None:
+    for name, size in sizes.items():
+        if type(size) is not int or size < 1:
+            raise ValueError(f"{name} should be a number from 1 up, not {size!r}")
