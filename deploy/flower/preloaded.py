@@ -9,13 +9,26 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from importlib.abc import MetaPathFinder
+from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, spec_from_loader
 from types import ModuleType
 
-from hierfl.compat.redirects import SameModuleLoader
 from hierfl.process.program import run_python_arguments
+
+
+class SameModuleLoader(Loader):
+    """Gives a module that has been imported before."""
+
+    def __init__(self, module: ModuleType) -> None:
+        self._module = module
+        self._spec = module.__spec__
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return self._module
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__spec__ = self._spec  # the import system has replaced it
 
 
 class PreloadedPackageFinder(MetaPathFinder):

@@ -19,7 +19,6 @@ that an algorithm needs in later rounds, and is saved in checkpoints.
 from __future__ import annotations
 
 import functools
-import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -31,7 +30,6 @@ import numpy as np
 from hierfl.algorithms.options import AlgorithmOptionValue
 from hierfl.algorithms.options import read as read_options
 from hierfl.codecs.base import AnyCodec
-from hierfl.compat.warning import warn
 from hierfl.errors import PayloadError
 from hierfl.numerics.buffers import PackedBits
 from hierfl.numerics.layout import Layout
@@ -207,19 +205,6 @@ class EdgeRound(ABC):
     In each step, it combines the devices' ballots (such as gradient signs) into a decision: the
     update that all of them apply. At the end, it sums up the round in a report for the cloud.
     """
-
-    def __init_subclass__(cls) -> None:
-        """Accept a `report` without the argument `at`, as earlier releases called it."""
-        former = vars(cls).get("report")
-        if not inspect.isfunction(former) or len(inspect.signature(former).parameters) > 1:
-            return
-        warn(f"{cls.__name__}.report(self)", "report(self, at)")
-
-        def report(self: EdgeRound, at: Step | None = None) -> bytes:
-            made: bytes = former(self)
-            return made
-
-        cls.report = report  # type: ignore[method-assign]
 
     @abstractmethod
     def add(self, device: int, ballot: bytes) -> None:

@@ -15,7 +15,7 @@ import typer
 
 from hierfl.cli.options import OverridesOption, TopologyArgument, make_out_option
 from hierfl.cli.run_context import load_resolved_config
-from hierfl.compat.warning import warn
+from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
 from hierfl.process.flower_log import silence_flower_log
 
@@ -210,7 +210,7 @@ def deploy(
             f"The actions on installed nodes are {', '.join(DEPLOY_VERBS)}.",
         )
     if do is not None:
-        warn(f"hierfl deploy --do {do}", f"hierfl deploy {do}")
+        warn_of_former_name(f"hierfl deploy --do {do}", f"hierfl deploy {do}")
         verb.append(do)
     from hierfl.config.boards import refuse_boards
     from hierfl.deploy.ssh.fleet import HostFleet

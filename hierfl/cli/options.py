@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from hierfl.compat.warning import warn
+from hierfl.deprecation import warn_of_former_name
 
 
 def validate_address(text: str) -> str:
@@ -101,11 +101,11 @@ def upgrade_legacy_args(arguments: Sequence[str]) -> list[str]:
     """
     first, *rest = arguments or [""]
     if first in LEGACY_COMMANDS:
-        warn(f"hierfl {first}", f"hierfl {' '.join(LEGACY_COMMANDS[first])}")
+        warn_of_former_name(f"hierfl {first}", f"hierfl {' '.join(LEGACY_COMMANDS[first])}")
     words = [*LEGACY_COMMANDS.get(first, arguments[:1]), *rest]
     for i, word in enumerate(words):
         name, equals, value = word.partition("=")
         if new_name := LEGACY_OPTIONS.get((words[0], name)):
-            warn(f"hierfl {words[0]} {name}", new_name)
+            warn_of_former_name(f"hierfl {words[0]} {name}", new_name)
             words[i] = f"{new_name}{equals}{value}"
     return words

@@ -9,15 +9,19 @@ hierfl.algorithms.common_scales:CommonScalesMixin common=common_means rounds=edg
 hierfl.algorithms.common_scales:SummedEFFedAvg move=accumulate_local_step rounds=edge_round_class
 hierfl.algorithms.common_scales:SummedEFLion rounds=edge_round_class
 hierfl.algorithms.common_scales:SummedEFSignSGD rounds=edge_round_class
+hierfl.algorithms.dc_hier_signsgd:DCHierSignSGD _encode=_encode_clipped
 hierfl.algorithms.ef_fedavg:EFFedAvg defaults=option_defaults move=accumulate_local_step
 hierfl.algorithms.ef_lion:EFLion control=control_variate_codec scales=scales_codec
-hierfl.algorithms.ef_signsgd:EFSignSGD ballots=ballot_codec defaults=option_defaults
+hierfl.algorithms.ef_lion:EFLionRound _scale=_get_clipped_scales _vector=_make_scaled_signs_reader
+hierfl.algorithms.ef_signsgd:EFSignSGD _edge_state=_make_edge_state ballots=ballot_codec defaults=option_defaults
+hierfl.algorithms.hier_fedavg:HierFedAvg _move=accumulate_local_step
 hierfl.algorithms.hier_qsgd:HierQSGD reports=report_codec
+hierfl.algorithms.hier_signsgd:MajorityVote _can_break=_should_break_ties _tie_breaker=_get_tie_breaking_signs
 hierfl.algorithms.mean:AveragingAlgorithm reports=report_codec
 hierfl.algorithms.schedule:LearningRateSchedule rate=compute_rate
 hierfl.algorithms.sparse_signsgd:SparseSignSGD read=decode_decision
-hierfl.algorithms.sparseloco:SparseLoCo mean=decode_mean_update
-hierfl.algorithms.z_signfedavg:ZSignFedAvg noise=noise_kind
+hierfl.algorithms.sparseloco:SparseLoCo _adam=_take_adam_step mean=decode_mean_update
+hierfl.algorithms.z_signfedavg:ZSignFedAvg _noise=_draw_noise noise=noise_kind
 hierfl.checkpoint.state:Checkpoint array=get_array counts=get_int_list payload=get_bytes state_like=get_algorithm_state value=get_value
 hierfl.checkpoint.store:CheckpointStore beside=make_sibling_store current=find_current_run is_over=is_last_run_finished join=join_run run=open_run runs=list_runs
 hierfl.checkpoint.store:RunCheckpoints finish=mark_finished kept=pinned_rounds last=read_last modified_at=read_modified_time note=write_notes noted=read_notes notes=notes_path path=get_path rounds=list_rounds trained=read_best_or_last unfinish=unmark_finished valid_rounds=list_valid_rounds
@@ -43,7 +47,14 @@ hierfl.cloud.views.page.endpoint:HttpEndpoint again=duplicate url=format_url
 hierfl.cloud.views.state:EventLine bad=is_fault
 hierfl.cloud.views.state:NodeViewState awake=sampled_children few_since=too_few_since here=connected_children last=last_step least=min_children reachable=is_reachable rounds=rounds_per_cloud_round
 hierfl.cloud.views.state:RunState add=add_views end=change_count left=remaining_s of_round=compute_round_progress problem=report_problem share=progress_fraction since=get_changes_since stop=stop_clock
+hierfl.codecs.drive:Drive _diagonal=_draw_diagonal_signs
+hierfl.codecs.factored_sign:FactoredSign _powers=_expand_exponents
+hierfl.codecs.uniform_levels:UniformQuantizer _encode=_quantize_and_encode _tiles=_iter_bucket_blocks
+hierfl.codecs.randomk:RandomK _positions=_draw_positions
 hierfl.codecs.scales:RowColumnMeans measure=compute_means places=slices spread=expand_to_scales
+hierfl.codecs.topk2bit:TopKTwoBit _means=_compute_chunk_means
+hierfl.codecs.topk:TopK _positions=_decode_positions
+hierfl.codecs.topksign:TopKSign _tensors_of=_find_tensor_indices
 hierfl.config.digest:ConfigDigest differing=find_differing_keys
 hierfl.config.environment:EnvironmentFingerprint difference=describe_difference of_model=with_model_options other_packages=describe_package_differences
 hierfl.config.user_modules:UserCodeBundle files=read_files
@@ -133,10 +144,14 @@ hierfl.learning.training.dry_run:DryRunResult holdings=sample_counts metrics=met
 hierfl.learning.training.node_data:NodeData held=require_train_samples
 hierfl.learning.training.private_trainer:GaussianMechanism budget=max_gradients devices=noise_sharing_devices
 hierfl.learning.training.private_trainer:PrivateTrainer gradient=compute_gradient prepare=prefetch_minibatch restore=restore_state state=export_state without_batch_norm=batch_norm_hint
+hierfl.learning.training.tasks:Classification _weights=_compute_class_weights
+hierfl.learning.training.tasks:NextToken _predict=_predict_next_tokens
+hierfl.learning.training.tasks:Regression _unit=_get_target_scale
 hierfl.learning.training.trainer:DeviceTrainer gradient=compute_gradient prepare=prefetch_minibatch restore=restore_state state=export_state without_batch_norm=batch_norm_hint
 hierfl.learning.training.trainer:DrawnMinibatch after=generator_state_after before=generator_state_before resume_draws=restore_rng_state
 hierfl.link.admission:AdmissionPolicy admit=admit_call check=check_hello enter=register_call note=record_refusal returns_within=get_name_reservation_s turn_away=reject_call
 hierfl.link.admission:AdmissionRefused abort=abort_call
+hierfl.link.base_grid:BaseGrid members=roster
 hierfl.link.base_grid:RequestTracker abandon=abandon_requests fail=fail_requests forget=forget_unsent protocol_violated=handle_violation push=send_requests receive=receive_reply
 hierfl.link.connections:ChildStream idle=notify_idle next=read_frame progress=send_progress put=enqueue
 hierfl.link.connections:ConnectionPool connection=get_connection

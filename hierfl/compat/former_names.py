@@ -214,6 +214,7 @@ hierfl.cloud.main:run hierfl.cloud.main:run_cloud_node
 hierfl.cloud.main:train hierfl.cloud.main:train_on_grid
 hierfl.cloud.notify:LONGEST_S hierfl.cloud.notify:SEND_TIMEOUT_S
 hierfl.cloud.notify:MOST_WAITING hierfl.cloud.notify:MAX_QUEUED_MESSAGES
+hierfl.cloud.views.page.state hierfl.compat.adapters.page_state
 hierfl.cloud.notify:Notifier hierfl.compat.adapters.notify:Notifier
 hierfl.cloud.observers:Observers hierfl.cloud.observers:LinkEventAdapter
 hierfl.cloud.observers:wait hierfl.cloud.between_runs:wait_for_next_run
@@ -1071,9 +1072,9 @@ hierfl.flower.wire:reason hierfl.flower.wire:get_error_reason
 hierfl.flower.wire:take_update hierfl.flower.wire:pop_encoded_update
 hierfl.flower.wire:up_record hierfl.flower.wire:make_uplink_record
 hierfl.former_names hierfl.compat.adapters.former_names
-hierfl.former_names:SameModule hierfl.compat.redirects:SameModuleLoader
+hierfl.former_names:SameModule hierfl.deploy.flower.preloaded:SameModuleLoader
 hierfl.former_names:find_moved hierfl.compat.redirects:find_former_module
-hierfl.former_names:warn hierfl.compat.warning:warn
+hierfl.former_names:warn hierfl.deprecation:warn_of_former_name
 hierfl.home hierfl.package_paths
 hierfl.home:BESIDE hierfl.package_paths:BUNDLED_PATHS
 hierfl.home:HOME hierfl.package_paths:PACKAGE_DIR

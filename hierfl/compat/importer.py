@@ -7,6 +7,7 @@ a module or a name is missing.
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
 from hierfl.compat.import_callbacks import AFTER_IMPORT
@@ -15,6 +16,21 @@ TYPE_CHECKING = False  # type checkers assume True; the import of typing would t
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import ModuleType
+
+MODULES_WITH_MEMBER_ALIASES = (
+    "hierfl.algorithms",
+    "hierfl.api",
+    "hierfl.codecs",
+    "hierfl.learning.training.tasks",
+    "hierfl.link.base_grid",
+    "hierfl.numerics",
+)
+"""The packages and modules that users' classes build on, which always have their former members."""
+
+ADAPTERS_BY_MODULE = {
+    "hierfl.algorithms": "algorithms",
+}
+"""The module of `adapters` that is imported after a present module, and extends it."""
 
 
 def install_import_hook() -> None:
@@ -56,6 +72,12 @@ class PresentModuleLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         vars(module)["__getattr__"] = lambda name: find_missing_attribute(module, name)
         super().exec_module(module)
+        if self.name.startswith(MODULES_WITH_MEMBER_ALIASES):
+            from hierfl.compat.members import add_member_aliases
+
+            add_member_aliases(module)
+        if adapter := ADAPTERS_BY_MODULE.get(self.name):
+            import_module(f"hierfl.compat.adapters.{adapter}")
         for function in AFTER_IMPORT:
             function(module)
 

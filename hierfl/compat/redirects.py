@@ -13,7 +13,7 @@ from typing import cast
 from hierfl.compat.members import install_member_aliases
 from hierfl.compat.removed_names import REMOVED_NAMES
 from hierfl.compat.table import read_table
-from hierfl.compat.warning import warn
+from hierfl.deprecation import warn_of_former_name
 
 
 def find_former_name(module: str, name: str) -> object:
@@ -24,7 +24,7 @@ def find_former_name(module: str, name: str) -> object:
     """
     table = read_table()
     if place := table.names.get(module, {}).get(name):
-        warn(f"{module}.{name}", place.replace(":", "."))
+        warn_of_former_name(f"{module}.{name}", place.replace(":", "."))
         install_member_aliases()
         return _import_place(place)
     if f"{module}.{name}" in table.modules:
@@ -84,7 +84,7 @@ class RedirectingLoader(Loader):
 
     def warn_of_move(self) -> None:
         """Warn that the module has another name now."""
-        warn(self._former, str(self._successor))
+        warn_of_former_name(self._former, str(self._successor))
 
     def exec_module(self, module: ModuleType) -> None:
         self.warn_of_move()
@@ -133,7 +133,7 @@ class FormerModuleLoader(RedirectingLoader):
             exceptions.append(f"these internal names were removed: {', '.join(self._removed)}")
         if exceptions:
             beginning = f"{self._successor}, but" if self._successor else "gone:"
-            warn(self._former, f"{beginning} {', '.join(exceptions)}")
+            warn_of_former_name(self._former, f"{beginning} {', '.join(exceptions)}")
         elif self._successor and self._former in read_table().modules:
             super().warn_of_move()  # without a line of its own, its package has warned
 
@@ -168,17 +168,3 @@ class FormerModuleLoader(RedirectingLoader):
             names.update(getattr(successor, "__all__", None) or vars(successor))
         names.difference_update(self._removed)
         return sorted(name for name in names if not name.startswith("__"))
-
-
-class SameModuleLoader(Loader):
-    """Gives a module that has been imported before."""
-
-    def __init__(self, module: ModuleType) -> None:
-        self._module = module
-        self._spec = module.__spec__
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        return self._module
-
-    def exec_module(self, module: ModuleType) -> None:
-        module.__spec__ = self._spec  # the import system has replaced it

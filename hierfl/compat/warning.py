@@ -1,25 +1,5 @@
 """The warning about a name of an earlier release."""
 
-from __future__ import annotations
+from hierfl.deprecation import warn_of_former_name as warn
 
-import functools
-import sys
-import warnings
-from types import FrameType
-
-
-@functools.cache
-def warn(former: str, present: str) -> None:
-    """Warn once per process that a name still works but has a successor."""
-    warnings.warn(f"{former} is now {present}", FutureWarning, stacklevel=_find_caller_level())
-
-
-def _find_caller_level() -> int:
-    """Return the `stacklevel` of the first caller outside this package and the import system."""
-    level = 1
-    frame: FrameType | None = sys._getframe(1)
-    while frame and frame.f_globals.get("__name__", "").startswith(("hierfl.compat", "importlib")):
-        if "importlib._bootstrap" not in frame.f_code.co_filename:  # `warnings` skips these itself
-            level += 1
-        frame = frame.f_back
-    return level
+__all__ = ["warn"]

@@ -7,9 +7,9 @@ from collections.abc import Collection
 from pathlib import Path
 
 from hierfl import loader
-from hierfl.compat.warning import warn
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.schema import Config
+from hierfl.deprecation import warn_of_former_name
 
 _FORMERLY_CWD_RELATIVE_KEYS = {"start_from", "data.root", "security.certs"}
 
@@ -114,7 +114,9 @@ def _resolve_path(key: str, path: Path, folder: Path) -> Path:
         and not _matches_existing_path(folder / path)
         and _matches_existing_path(Path.cwd() / path)
     ):
-        warn(f"{key}: {path}, which is in the current folder,", f"relative to {folder}")
+        warn_of_former_name(
+            f"{key}: {path}, which is in the current folder,", f"relative to {folder}"
+        )
         return Path.cwd() / path
     return folder / path
 

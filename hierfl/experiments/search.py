@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from hierfl.compat.warning import warn
 from hierfl.config import load_config
+from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
 from hierfl.experiments.figure import PLOT_FILE, write_sweep_plot
 from hierfl.experiments.limited_weights import describe_limited_weights
@@ -83,7 +83,7 @@ def run_sweep(
     if not settings[0]:
         raise ConfigError("--grid", "is missing", "Give a key and its values: algorithm.lr=0.1,0.2")
     if len(expand_grid(overrides, "--set")) > 1:
-        warn("hierfl sweep --set KEY=A,B", "--grid KEY=A,B")
+        warn_of_former_name("hierfl sweep --set KEY=A,B", "--grid KEY=A,B")
     varying_keys = [key for key in settings[0] if len({setting[key] for setting in settings}) > 1]
     named_keys = [*dict.fromkeys([*varying_keys, *(text.partition("=")[0] for text in varied)])]
     common = [text for text in overrides if text.partition("=")[0] not in varying_keys]

@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
-from hierfl.compat.warning import warn
 from hierfl.errors import RunFailed
 from hierfl.link.exchange import MessageExchange, PushedMessages, resolve_message_ids
 from hierfl.link.flower_compat import (
@@ -200,12 +199,6 @@ class BaseGrid(Grid, StepTransport):
     def steps(self, round_: StepRound, timeout: float) -> StepEventIterator:
         """Run a round's voting steps; iterate over the result to wait for their end."""
         return StepEventIterator(self.requests, self.exchange, round_, timeout)
-
-    @property
-    def members(self) -> ChildRoster:
-        """The former name of `roster`."""
-        warn("LinkGrid.members", "roster")
-        return self.roster
 
     def now(self) -> float:
         """Return the parent's clock in seconds: monotonic time, or virtual time in a simulation."""

@@ -12,9 +12,11 @@ from collections.abc import Callable
 from types import new_class
 from typing import Any, cast
 
-from hierfl.algorithms.base import Algorithm, LocalSteps, UplinkKind
+from hierfl.algorithms import USER_CLASS_ADAPTERS
+from hierfl.algorithms.base import Algorithm, EdgeRound, LocalSteps, Step, UplinkKind
 from hierfl.algorithms.opening import RoundOpening
-from hierfl.compat.warning import warn
+from hierfl.compat.members import connect_overrides
+from hierfl.deprecation import warn_of_former_name
 
 METHODS = {
     "part": (RoundOpening, "contribute"),
@@ -33,16 +35,19 @@ def adapted(found: type[Algorithm]) -> type[Algorithm]:
 
     Methods that are missing stay abstract, and are reported like those of any algorithm.
     """
+    connect_overrides(found)  # also those that were assigned after the class statement
     former = {old: new for old, new in METHODS.items() if _is_former(found, old, *new)}
     names: dict[str, Any] = {new: getattr(found, old) for old, (_, new) in former.items()}
     uplinks = getattr(found, "uplinks", None)
     if isinstance(uplinks, tuple) and uplinks:
         names |= {"uplink": uplinks[0], "uplink_kind": _kind(uplinks)}
-        warn(f"{found.__name__}.uplinks", "uplink and uplink_kind")
+        warn_of_former_name(f"{found.__name__}.uplinks", "uplink and uplink_kind")
     if not names:
         return found
     for old, (kind, new) in former.items():
-        warn(f"{found.__name__}.{old}", f"{new}, of the base class hierfl.{kind.__name__}")
+        warn_of_former_name(
+            f"{found.__name__}.{old}", f"{new}, of the base class hierfl.{kind.__name__}"
+        )
     above = {old: _inherited(found, new) for old, (_, new) in former.items()}
     kinds = dict.fromkeys(kind for kind, _ in former.values() if not issubclass(found, kind))
     bases = (found, *kinds, type("Former", (), {"local_steps": 1, "opening_batches": 0, **above}))
@@ -79,3 +84,21 @@ def _kind(uplinks: tuple[str, ...]) -> UplinkKind:
     if uplinks[0] == "tally":
         return "tally"
     return "contraction" if BIASED & {*uplinks} else "unbiased"
+
+
+def _adapt_report_method(subclass: Any) -> None:
+    """Accept an `EdgeRound.report` without the argument `at`."""
+    former = vars(subclass).get("report")
+    if not inspect.isfunction(former) or len(inspect.signature(former).parameters) > 1:
+        return
+    warn_of_former_name(f"{subclass.__name__}.report(self)", "report(self, at)")
+
+    def report(self: EdgeRound, at: Step | None = None) -> bytes:
+        made: bytes = former(self)
+        return made
+
+    subclass.report = report
+
+
+USER_CLASS_ADAPTERS.append(adapted)
+cast("Any", EdgeRound).__init_subclass__ = classmethod(_adapt_report_method)

@@ -9,7 +9,7 @@ from importlib.machinery import ModuleSpec
 
 from hierfl.compat.redirects import find_role_module
 from hierfl.compat.table import read_table
-from hierfl.compat.warning import warn
+from hierfl.deprecation import warn_of_former_name
 
 MOVED = read_table().modules
 
@@ -25,7 +25,7 @@ def renamed(module: str, **names: str) -> Callable[[str], object]:
     def find_name(name: str) -> object:
         if name not in names:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        warn(f"{module}.{name}", names[name])
+        warn_of_former_name(f"{module}.{name}", names[name])
         home, _, present = names[name].rpartition(".")
         return getattr(import_module(home or module), present)
 

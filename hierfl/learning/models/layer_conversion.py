@@ -69,11 +69,6 @@ class ValueMap:
         """Whether the new and the former network have the same value positions and scales."""
         return self.keeps_positions and bool((self.factor == 1).all() and (self.offset == 0).all())
 
-    def without_scaling(self) -> ValueMap:
-        """Return a copy that moves inputs or outputs to their new positions without rescaling."""
-        factor = torch.ones_like(self.factor)
-        return ValueMap(self.sources, factor, torch.zeros_like(factor), self.former_shape)
-
     def select_features(self) -> ValueMap:
         """Return the map of one step of a series [steps, f], or one pixel of an image [f, ...]."""
         if self.sources.ndim == 2:

@@ -23,7 +23,7 @@ from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.algorithms.opening import EmptyRoundOpening, RoundOpening, get_round_opening
 from hierfl.codecs import Sign
 from hierfl.compat.adapters.algorithms import adapted
-from hierfl.compat.warning import warn
+from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
 from hierfl.link.link_grid import LinkGrid
 from hierfl.numerics.layout import Layout
@@ -35,7 +35,7 @@ AT = Step(1, "a", 1, 0, np.float32(0.1))
 @pytest.fixture(autouse=True)
 def warned() -> None:
     """Warn again, although this process may have."""
-    warn.cache_clear()
+    warn_of_former_name.cache_clear()
 
 
 class Opened(HierSignSGD):

@@ -24,8 +24,8 @@ from hierfl.cloud.views.page import server
 from hierfl.cloud.views.page.document import load_page_html
 from hierfl.cloud.views.page.endpoint import TOKEN_FILE, HttpEndpoint, open_page_endpoint
 from hierfl.cloud.views.page.server import LivePageServer, NodeControls
-from hierfl.cloud.views.page.state import PageState
 from hierfl.cloud.views.state import RunState
+from hierfl.compat.adapters.page_state import PageState
 from hierfl.config import Config
 from hierfl.config.sections import Repeat
 from hierfl.errors import ConfigError, RunFailed

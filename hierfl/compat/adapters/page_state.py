@@ -8,8 +8,8 @@ from typing import Any
 from hierfl.cloud.views.base import Event
 from hierfl.cloud.views.page import content
 from hierfl.cloud.views.state import RunState
-from hierfl.compat.warning import warn
 from hierfl.config import Config
+from hierfl.deprecation import warn_of_former_name
 
 
 class PageState(RunState):
@@ -27,7 +27,9 @@ class PageState(RunState):
         rows: Sequence[Mapping[str, Any]] = (),
         controls: Sequence[str] = (),
     ) -> None:
-        warn("hierfl.cloud.views.page.state.PageState", "hierfl.cloud.views.state.RunState")
+        warn_of_former_name(
+            "hierfl.cloud.views.page.state.PageState", "hierfl.cloud.views.state.RunState"
+        )
         super().__init__(config)
         self.resume(rows)
         self._controls = controls
