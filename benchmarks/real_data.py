@@ -1,0 +1,134 @@
+"""Scores the topologies that `hierfl init` writes on real data, and prints a Markdown table.
+
+    python -m benchmarks.real_data FOLDER
+    python -m benchmarks.real_data FOLDER heart --seeds 0 --set algorithm.name=hier-sgd
+
+FOLDER has a subfolder for each set; see `_real_data_sets`. Needs pandas and scikit-learn. `init`,
+`run` and `predict` all work in this process, so the CPU time of a run has no imports in it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import logging
+import math
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import redirect_stderr, redirect_stdout
+from itertools import groupby
+from pathlib import Path
+from statistics import fmean
+
+import pandas as pd
+
+import hierfl
+from benchmarks._real_data_sets import RealDataSet
+from hierfl.cli.main import get_parser
+from hierfl.config import load_config
+from hierfl.learning.inference.model_folder import read_run_info
+from hierfl.runs.baseline_file import read_baseline_record
+from hierfl.runs.model_choice import choose_model
+
+COLUMN_FORMATS = {"test": "#.4g", "held out": "#.4g", "answered": ".0%", "CPU s": ".0f"}
+"""The figures of `measure_run`; a cell has their mean over the seeds."""
+
+
+def call_command(*arguments: object) -> None:
+    """Run a command of hierfl in this process, without its output."""
+    with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+        get_parser().main([*map(str, arguments)], "hierfl", standalone_mode=False)
+
+
+def predict_test_files(data: RealDataSet, run: Path) -> dict[Path, pd.DataFrame]:
+    """Return `predict`'s output for each test file; a device that has trained uses its model."""
+    devices = hierfl.load_run(run).config.tree.devices
+    out = run.with_suffix(".csv")
+    outputs = {}
+    for device, group in groupby(data.test_tables, lambda path: path.parent.name):
+        files = [*group]
+        options = ["--name", device] if device in devices else []
+        call_command("predict", run, *files, "--out", out, *options)
+        table = pd.read_csv(out)
+        for file in files:
+            outputs[file] = table[table["file"] == str(file)] if "file" in table else table
+    return outputs
+
+
+def read_held_out_score(run: Path, metric: str) -> float:
+    """Return what a run has reported for the model that `predict` uses; NaN if nothing."""
+    details = read_run_info(run, choose_model(run, best=True).file)
+    reported = {name: value for name, value in details["metrics"].items() if value is not None}
+    reported["rmse"] = math.sqrt(reported.get("mse", math.nan))
+    record = read_baseline_record(run, details["round"])
+    if record is not None and (classes := record.classes) is not None:
+        counts = zip(classes.hits, classes.targets, strict=True)
+        reported["balanced_accuracy"] = fmean(hits / total for hits, total in counts if total)
+    return float(reported.get(metric, math.nan))
+
+
+def measure_run(data: RealDataSet, run: Path, overrides: Sequence[str]) -> dict[str, float]:
+    """Train the topology beside the folder `run`, and return the figures by column."""
+    config = load_config(run.with_name("topology.yaml"), overrides)
+    start = time.process_time()
+    hierfl.run(config, runtime="memory", out=run, progress=False)
+    cpu_s = time.process_time() - start
+    score, answered = data.score_outputs(predict_test_files(data, run))
+    held_out = read_held_out_score(run, data.metric)
+    return {"test": score, "held out": held_out, "answered": answered, "CPU s": cpu_s}
+
+
+def measure_set(data: RealDataSet, seeds: Sequence[int], overrides: Sequence[str]) -> list[str]:
+    """Return a cell for each of `COLUMN_FORMATS`; the test score has its range over the seeds."""
+    choices = ["--forecast", data.target] if data.kind == "forecast" else data.init
+    with tempfile.TemporaryDirectory() as temporary:
+        project = Path(temporary, data.folder.name)
+        call_command("init", project, "--data", data.folder / "train", *choices)
+        runs = [
+            measure_run(data, project / f"seed-{seed}", [*overrides, f"seed={seed}"])
+            for seed in seeds
+        ]
+    cells = []
+    for column, style in COLUMN_FORMATS.items():
+        values = [run[column] for run in runs]
+        cells.append("-" if math.isnan(fmean(values)) else f"{fmean(values):{style}}")
+        if column == "test" and len(values) > 1:
+            cells[-1] += f" ({min(values):{style}} to {max(values):{style}})"
+    return cells
+
+
+def print_row(cells: Iterable[str]) -> None:
+    print(f"| {' | '.join(cells)} |", flush=True)
+
+
+def main() -> None:
+    """Print a row for each set."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path, metavar="FOLDER")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="the sets; by default, all")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
+    arguments = parser.parse_args()
+    root = arguments.folder.resolve()
+    names = arguments.names or sorted(path.parent.name for path in root.glob("*/task.json"))
+    for name in names or ["NAME"]:
+        if not (root / name / "task.json").is_file():
+            parser.error(f"there is no {root / name / 'task.json'}")
+    sets = [RealDataSet.from_folder(root / name) for name in names]
+    logging.disable(logging.WARNING)
+    sys.stdin = io.StringIO()  # `init` asks questions at a terminal
+
+    references = [*dict.fromkeys(name for data in sets for name in data.references)]
+    headers = ["set", "metric", *COLUMN_FORMATS, *references]
+    print_row(header.replace("_", " ") for header in headers)
+    print_row("---" for _ in headers)
+    for data in sets:
+        cells = measure_set(data, arguments.seeds, arguments.set)
+        cells += [str(data.references.get(name, "-")) for name in references]
+        print_row([data.folder.name, data.metric.replace("_", " "), *cells])
+
+
+if __name__ == "__main__":
+    main()
