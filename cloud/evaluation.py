@@ -178,7 +178,7 @@ class ModelEvaluator:
                 coverage = self._compute_coverage(rounds.evaluation_group)
                 split = dict(sorted(rounds.evaluated[0].split.items()))
                 evaluation.coverage = replace(coverage, split=split or None)
-        elif self._config.evaluate.compares:
+        elif self._config.evaluate.is_required:
             raise make_no_evaluation_data_error()
         elif not self._has_warned:
             self._has_warned = True

@@ -64,6 +64,8 @@ class Evaluate(ConfigSection):
         patience: the run stops after this number of evaluations without an improvement of the
             metric.
         keep_best: saves the best model as best.safetensors.
+        prefer_best: with `keep_best`, all commands take the best model unless the last is asked
+            for, and a run that cannot evaluate has only the last one instead of being refused.
     """
 
     at: Literal["cloud", "devices"] | None = None
@@ -73,6 +75,7 @@ class Evaluate(ConfigSection):
     stop_at: Float | None = None
     patience: Annotated[Int, Field(ge=1)] | None = None
     keep_best: Bool = False
+    prefer_best: Bool = False
 
     @model_validator(mode="after")
     def _check_mode_known(self) -> Evaluate:
@@ -92,6 +95,11 @@ class Evaluate(ConfigSection):
     def decides(self) -> bool:
         """Whether early stopping is on: `stop_at` or `patience` is set."""
         return self.stop_at is not None or self.patience is not None
+
+    @property
+    def is_required(self) -> bool:
+        """Whether a run is refused if it cannot evaluate its models."""
+        return self.decides if self.prefer_best else self.compares
 
     @property
     def compares(self) -> bool:

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from hierfl.errors import DataError
-from hierfl.learning.data.readers.base import (
-    ReadRequest,
-)
 from hierfl.learning.data.readers.files import describe_unused_files, find_unused_files
-from hierfl.learning.data.types import TargetKind
 from hierfl.learning.runtime.user_code import is_user_reference
 from hierfl.quoting import (
     escape_unprintable,
@@ -25,7 +20,7 @@ from hierfl.scaffold.detect import DetectedData
 from hierfl.units import format_count, join_names
 
 
-def print_decisions(data: DetectedData, task: str) -> None:
+def print_decisions(data: DetectedData, task: str, errors: Sequence[DataError]) -> None:
     """Print what will be learnt, what is not used, and what the user must decide."""
     has_encoder = choose_encoder(data, []) is not None
     options = build_reader_settings(data, task, [], has_encoder)
@@ -36,9 +31,9 @@ def print_decisions(data: DetectedData, task: str) -> None:
         print(escape_unprintable(describe_unused_files(data.root, unused)))
     if data.proposal.question:
         print(escape_unprintable(f"to decide: {data.proposal.question}"))
-    if data.columns is not None:
-        for question in _find_data_questions(data, task, options, has_encoder):
-            print(f"to decide: {question}")
+    for error in errors:
+        lines = [*error.message.split("\n"), *(error.hint or "").splitlines()]
+        print("to decide: " + "\n  ".join(map(escape_unprintable, lines)))
     if is_user_reference(data.format):
         module = data.format.partition(":")[0]
         print(f"unless {module} is installed, put that module beside topology.yaml")
@@ -89,26 +84,3 @@ def _describe_excluded_columns(data: DetectedData, options: dict[str, Any]) -> l
     used = [*options.get("features", ()), options.get("target")]
     reasons = data.columns.excluded
     return [f"{name} ({reason})" for name, reason in reasons.items() if name not in used]
-
-
-def _find_data_questions(
-    data: DetectedData, task: str, options: dict[str, Any], has_encoder: bool
-) -> Iterator[str]:
-    """Read each device's tables as a run would; yield the errors that the user must resolve."""
-    reader = data.reader_class(data.reader_class.Settings(**options))
-    targets: TargetKind = "classes" if task == "classification" else "values"
-    keys = data.proposal.data
-    request = ReadRequest(
-        data.root,
-        targets,
-        window=keys.get("window"),
-        has_encoder=has_encoder,
-        stride=keys.get("stride"),
-        horizon=keys.get("horizon"),
-    )
-    for device in data.devices or [""]:
-        try:
-            reader.read(replace(request, root=data.root / device, device=device))
-        except DataError as error:
-            lines = [*error.message.split("\n"), *(error.hint or "").splitlines()]
-            yield "\n  ".join(map(escape_unprintable, lines))

@@ -2,17 +2,58 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
 from typing import Any
 
-from hierfl.scaffold.detect import DetectedData
+from hierfl.scaffold.survey import DataSurvey
+
+EDGE_STEPS = 10
+MIN_ROUNDS = 20
+MAX_ROUNDS = 200
+
+MAX_EVALUATIONS = 50
+
+MAX_WORK = 10_000_000
+"""Limits steps * devices * (values per sample + `STEP_OVERHEAD`), to under a minute of one core."""
+
+STEP_OVERHEAD = 400
+"""A device's step without any inputs takes about as long as this many values per sample add."""
+
+VALUES_PER_TOKEN = 100
+"""A token costs a transformer about as much time as this many values cost the other models."""
+
+TOTAL_WEIGHT_DECAY = 1200
+"""The product of weight decay and steps for `wide-deep`: few samples need a stronger decay."""
 
 
-def choose_training_sections(data: DetectedData | str) -> dict[str, dict[str, Any]]:
+def choose_rounds(survey: DataSurvey, task: str, devices: int) -> int:
+    """Return a number of rounds that doubles with eight times the samples, within limits.
+
+    >>> [choose_rounds(DataSurvey(n, 10), "regression", 4) for n in (10, 1000, 8000, 10**6)]
+    [20, 50, 100, 200]
+    >>> choose_rounds(DataSurvey(10**6, 600), "regression", 25)
+    40
+    """
+    values = survey.sample_values * (VALUES_PER_TOKEN if task == "next-token" else 1)
+    affordable = MAX_WORK / (EDGE_STEPS * devices * (values + STEP_OVERHEAD))
+    rounds = min(5 * math.cbrt(survey.samples), affordable, MAX_ROUNDS)
+    return max(MIN_ROUNDS, 10 * round(rounds / 10))
+
+
+def choose_training_sections(
+    rounds: int, model: Any, proposed: Mapping[str, Mapping[str, Any]]
+) -> dict[str, dict[str, Any]]:
     """Return the sections by name; keys that the reader has proposed replace the usual ones."""
     sections: dict[str, dict[str, Any]] = {
-        "algorithm": {"name": "ef-lion", "lr": 0.004, "edge_steps": 10, "rounds": 20}
+        "algorithm": {"name": "ef-lion", "lr": 0.004, "edge_steps": EDGE_STEPS, "rounds": rounds},
+        "evaluate": {"keep_best": True, "prefer_best": True},
     }
-    if isinstance(data, DetectedData):
-        for name, keys in data.proposal.sections.items():
-            sections[name] = {**sections.get(name, {}), **keys}
+    if model == "wide-deep":
+        decay = TOTAL_WEIGHT_DECAY / (rounds * EDGE_STEPS)
+        sections["algorithm"]["weight_decay"] = round(min(decay, 2.0), 1)
+    if rounds > MAX_EVALUATIONS:
+        sections["evaluate"]["every"] = math.ceil(rounds / MAX_EVALUATIONS)
+    for name, keys in proposed.items():
+        sections[name] = {**sections.get(name, {}), **keys}
     return sections

@@ -29,7 +29,8 @@ from hierfl.scaffold.data_settings import (
 from hierfl.scaffold.decisions import print_decisions
 from hierfl.scaffold.detect import DataChoices, DetectedData, detect_data, sanitize_node_name
 from hierfl.scaffold.samples import generate_sample_files
-from hierfl.scaffold.training_settings import choose_training_sections
+from hierfl.scaffold.survey import DataSurvey, survey_data
+from hierfl.scaffold.training_settings import MIN_ROUNDS, choose_rounds, choose_training_sections
 from hierfl.units import join_names
 
 TEMPLATE_FOLDER = files("hierfl.scaffold") / "templates"
@@ -123,6 +124,8 @@ def create_project(project: ProjectSettings) -> None:
     written += ["hosts.yaml"] * project.hosts + ["task.py"] * (project.task == "segmentation")
     if existing := [name for name in written if (folder / name).exists()]:
         raise ConfigError("NAME", f"{folder / existing[0]} exists already", "Nothing was written.")
+    survey = survey_data(data, project.task) if isinstance(data, DetectedData) else DataSurvey()
+    rounds = choose_rounds(survey, project.task, sum(map(len, project.assign_devices().values())))
     created_files: list[Path] = []
 
     def write(file: Path, content: bytes) -> None:
@@ -137,7 +140,7 @@ def create_project(project: ProjectSettings) -> None:
                     write(folder / "data" / device / name, content)
             data = detect_data(folder / "data", "", DataChoices(task=project.task))
             assert data is not None
-        texts = _render_files(project, data)
+        texts = _render_files(project, data, rounds)
         for name in written:
             write(folder / name, texts[name].encode())
     except (OSError, HierflError) as error:
@@ -149,7 +152,7 @@ def create_project(project: ProjectSettings) -> None:
         raise ConfigError("NAME", f"cannot write into {folder}: {error.strerror}") from error
     print(escape_unprintable(f"{folder}: {', '.join(written)}"))
     if isinstance(data, DetectedData):
-        print_decisions(data, project.task)
+        print_decisions(data, project.task, survey.errors)
     print("next:")
     first_run = texts["README.md"].partition("\n## Use")[0]
     for line in (f"cd {quote_shell_path(folder)}", *re.findall("^hierfl .*", first_run, re.M)):
@@ -176,7 +179,9 @@ def _check_task_fits_data(data: DetectedData | str | None, task: str) -> None:
             )
 
 
-def _render_files(project: ProjectSettings, data: DetectedData | str) -> dict[str, str]:
+def _render_files(
+    project: ProjectSettings, data: DetectedData | str, rounds: int = MIN_ROUNDS
+) -> dict[str, str]:
     """Return the content of each project file, by file name."""
     tree = project.assign_devices()
     section, notes = build_data_section(data, project.task, project.folder)
@@ -193,7 +198,9 @@ def _render_files(project: ProjectSettings, data: DetectedData | str) -> dict[st
     for number, (edge, devices) in enumerate(tree.items()):
         address = {"address": f"{_make_example_address(number + 1)}:4701"} if project.hosts else {}
         edges.append({"name": edge, **address, "devices": devices})
-    values |= {"data": section, **choose_training_sections(data), "edges": edges}
+    proposed = data.proposal.sections if isinstance(data, DetectedData) else {}
+    values |= choose_training_sections(rounds, values["model"], proposed)
+    values |= {"data": section, "edges": edges}
     if project.hosts:
         values |= {
             "security": {"certs": "certs"},

@@ -204,7 +204,7 @@ def _try_evaluation(
     if evaluating_device is not None:  # the device with the fewest samples may hold out none
         trainer.test = prepare_evaluation_samples(config, evaluating_device, facts)
         trainer.check_metrics(config.evaluate)
-    elif config.evaluate.compares:
+    elif config.evaluate.is_required:
         raise make_no_evaluation_data_error()
     return trainer.metrics_bytes
 

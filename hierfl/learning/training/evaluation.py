@@ -250,7 +250,7 @@ def should_evaluate_at_devices(config: Config, test: SampleSet | None) -> bool:
             "evaluate: {at: devices}, data: {validation: 0.1}.",
         )
     if config.privacy is not None and test is None:  # devices must not send exact metrics
-        if config.evaluate.compares:
+        if config.evaluate.is_required:
             raise ConfigError(
                 "evaluate",
                 "models must be compared, but privacy does not let devices send metrics",
@@ -258,7 +258,7 @@ def should_evaluate_at_devices(config: Config, test: SampleSet | None) -> bool:
             )
         return False
     if not config.data.is_own:
-        if test is None and (config.evaluate.compares or config.devices_evaluate):
+        if test is None and (config.evaluate.is_required or config.devices_evaluate):
             raise make_no_evaluation_data_error()
         return config.devices_evaluate
     at_devices = config.evaluate.at == "devices" or bool(config.personal) or test is None

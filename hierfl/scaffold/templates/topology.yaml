@@ -18,6 +18,9 @@ data:
 # Differential privacy (`privacy.epsilon`) needs `name: hier-signsgd`.
 algorithm: {name: ef-lion, lr: 0.004, edge_steps: 10, rounds: 20}
 
+# The result is the model of the round that was best on the held-out samples.
+evaluate: {keep_best: true, prefer_best: true}
+
 edges:
 - name: edge-1
   devices: [device-1, device-2]
