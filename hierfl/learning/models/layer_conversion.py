@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
@@ -16,6 +16,7 @@ from torch import nn
 
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.learning.models.builder import compute_output, use_eval_mode
+from hierfl.learning.models.head import WideAndDeepHead
 from hierfl.learning.models.weights_file import get_tensor_state
 from hierfl.learning.runtime.seeding import seeded_rng
 
@@ -121,13 +122,33 @@ def convert_network(
         raise ConversionError("the model has no linear layer")
     if not inputs.is_identity:
         _convert_first_layer(tensors, *layers[0], inputs)
+        if _find_head(former, layers[0][0]):  # its hidden layer takes the inputs too
+            _convert_first_layer(tensors, *layers[1], inputs)
     if outputs is not None and not outputs.is_identity:
-        _convert_last_layer(tensors, layers[-1][0], outputs, outputs_are_classes, new)
+        for prefix, part in _divide_outputs(former, layers[-1][0], outputs).items():
+            _convert_last_layer(tensors, prefix, part, outputs_are_classes, new)
     _check_tensors(tensors, new)
     with _use_tensors(new, tensors):
         actual = _apply_network(new, probe)
     _check_outputs(expected, actual, outputs, outputs_are_classes)
     return tensors
+
+
+def _find_head(module: nn.Module, prefix: str) -> WideAndDeepHead | None:
+    """Return the head to which the layer with this prefix belongs; None if there is none."""
+    parent = module.get_submodule(prefix.removesuffix(".").rpartition(".")[0])
+    return parent if isinstance(parent, WideAndDeepHead) else None
+
+
+def _divide_outputs(module: nn.Module, last_prefix: str, outputs: ValueMap) -> dict[str, ValueMap]:
+    """Return a map for each layer that adds to the outputs, by prefix; only one has the offset."""
+    if (head := _find_head(module, last_prefix)) is None:
+        return {last_prefix: outputs}
+    linear_prefix = last_prefix.removesuffix("output.") + "linear."
+    return {
+        linear_prefix: replace(outputs, offset=outputs.offset / head.linear_gain),
+        last_prefix: replace(outputs, offset=torch.zeros_like(outputs.offset)),
+    }
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from torch import nn
 from hierfl.datastats.facts import InputKind
 from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.types import ModelShapes
+from hierfl.learning.models.head import WideAndDeepHead
 from hierfl.learning.models.window_models import build_signal_net, build_trend_net
 from hierfl.learning.runtime.torch_settings import import_torchvision
 
@@ -28,6 +29,14 @@ def _build_mlp(shapes: ModelShapes, hidden: Sequence[int] = (128,)) -> nn.Module
     for in_features, out_features in pairwise(sizes):
         layers += [nn.Linear(in_features, out_features), nn.ReLU()]
     return nn.Sequential(*layers, nn.Linear(sizes[-1], shapes.classes))
+
+
+def _build_wide_deep(shapes: ModelShapes, hidden: int = 64) -> nn.Module:
+    """A linear layer, and beside it a network with `hidden` units, for rows of tables."""
+    if type(hidden) is not int or hidden < 1:
+        raise ValueError(f"hidden should be a number from 1 up, not {hidden!r}")
+    head = WideAndDeepHead(_count_input_values(shapes), shapes.classes, hidden, linear_gain=2.0)
+    return nn.Sequential(nn.Flatten(), head)
 
 
 def _build_autoencoder(shapes: ModelShapes, hidden: Sequence[int] = (32, 8)) -> nn.Module:
@@ -201,6 +210,7 @@ def _require_image_shape(shapes: ModelShapes) -> tuple[int, int, int]:
 BUILTIN_MODELS: dict[str, Callable[..., nn.Module]] = {
     "linear": _build_linear,
     "mlp": _build_mlp,
+    "wide-deep": _build_wide_deep,
     "cnn": _build_cnn,
     "cnn-large": _build_large_cnn,
     "cnn-1d": _build_cnn_1d,
@@ -214,6 +224,7 @@ BUILTIN_MODELS: dict[str, Callable[..., nn.Module]] = {
 MODEL_INPUT_KINDS: dict[str, InputKind] = {
     "linear": "readings",
     "mlp": "readings",
+    "wide-deep": "readings",
     "cnn": "pixels",
     "cnn-large": "pixels",
     "cnn-1d": "readings",
