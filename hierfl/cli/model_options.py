@@ -1,4 +1,4 @@
-"""The options `--best` and `--last`, and the notes with which a command names its model.
+"""The options `--best`, `--last` and `--name`, and the notes with which a command names its model.
 
 The notes go to standard error, because programs read the standard output of these commands.
 """
@@ -22,20 +22,29 @@ BestOption = Annotated[
     bool, typer.Option("--best", help="Use the run's best model, which evaluate.keep_best saves.")
 ]
 LastOption = Annotated[bool, typer.Option("--last", help="Use the model of the run's last round.")]
+DeviceNameOption = Annotated[
+    str | None,
+    typer.Option(
+        "--name", metavar="DEVICE", help="Use this device's model, with its scaling and threshold."
+    ),
+]
 
 
 def choose_model_by_options(
-    folder: Path, best: bool, last: bool, default_is_best: bool
+    folder: Path, best: bool, last: bool, default_is_best: bool, name: str | None = None
 ) -> ModelChoice:
-    """Return the model that `--best`, `--last` or the command's default selects.
+    """Return the model that `--best`, `--last`, `--name` or the command's default selects.
 
     Raises:
-        ConfigError: if both options are given, or if the folder has no run and no model.
+        ConfigError: if both `best` and `last` are given, or if the folder has no such model.
     """
+    from hierfl.runs.device_models import choose_device_model
     from hierfl.runs.model_choice import choose_model
 
     if best and last:
         raise ConfigError("--best", "cannot be combined with --last", "Give one of them.")
+    if name is not None:
+        return choose_device_model(folder, name, best=not last)
     return choose_model(folder, best or (default_is_best and not last))
 
 
@@ -44,7 +53,7 @@ def print_model_notes(choice: ModelChoice, asked_for_best: bool) -> None:
     _print_note(f"using {choice.describe()}")
     if choice.later_runs:
         _print_note(f"later runs are worse or unfinished: {', '.join(choice.later_runs)}")
-    if asked_for_best and not choice.is_best:
+    if asked_for_best and not choice.is_best and (choice.is_run or choice.device is None):
         reason = "evaluate.keep_best saved none" if choice.is_run else "the folder has one model"
         _print_note(f"warning: --best has no effect: {reason}")
     if better := choice.describe_better_model():

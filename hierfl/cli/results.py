@@ -11,6 +11,7 @@ import typer
 
 from hierfl.cli.model_options import (
     BestOption,
+    DeviceNameOption,
     LastOption,
     choose_model_by_options,
     print_model_notes,
@@ -168,6 +169,7 @@ def predict(
     ] = False,
     best: BestOption = False,
     last: LastOption = False,
+    name: DeviceNameOption = None,
 ) -> None:
     """Apply a trained model to new samples: predict their class, value or anomaly score.
 
@@ -175,7 +177,7 @@ def predict(
 
     Example: hierfl predict runs/garden new.csv
 
-    Example: hierfl predict runs/garden readings.csv --follow
+    Example: hierfl predict runs/garden readings.csv --name pi-1 --follow
     """
     from hierfl.learning.inference import onnx_model
     from hierfl.learning.inference.predict_tables import (
@@ -188,9 +190,9 @@ def predict(
 
     check_files_exist(files)
     check_output_is_not_input(out, files)
-    choice = choose_model_by_options(model, best, last, default_is_best=True)
-    if not choice.is_run and onnx_model.can_use_onnx(model) and are_table_files(files):
-        onnx_predictor = onnx_model.OnnxPredictor(model)
+    choice = choose_model_by_options(model, best, last, default_is_best=True, name=name)
+    if not choice.is_run and onnx_model.can_use_onnx(choice.folder) and are_table_files(files):
+        onnx_predictor = onnx_model.OnnxPredictor(choice.folder)
         scored_batches = CsvScorer(onnx_predictor, onnx_predictor.csv_settings).score_files(
             files, follow
         )
@@ -201,9 +203,9 @@ def predict(
     else:
         configure_torch()
         from hierfl.learning.inference.predict_files import score_paths
-        from hierfl.learning.inference.saved_model import load_model
+        from hierfl.learning.inference.saved_model import load_chosen_model
 
-        saved = load_model(choice.folder, choice.is_best)
+        saved = load_chosen_model(choice)
         scored_batches = score_paths(saved, files, follow)
         config = saved.config
         targets = saved.targets
@@ -230,22 +232,23 @@ def evaluate(
     ] = None,
     best: BestOption = False,
     last: LastOption = False,
+    name: DeviceNameOption = None,
 ) -> None:
     """Evaluate the model of a run on data, and write its output for each sample.
 
-    The last model is used, unless --best is given.
+    The last model is used, unless --best or --name is given.
 
     Example: hierfl evaluate runs/garden --data new.csv --out scores.csv
     """
     configure_torch()
     from hierfl.learning.inference.evaluate_files import evaluate_saved_model
-    from hierfl.learning.inference.saved_model import load_model
+    from hierfl.learning.inference.saved_model import load_chosen_model
 
-    choice = choose_model_by_options(run, best, last, default_is_best=False)
-    saved = load_model(choice.folder, choice.is_best)
+    choice = choose_model_by_options(run, best, last, default_is_best=False, name=name)
+    saved = load_chosen_model(choice)
     metrics = evaluate_saved_model(saved, data, out)
-    for name, value in metrics.items():
-        print(f"{escape_unprintable(name)} {value:.6g}")
+    for metric, value in metrics.items():
+        print(f"{escape_unprintable(metric)} {value:.6g}")
     if out is not None:
         print(f"scores: {out}")
     elif not metrics:
@@ -280,6 +283,7 @@ def export(
     ] = False,
     best: BestOption = False,
     last: LastOption = False,
+    name: DeviceNameOption = None,
 ) -> None:
     """Write the model of a run in a format for other programs.
 
@@ -289,10 +293,12 @@ def export(
     """
     configure_torch()
     from hierfl.learning.inference.export import export_model, is_folder_name
-    from hierfl.learning.inference.saved_model import load_model
+    from hierfl.learning.inference.saved_model import load_chosen_model
 
-    choice = choose_model_by_options(run, best, last, default_is_best=is_folder_name(out))
-    saved = load_model(choice.folder, choice.is_best)
+    choice = choose_model_by_options(
+        run, best, last, default_is_best=is_folder_name(out), name=name
+    )
+    saved = load_chosen_model(choice)
     description = export_model(saved, out, standardize, with_encoder)
     print(f"model: {out}")
     if description is not None:

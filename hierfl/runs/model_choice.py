@@ -44,12 +44,14 @@ class ModelChoice:
         file: the name of the weights file in that folder.
         is_run: whether `folder` is a run folder; a model folder has a single model.
         later_runs: the names of later runs of `repeat`, whose models were worse or are unfinished.
+        device: the device whose model was asked for, if any.
     """
 
     folder: Path
     file: str = MODEL_WEIGHTS_FILE
     is_run: bool = True
     later_runs: tuple[str, ...] = ()
+    device: str | None = None
 
     @property
     def is_best(self) -> bool:

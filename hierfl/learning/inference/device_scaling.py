@@ -19,6 +19,11 @@ log = logging.getLogger(__name__)
 POOLED_SCALING_KEY = "lacks_device_scaling"
 """The key that marks such a model in `model.json`."""
 
+DEVICE_MODEL_HINT = (
+    "Use the model of a device: the run folder with --name DEVICE (in Python, name=), or "
+    ".hierfl/NAME/DEVICE.model on the device."
+)
+
 
 def lacks_device_scaling(folder: Path, config: Config) -> bool:
     """Return whether a saved model lacks the input standardization that it was trained with.
@@ -42,8 +47,7 @@ def warn_of_missing_scaling(folder: Path, config: Config) -> None:
     if lacks_device_scaling(folder, config):
         log.warning(
             "%s was trained with data.standardize: device, but has only the mean and deviation of "
-            "all devices together, so its answers can be far worse than the run's metrics. Use the "
-            "model of a device: .hierfl/NAME/DEVICE.model or, after `hierfl run`, "
-            "checkpoints/DEVICE.model in the run folder.",
+            "all devices together, so its answers can be far worse than the run's metrics. %s",
             folder,
+            DEVICE_MODEL_HINT,
         )

@@ -36,11 +36,12 @@ from hierfl.learning.inference.predict_tables import (
     check_files_exist,
 )
 from hierfl.learning.inference.predictor import TorchPredictor
-from hierfl.learning.inference.saved_model import SavedModel, find_anomaly_threshold
-from hierfl.learning.tabular.lines import LineReader
-from hierfl.learning.training.node_data import (
-    find_local_devices,
+from hierfl.learning.inference.saved_model import (
+    SavedModel,
+    find_anomaly_threshold,
+    list_data_devices,
 )
+from hierfl.learning.tabular.lines import LineReader
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ def score_paths(run: SavedModel, paths: Sequence[Path], follow: bool = False) ->
     if reader_class and unit == "file" and STDIN_PATH not in paths:
         yield from _score_files_with_reader(run, reader_class.suffixes, paths, follow)
     elif unit != "image" and run.facts.columns and (unit == "csv row" or are_table_files(paths)):
-        local_config = add_device_dialect(run.config, find_local_devices(run.config)[0], run.facts)
+        local_config = add_device_dialect(run.config, list_data_devices(run)[0], run.facts)
         settings = local_config.data.dataset.csv or Csv()
         run.predictor.threshold = find_anomaly_threshold(run)
         yield from CsvScorer(run.predictor, settings).score_files(paths, follow)

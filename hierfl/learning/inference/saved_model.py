@@ -18,7 +18,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError, PayloadError
 from hierfl.learning.data.preprocessing import InputStandardizer, StandardizingModel
 from hierfl.learning.inference.base_predictor import SampleScores
-from hierfl.learning.inference.device_scaling import warn_of_missing_scaling
+from hierfl.learning.inference.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
 from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.inference.predictor import TorchPredictor
@@ -45,7 +45,8 @@ from hierfl.learning.training.tasks import (
 )
 from hierfl.process.replace_file import replace_file
 from hierfl.quoting import quote_shell_path
-from hierfl.runs.model_choice import choose_model
+from hierfl.runs.device_models import choose_device_model
+from hierfl.runs.model_choice import ModelChoice, choose_model
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +64,7 @@ class SavedModel:
         task: its task.
         facts: the facts about all nodes' data.
         file: the name of the file with the weights.
+        device: the device whose model was asked for, if any.
     """
 
     folder: Path
@@ -70,6 +72,7 @@ class SavedModel:
     task: Task
     facts: Facts
     file: str = MODEL_WEIGHTS_FILE
+    device: str | None = None
 
     def __repr__(self) -> str:
         return f"SavedModel({str(self.folder)!r}: {self.config.model_name}, {self.config.task})"
@@ -170,15 +173,14 @@ class SavedModel:
                 "RUN",
                 f"{self.folder} has no trained values of {', '.join(self.config.personal)}: these "
                 "parameters are personal",
-                "Use the model of a device: .hierfl/NAME/DEVICE.model or, after `hierfl run`,\n"
-                "checkpoints/DEVICE.model in the run folder.",
+                DEVICE_MODEL_HINT,
             )
         model = build_flat_model(self.config, self.task, self.facts)
         load_weights(model, self.folder / self.file, "RUN")
         return model
 
 
-def load_model(folder: Path | str, best: bool | None = None) -> SavedModel:
+def load_model(folder: Path | str, best: bool | None = None, name: str | None = None) -> SavedModel:
     """Load the model of a run, or one that `hierfl export` or a node has written.
 
     Of a run that is not finished, the last saved model is loaded, and a warning names its round.
@@ -190,16 +192,31 @@ def load_model(folder: Path | str, best: bool | None = None) -> SavedModel:
             whose model was not worse than the one before.
         best: True takes the best model of a run with `evaluate.keep_best`, and False the last one.
             None takes the last one too, and logs a warning if a better one exists.
+        name: a device that ran on this machine. Its model is loaded, with its own scaling,
+            parameters and threshold. Devices keep the best model, which is then the default.
 
     Raises:
         ConfigError: if the folder has no model.
     """
-    choice = choose_model(Path(folder), bool(best))
+    if name is None:
+        choice = choose_model(Path(folder), bool(best))
+    else:
+        choice = choose_device_model(Path(folder), name, best)
+    model = load_chosen_model(choice)
+    if best is None and (better := choice.describe_better_model("best=True")):
+        log.warning("using %s; %s", choice.describe(), better)
+    elif best is None and choice.is_unfinished:
+        log.warning("using %s", choice.describe())
+    return model
+
+
+def load_chosen_model(choice: ModelChoice) -> SavedModel:
+    """Load the model that a command's options have selected; see `load_model`."""
     folder = choice.folder
     if not choice.is_run:
         config, facts = read_model_folder(folder)
         warn_of_missing_scaling(folder, config)
-        return SavedModel(folder, config, make_task(config, facts), facts)
+        return SavedModel(folder, config, make_task(config, facts), facts, device=choice.device)
     config = load_config(folder / "config.yaml")
     if not (folder / choice.file).is_file():
         raise _make_no_model_error(folder, config)
@@ -210,11 +227,14 @@ def load_model(folder: Path | str, best: bool | None = None) -> SavedModel:
     except (OSError, PayloadError) as error:
         raise ConfigError("RUN", f"{folder / FACTS_FILE}: {error}") from error
     warn_of_missing_scaling(folder, config)
-    if best is None and (better := choice.describe_better_model("best=True")):
-        log.warning("using %s; %s", choice.describe(), better)
-    elif best is None and choice.is_unfinished:
-        log.warning("using %s", choice.describe())
-    return SavedModel(folder, config, make_task(config, facts), facts, choice.file)
+    return SavedModel(folder, config, make_task(config, facts), facts, choice.file, choice.device)
+
+
+def list_data_devices(run: SavedModel) -> list[str]:
+    """Return the devices whose files on this machine stand for a model's training data."""
+    if run.device is not None and run.device in run.config.tree.devices:
+        return [run.device]
+    return [*find_local_devices(run.config)]
 
 
 def find_anomaly_threshold(run: SavedModel) -> float | None:
@@ -229,7 +249,7 @@ def find_anomaly_threshold(run: SavedModel) -> float | None:
     if not (run.folder / "config.yaml").exists():
         return read_run_info(run.folder).get("threshold")
     if isinstance(run.task, Reconstruction) and (dataset.csv or dataset.sound):
-        for name in find_local_devices(config)[: 10 if config.data.is_own else 1]:
+        for name in list_data_devices(run)[: 10 if config.data.is_own else 1]:
             with suppress(HierflError):
                 loaded = load_node_data(config, name)
                 if not run.facts.difference(require_facts(loaded), "the run", name):

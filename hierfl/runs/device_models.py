@@ -1,0 +1,76 @@
+"""Finds the model that one device of a run uses, for `--name` and `load_model(name=...)`."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from hierfl.config import Config, load_config
+from hierfl.config.paths import MODEL_DESCRIPTION_FILE
+from hierfl.config.validators import make_unknown_node_error
+from hierfl.errors import ConfigError
+from hierfl.runs.model_choice import ModelChoice, choose_model
+
+
+def choose_device_model(folder: Path, name: str, best: bool | None = None) -> ModelChoice:
+    """Return a device's model folder or, if all devices have the same model, the run's model.
+
+    Args:
+        folder: see `choose_model`.
+        name: the device.
+        best: False asks for the last model. By default it is the best one, which devices keep.
+
+    Raises:
+        ConfigError: if the run has no such device, or that model is not on this machine.
+    """
+    common = choose_model(folder, best is not False)
+    if not common.is_run:
+        if folder.resolve().name != f"{name}.model":
+            raise ConfigError(
+                "--name", f"{folder} holds a single model", "Give the run folder, or no name."
+            )
+        return common
+    config = load_config(common.folder / "config.yaml")
+    own_folder = _find_model_folder(common.folder, config, name)
+    # A device that has joined saves its model under a name that the topology does not have.
+    if own_folder is None and name not in config.tree.devices:
+        raise make_unknown_node_error("device", name, [*config.tree.devices])
+    if not config.has_device_models:
+        return replace(common, device=name)
+    if own_folder is None:
+        raise ConfigError(
+            "--name",
+            f"the model of {name} from {common.folder} is not on this machine",
+            "Devices save their models when the run is finished."
+            if common.is_unfinished
+            else f"On the device's machine, it is the folder .hierfl/{config.name}/{name}.model.",
+        )
+    own = ModelChoice(own_folder, is_run=False, later_runs=common.later_runs, device=name)
+    if best is False and own.read_round() != common.read_round():
+        raise ConfigError(
+            "--last",
+            f"{name} has kept only its model after round {own.read_round()}",
+            "Leave out --last (best=False), or train without evaluate.keep_best.",
+        )
+    return own
+
+
+def _find_model_folder(run: Path, config: Config, name: str) -> Path | None:
+    """Return the folder in which a device has saved its model of a run; None if there is none."""
+    if config.tree.roles.get(name, "device") != "device":
+        return None
+    launched = run / "checkpoints" / f"{name}.model"
+    if (launched / MODEL_DESCRIPTION_FILE).is_file():
+        return launched
+    # `hierfl device` keeps the model of its last run, which may be another one.
+    kept = Path(".hierfl", config.name, f"{name}.model")
+    run_hashes = {_read_hash(run / file) for file in (MODEL_DESCRIPTION_FILE, "best.json")} - {""}
+    return kept if _read_hash(kept / MODEL_DESCRIPTION_FILE) in run_hashes else None
+
+
+def _read_hash(description: Path) -> str:
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return str(json.loads(description.read_bytes())["model_sha256"])
+    return ""
