@@ -462,7 +462,7 @@ class Repeat(ConfigSection):
 
 
 class Loss(ConfigSection):
-    """The loss of `task: classification`.
+    """The loss of the built-in tasks.
 
     Attributes:
         balance: with `task: classification`, weights the classes so that rare ones count as much as
@@ -470,9 +470,12 @@ class Loss(ConfigSection):
         normalize: null: the weighted losses of a batch are averaged. `batch`: their sum is divided
             by the sum of the batch's weights, which cancels them on a device with one class. Runs
             of releases up to 0.2.0 have `batch`.
+        error: what `task: regression` minimizes. `squared`, or null, predicts the mean of what can
+            happen, and `absolute` its median, which spikes move less.
     """
 
     balance: Bool = False
+    error: Literal["squared", "absolute"] | None = None
     normalize: Literal["batch"] | None = None
 
 

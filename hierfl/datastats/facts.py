@@ -19,6 +19,7 @@ from pydantic import Field, StrictInt
 
 from hierfl.datastats.name_matching import (
     ABSENT_COLUMN,
+    CYCLE_PREFIX,
     INDICATOR_SUFFIX,
     NameIndex,
     deduplicate_class_names,
@@ -236,6 +237,7 @@ class Facts:
         """The column names in the nodes' files: numeric, then categorical, then text columns."""
         made = {f"{name}={word}" for name, found in self.categories.items() for word in found}
         made.update(name for name in self.columns if name.endswith(INDICATOR_SUFFIX))
+        made.update(name for name in self.columns if name.startswith(CYCLE_PREFIX))
         if (encoding := self.encoding) is not None:
             made.update(*map(encoding.names, encoding.columns))
         return (*(name for name in self.columns if name not in made), *self.categories, *self.texts)

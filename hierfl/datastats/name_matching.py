@@ -14,6 +14,9 @@ ABSENT_COLUMN = -1
 INDICATOR_SUFFIX = "=<missing>"
 """Follows a numeric column's name in the name of the input that is 1 where it has no value."""
 
+CYCLE_PREFIX = "<cycle>"
+"""Begins the names of the inputs that the key `csv.cycles` makes from a row's time."""
+
 _BOOLEAN_WORDS = {"true", "false", "yes", "no"}
 
 

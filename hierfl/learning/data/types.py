@@ -91,6 +91,25 @@ class Data:
 
 
 @dataclass(frozen=True)
+class ForecastLayout:
+    """Where the past of a forecast's targets is in a window, and how it is scaled.
+
+    Attributes:
+        targets: the column of each target.
+        readings: the columns with measured numbers, unlike those made from words or times.
+        horizon: how many rows ahead the targets are.
+        factors: for each target, standardized input * factor + offset is the standardized target.
+        offsets: see `factors`.
+    """
+
+    targets: tuple[int, ...]
+    readings: tuple[int, ...]
+    horizon: int
+    factors: tuple[float, ...]
+    offsets: tuple[float, ...]
+
+
+@dataclass(frozen=True)
 class ModelShapes:
     """The input and output shapes of a model.
 
@@ -98,8 +117,10 @@ class ModelShapes:
         shape: the shape of one input; None if it is not a single tensor.
         classes: the number of output values, or of values per position of the input.
         outputs: the shape of the output for one input; None: any shape.
+        forecast: where the targets' past is among the inputs; None: it is not.
     """
 
     shape: tuple[int, ...] | None
     classes: int
     outputs: tuple[int, ...] | None
+    forecast: ForecastLayout | None = None

@@ -12,6 +12,7 @@ from torch import nn
 from hierfl.datastats.facts import InputKind
 from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.types import ModelShapes
+from hierfl.learning.models.forecaster import build_forecaster
 from hierfl.learning.models.head import WideAndDeepHead
 from hierfl.learning.models.window_models import build_signal_net, build_trend_net
 from hierfl.learning.runtime.torch_settings import import_torchvision
@@ -32,7 +33,12 @@ def _build_mlp(shapes: ModelShapes, hidden: Sequence[int] = (128,)) -> nn.Module
 
 
 def _build_wide_deep(shapes: ModelShapes, hidden: int = 64) -> nn.Module:
-    """A linear layer, and beside it a network with `hidden` units, for rows of tables."""
+    """A linear layer, and beside it a network with `hidden` units, for rows of tables.
+
+    If windows have the past of the target, it learns the change, as `forecaster` does.
+    """
+    if shapes.forecast is not None:
+        return build_forecaster(shapes, hidden)
     if type(hidden) is not int or hidden < 1:
         raise ValueError(f"hidden should be a number from 1 up, not {hidden!r}")
     head = WideAndDeepHead(_count_input_values(shapes), shapes.classes, hidden, linear_gain=2.0)
@@ -216,6 +222,7 @@ BUILTIN_MODELS: dict[str, Callable[..., nn.Module]] = {
     "cnn-1d": _build_cnn_1d,
     "signal": build_signal_net,
     "trend": build_trend_net,
+    "forecaster": build_forecaster,
     "resnet18": _build_resnet18,
     "autoencoder": _build_autoencoder,
     "transformer": _build_transformer,
@@ -230,6 +237,7 @@ MODEL_INPUT_KINDS: dict[str, InputKind] = {
     "cnn-1d": "readings",
     "signal": "readings",
     "trend": "readings",
+    "forecaster": "readings",
     "resnet18": "pixels",
     "autoencoder": "readings",
     "transformer": "tokens",

@@ -74,6 +74,9 @@ def match_model(stored: StoredModel, config: Config, task: Task, facts: Facts) -
         match.inputs = _match_inputs(stored, config, facts, match)
     if stored.config.data.transforms != config.data.transforms:
         match.losses.append("data.transforms has changed")
+    before, now = (one.data.get_horizon(bool(facts.labels)) for one in (stored.config, config))
+    if before != now:
+        match.losses.append(f"it has learnt with data.horizon: {before}, not {now}")
     if isinstance(task, Reconstruction):
         match.outputs = match.inputs
     elif facts.labels:

@@ -72,6 +72,7 @@ from hierfl.learning.runtime.user_code import (
     is_user_reference,
 )
 from hierfl.learning.splitting.layout import Integers
+from hierfl.learning.training.forecast_layout import describe_missing_past
 from hierfl.learning.training.tasks import Task, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
 
@@ -399,7 +400,9 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
     moments = _needs_input_moments(config, data, train)
     facts = compute_data_facts(data, train, task.targets, moments)
     facts, constant_warnings = remove_rounding_variance(config, facts, train)
-    data = replace(data, remarks=(*data.remarks, *constant_warnings))
+    data = replace(
+        data, remarks=(*data.remarks, *constant_warnings, *describe_missing_past(config, facts))
+    )
     if test is not None:
         test_facts = compute_data_facts(data, test, task.targets, moments).without_samples()
         if difference := facts.difference(test_facts, "train", "test"):

@@ -22,6 +22,7 @@ from hierfl.learning.data.samples import Batch
 from hierfl.learning.data.statistics import IGNORE_INDEX
 from hierfl.learning.data.types import Data, ModelShapes, Node, TargetKind
 from hierfl.learning.models.builder import build_model, compute_output
+from hierfl.learning.models.forecaster import Forecaster
 from hierfl.learning.runtime.compute_device import to_float64
 from hierfl.learning.runtime.user_code import (
     guard_user_code,
@@ -29,6 +30,7 @@ from hierfl.learning.runtime.user_code import (
     is_user_reference,
     make_unknown_name_error,
 )
+from hierfl.learning.training.forecast_layout import find_forecast_layout
 
 MetricSums = Mapping[str, torch.Tensor]
 
@@ -197,11 +199,16 @@ class Regression(Task):
     targets: ClassVar[TargetKind] = "values"
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
-        """Return the mean squared error of the standardized values."""
+        """Return the mean error of the standardized values, squared unless `loss.error` is set."""
         inputs, values = batch
         mean, deviation = self._get_target_scale(values.device)
         outputs = compute_output(model, inputs).reshape_as(values)  # accepts [k, 1] and [k]
-        return functional.mse_loss(outputs, (values - mean) / deviation)
+        error = self._compute_error(outputs, (values - mean) / deviation)
+        if isinstance(model, Forecaster):
+            # Only the gradient has the penalty, so that the reported loss stays the error.
+            penalty = model.compute_penalty(self.facts.examples)
+            return error + error.detach() * (penalty - penalty.detach())
+        return error
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """Return a batch's summed loss, and the totals from which mse, mae and r2 follow."""
@@ -210,7 +217,7 @@ class Regression(Task):
         outputs = compute_output(model, inputs).reshape_as(values)
         expected = to_float64(values).reshape(len(values), -1)
         error = to_float64(outputs * deviation + mean).reshape(len(values), -1) - expected
-        scaled = functional.mse_loss(outputs, (values - mean) / deviation)
+        scaled = self._compute_error(outputs, (values - mean) / deviation)
         return {
             "examples": len(values),
             "loss": to_float64(scaled) * len(values),
@@ -243,12 +250,18 @@ class Regression(Task):
     def form(self, facts: Facts) -> ModelShapes:
         """Return the model's input and output shapes, with one output per target value."""
         size = math.prod(facts.target_shape or ())
-        return ModelShapes(facts.shape, size, (size,))
+        forecast = find_forecast_layout(self.config, facts, *self.target_scale)
+        return ModelShapes(facts.shape, size, (size,), forecast)
 
     @property
     def target_scale(self) -> tuple[torch.Tensor, torch.Tensor]:
         """The targets' mean and deviation: a value is the model's output * deviation + mean."""
         return self._get_target_scale(torch.device("cpu"))
+
+    def _compute_error(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        if self.config.loss.error == "absolute":
+            return functional.l1_loss(outputs, targets)
+        return functional.mse_loss(outputs, targets)
 
     def _get_target_scale(self, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
         moments = self.facts.targets

@@ -14,6 +14,8 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.models.forecaster import Forecaster
+from hierfl.learning.models.forecaster_conversion import convert_forecaster
 from hierfl.learning.models.layer_conversion import ConversionError, convert_network
 from hierfl.learning.models.stored_model import StoredModel, read_stored_model
 from hierfl.learning.models.weights_file import START_FROM_KEY, get_tensor_state, load_weights
@@ -226,10 +228,15 @@ class WarmStart:
         except HierflError as error:
             raise ConversionError(f"it cannot be built as it was: {error.message}") from None
         load_weights(former, stored.file)
-        are_classes = bool(self.task.facts.labels)
-        tensors = convert_network(
-            former.module, model.module, match.inputs, match.outputs, are_classes
-        )
+        before = former.module
+        now = model.module
+        if isinstance(before, Forecaster) and isinstance(now, Forecaster) and match.outputs:
+            tensors = convert_forecaster(before, now, match.inputs, match.outputs)
+            if before.window < now.window:  # it measures the usual step over all rows
+                match.losses.append("data.window has changed")
+        else:
+            are_classes = bool(self.task.facts.labels)
+            tensors = convert_network(before, now, match.inputs, match.outputs, are_classes)
         for name, tensor in get_tensor_state(model.module).items():
             tensor.copy_(tensors[name])
 
