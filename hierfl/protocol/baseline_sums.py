@@ -8,6 +8,8 @@ is a float64 vector. For c classes and v target values per sample, they are:
 - `confusion` [c * c]: the counts by true class (row) and predicted class (column).
 - `predictions` [c]: how often each class was predicted, if they are too many for `confusion`.
 - `last_squared` [v], `last_absolute` [v]: the errors of repeating a window's last target.
+- `day_squared` [v], `day_absolute` [v]: those of the latest known target at the same time of day,
+  or else of the last one; `day_counts` [2]: their samples, and those with such an earlier target.
 - `zero_squared` [1], `zero_absolute` [1]: the errors of reconstructing standardized inputs as 0.
 
 With `privacy`, devices do not evaluate, so none of these sums leaves a device.
@@ -31,7 +33,7 @@ MAX_COUNTED_CLASSES = 1000
 MAX_CONFUSION_CLASSES = 50
 """With more classes, there is no confusion matrix, whose size grows with their square."""
 
-_FIXED_LENGTHS = {"examples": 1, "zero_squared": 1, "zero_absolute": 1}
+_FIXED_LENGTHS = {"examples": 1, "day_counts": 2, "zero_squared": 1, "zero_absolute": 1}
 
 
 def encode_baseline_sums(sums: BaselineSums) -> str:

@@ -210,6 +210,7 @@ class WindowSamples(SampleSet):
     Attributes:
         rows: the rows of all series.
         horizon: how many rows after a window's last row its target is; 0 without targets.
+        times: the time of each row in seconds since 1970 or NaN; None unless the reader sets it.
 
     Raises:
         DataError: if no segment is long enough for a window.
@@ -228,6 +229,7 @@ class WindowSamples(SampleSet):
     ) -> None:
         self.recordings = recordings or [Recording("", sum(parts)) for parts in lengths]
         self.rows = rows
+        self.times: npt.NDArray[np.float64] | None = None
         self._lengths = lengths
         self.length = length
         self.has_targets = len(rows.tensors) > 1
@@ -281,7 +283,7 @@ class WindowSamples(SampleSet):
 
     def take_subset(self, indices: torch.Tensor) -> WindowSamples:
         ends = self.ends[indices]
-        return WindowSamples(
+        subset = WindowSamples(
             self.rows,
             self._lengths,
             self.length,
@@ -290,6 +292,8 @@ class WindowSamples(SampleSet):
             forecasts=self.horizon,
             is_padded=self.is_padded,
         )
+        subset.times = self.times
+        return subset
 
     def with_classes(self, classes: torch.Tensor) -> WindowSamples:
         """Return the same windows with the class of their rows, given for all rows, int64 [m]."""
@@ -313,8 +317,11 @@ class WindowSamples(SampleSet):
 
     def find_series(self) -> npt.NDArray[np.int64]:
         """Return the number of each window's series, [n]."""
-        borders = np.cumsum([sum(parts) for parts in self._lengths])
-        return np.searchsorted(borders, self.ends.numpy() - 1, side="right")
+        return np.searchsorted(self.find_series_ends(), self.ends.numpy() - 1, side="right")
+
+    def find_series_ends(self) -> npt.NDArray[np.int64]:
+        """Return the index of the row after each series."""
+        return np.cumsum([sum(parts) for parts in self._lengths])
 
     def find_recordings(self) -> npt.NDArray[np.int64]:
         """Return the position of each window's recording in `recordings`, [n]."""

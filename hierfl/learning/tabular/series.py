@@ -95,6 +95,16 @@ class TimeSeriesIndex:
         self._times = np.zeros(0)  # in seconds, as `split_into_series` has last parsed them
         self._elapsed_steps: dict[Path, float] = {}
 
+    @property
+    def timestamps(self) -> Sequence[str]:
+        """The time of each row as it is written; "" if it has none."""
+        return self._timestamps
+
+    @property
+    def times(self) -> Array:
+        """The time of each row in seconds since 1970 or NaN, [n], after `split_into_series`."""
+        return self._times
+
     def select_columns(
         self, table: object, names: Sequence[str], sample: SampleCells
     ) -> ColumnGroups:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -16,6 +15,7 @@ from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.samples import Batch, SampleSet, WindowSamples
 from hierfl.learning.data.statistics import IGNORE_INDEX
 from hierfl.learning.models.builder import select_main_output
+from hierfl.learning.training.naive_forecasts import sum_naive_errors
 from hierfl.learning.training.tasks import (
     Classification,
     MetricSums,
@@ -80,7 +80,7 @@ class BaselineCounter:
         `metric_sums` are the results of `Task.metrics`, added up over the same batches.
         """
         if isinstance(self._task, Regression):
-            self._add_last_value_errors(metric_sums)
+            self._add_naive_errors(metric_sums)
         sums = dict(self._sums)
         if not self._has_all_predictions:
             sums.pop("hits", None)
@@ -142,21 +142,18 @@ class BaselineCounter:
             self._add("zero_squared", errors.square().mean(1).sum())
             self._add("zero_absolute", errors.abs().mean(1).sum())
 
-    def _add_last_value_errors(self, metric_sums: MetricSums) -> None:
-        """Add the errors of a forecast that repeats the target of each window's last row."""
+    def _add_naive_errors(self, metric_sums: MetricSums) -> None:
+        """Add the errors of forecasts that repeat an earlier value of the target."""
         windows = self._samples
         while isinstance(windows, PreparedSamples):
             windows = windows.samples
         if not isinstance(windows, WindowSamples) or (targets := windows.get_targets()) is None:
             return
+        if not windows.horizon:
+            return
         expected = targets.double().reshape(len(targets), -1)
         # A subclass may measure its errors in another unit, such as the logarithm of the targets.
         squares = metric_sums.get("squares", torch.zeros(0))
         if squares.shape == expected.shape[1:] and squares.allclose(expected.square().sum(0)):
-            earlier = copy.copy(windows)
-            earlier.ends = windows.ends - 1
-            last_values = earlier.get_targets()
-            assert last_values is not None
-            errors = last_values.double().reshape_as(expected) - expected
-            self._add("last_squared", errors.square().sum(0))
-            self._add("last_absolute", errors.abs().sum(0))
+            for name, values in sum_naive_errors(windows).items():
+                self._add(name, values)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from hierfl.learning.tabular.times import DAY_S
 from hierfl.learning.training.baseline_counter import count_task_classes
 from hierfl.learning.training.tasks import NextToken, Regression, Segmentation, Task
 from hierfl.protocol.baseline_sums import MAX_CONFUSION_CLASSES, MAX_COUNTED_CLASSES, BaselineSums
@@ -38,7 +39,7 @@ def compute_baselines(
         )
         sums = {}
     if isinstance(task, Regression):
-        record.baselines += _compute_regression_baselines(evaluation, sums)
+        record.baselines += _compute_regression_baselines(task, evaluation, sums)
     elif count_task_classes(task) > MAX_COUNTED_CLASSES:
         record.notes.append(
             f"With more than {MAX_COUNTED_CLASSES:,} classes, there is no baseline, recall or "
@@ -62,8 +63,10 @@ def compute_baselines(
     return record
 
 
-def _compute_regression_baselines(evaluation: EvaluationSums, sums: BaselineSums) -> list[Baseline]:
-    """Return the scores of the last value, if the samples are windows, and of the mean."""
+def _compute_regression_baselines(
+    task: Task, evaluation: EvaluationSums, sums: BaselineSums
+) -> list[Baseline]:
+    """Return the scores of earlier values, if the samples are forecasts, and of the mean."""
     values = evaluation.sums.get("values")
     squares = evaluation.sums.get("squares")
     if values is None or squares is None or values.shape != squares.shape or not values.size:
@@ -77,9 +80,17 @@ def _compute_regression_baselines(evaluation: EvaluationSums, sums: BaselineSums
         return {"mse": squared_errors.mean() / examples, "r2": r2}
 
     baselines = []
-    if "last_absolute" in sums and np.shape(sums.get("last_squared", ())) == values.shape:
-        scores = score(sums["last_squared"]) | {"mae": sums["last_absolute"].mean() / examples}
-        baselines.append(Baseline(rule="the last value", metrics=scores))
+    rules = {"last": "the last value"}
+    covered, found = sums.get("day_counts", np.zeros(2))
+    if covered == examples and 2 * found > examples:
+        lead_s = ((task.config.data.horizon or 1) - 0.5) * (task.facts.time_step_s or 0)
+        days = math.ceil(lead_s / DAY_S)
+        rules["day"] = f"the value {f'{days} days' if days > 1 else 'one day'} earlier"
+    for name, rule in rules.items():
+        if f"{name}_absolute" in sums and np.shape(sums.get(f"{name}_squared", ())) == values.shape:
+            mae = sums[f"{name}_absolute"].mean() / examples
+            scores = score(sums[f"{name}_squared"]) | {"mae": mae}
+            baselines.append(Baseline(rule=rule, metrics=scores))
     return [*baselines, Baseline(rule="the mean", metrics=score(variation))]
 
 

@@ -1,0 +1,55 @@
+"""Makes inputs of the time of day, of the week and of the year, for the key `csv.cycles`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from hierfl.datastats.name_matching import CYCLE_PREFIX
+from hierfl.learning.tabular.columns import Array, TableColumns
+from hierfl.learning.tabular.times import DAY_S
+
+CYCLE_SECONDS = {"day": DAY_S, "week": 7 * DAY_S, "year": 365.2425 * DAY_S}
+
+_HARMONICS = (1, 2)
+"""The second one lets a linear layer learn two peaks, such as the rush hours."""
+
+
+def append_cycles(
+    columns: TableColumns, rows: Array, times: Array, cycles: Sequence[str]
+) -> tuple[TableColumns, Array]:
+    """Return columns and rows [n, f] with the sines and cosines of each cycle.
+
+    Args:
+        columns: the columns of `rows`.
+        rows: the encoded cells.
+        times: the time of each row in seconds since 1970, [n]. For NaN, the new inputs are 0.
+        cycles: keys of `CYCLE_SECONDS`.
+
+    >>> six = np.array([6 * 3600.0])
+    >>> columns, rows = append_cycles(TableColumns([], {}), np.zeros((1, 0)), six, ["day"])
+    >>> columns.names[0], rows.round().tolist()
+    ('<cycle>sin(day/1)', [[1.0, 0.0, 0.0, -1.0]])
+    """
+    names = [*columns.names]
+    parts = [rows]
+    for cycle in cycles:
+        angles = 2 * np.pi * (times / CYCLE_SECONDS[cycle] % 1)
+        for harmonic in _HARMONICS:
+            for wave in (np.sin, np.cos):
+                names.append(f"{CYCLE_PREFIX}{wave.__name__}({cycle}/{harmonic})")
+                # Unrounded, the sine of each noon would be noise, which standardizing amplifies.
+                parts.append(np.nan_to_num(wave(harmonic * angles)).round(6).astype(rows.dtype))
+    return TableColumns(names, columns.encoders), np.column_stack(parts)
+
+
+def count_months(step_s: float) -> int:
+    """Return how many calendar months a usual time step is; 0 if it is no whole number of them.
+
+    >>> [count_months(days * DAY_S) for days in (1, 28, 31, 91, 365)]
+    [0, 0, 1, 3, 12]
+    """
+    month_s = CYCLE_SECONDS["year"] / 12
+    months = round(step_s / month_s)
+    return months if abs(step_s - months * month_s) < 2 * DAY_S else 0
