@@ -126,11 +126,10 @@ def build_reader_settings(
     if target:
         keys["target"] = target
         left_out.pop(target, None)
-    if left_out or columns.files_differ:
+    if left_out or columns.files_differ or "optional" in keys:
         keys["features"] = features
         notes += [f"`{name}` is left out: {reason}." for name, reason in left_out.items()]
-    notes.append("Rows with missing values are left out; `missing: linear` fills them in instead.")
-    return {**keys, "missing": "drop"}
+    return keys
 
 
 def choose_model(data: DetectedData | str, task: str) -> Any:
@@ -142,6 +141,8 @@ def choose_model(data: DetectedData | str, task: str) -> Any:
         return {"autoencoder": {"hidden": [32, 3] if is_table else [128, 16]}}
     if task == "next-token":
         return {"transformer": {"width": 32, "heads": 2, "layers": 1}}
+    if is_table:
+        return "wide-deep"
     if isinstance(data, DetectedData):
         return data.reader_class.default_model
     return "mlp" if data == "digits" else "cnn"

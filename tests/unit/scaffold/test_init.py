@@ -293,7 +293,8 @@ def test_the_label_is_found_and_what_is_no_feature(
         (folder / "rows.csv").write_text(rows(*head))
     made = topology_of("garden", monkeypatch=monkeypatch)
     assert made["edges"] == [{"name": "edge-1", "devices": ["pi-2", "pi-10"]}]
-    assert (made["task"], made["data"]["dataset"]) == (task, {"csv": {**csv, "missing": "drop"}})
+    assert made["data"]["dataset"]["csv"].pop("missing") in ("mean", "previous-or-mean")
+    assert (made["task"], made["data"]["dataset"]) == (task, {"csv": csv})
     assert made["data"]["root"] == "data/{name}"
     text = Path("topology.yaml").read_text()
     for name in {"time", "ts", "id", "note", "Time", "device"} & {*head}:
@@ -346,7 +347,7 @@ def test_files_for_training_and_for_evaluation(
     Path("garden/test.csv").write_text(rows("soil", "light", *["state"] * labelled))
     data = topology_of("garden", monkeypatch=monkeypatch)["data"]
     held_out = {"test": "test.csv"} if labelled else {}
-    csv = {"files": "train.csv", **held_out, "target": "state", "missing": "drop"}
+    csv = {"files": "train.csv", **held_out, "target": "state", "missing": "mean"}
     assert data["dataset"] == {"csv": csv}
     assert ("validation" in data) != labelled
 

@@ -55,6 +55,8 @@ _ROW_ID_COLUMN_PATTERN = re.compile(
 
 ROW_NUMBER_REASON = "it is a row number or a timestamp"
 
+_SPARSE_REASON = "most of its cells are empty"
+
 _FREE_TEXT_REASON = "nearly each row has a text of its own"
 
 WordsAndRows = tuple[list[str], int]
@@ -72,6 +74,7 @@ class ColumnRoles:
         files_differ: whether some files lack more than half of the usual columns.
         text_columns: the excluded columns that hold sentences, which need an encoder.
         categorical_columns: the features that hold categories instead of numbers.
+        incomplete_columns: the excluded columns that some files lack, or that are mostly empty.
     """
 
     features: Sequence[str]
@@ -80,6 +83,7 @@ class ColumnRoles:
     files_differ: bool
     text_columns: Sequence[str]
     categorical_columns: Sequence[str]
+    incomplete_columns: Sequence[str] = ()
 
     def exclude(self, reasons: Mapping[str, str]) -> ColumnRoles:
         """Return the roles without some features, given the reason for each."""
@@ -120,8 +124,13 @@ def classify_columns(root: Path, files: Sequence[Path]) -> ColumnRoles:
     return classify_table_columns(root, open_tables(files, Csv(), {}))
 
 
-def classify_table_columns(root: Path, tables: Sequence[CsvFile]) -> ColumnRoles:
-    """Return the possible role of each column in open tables, whose files are below `root`."""
+def classify_table_columns(
+    root: Path, tables: Sequence[CsvFile], min_share: float = 0.5
+) -> ColumnRoles:
+    """Return the possible role of each column in open tables, whose files are below `root`.
+
+    A feature needs numbers in `min_share` of its cells, or words in half of them.
+    """
     tables = [table for table in tables if table.sample_cells[0]] or tables
     names = [*Counter(tuple(table.names) for table in tables).most_common(1)[0][0]]
     # Files that lack most of these columns are ignored here; `hierfl init` reports them later.
@@ -156,7 +165,11 @@ def classify_table_columns(root: Path, tables: Sequence[CsvFile]) -> ColumnRoles
     dates = [longest.names[at] for at in find_date_columns(longest.sample_cells, longest.names)]
     for name, is_text in kinds.items():
         found, reason = _inspect_column(
-            name, similar_tables, is_text, words_by_column.get(name, ())
+            name,
+            similar_tables,
+            is_text,
+            words_by_column.get(name, ()),
+            0.5 if is_text else min_share,
         )
         if name in dates and not reason:
             found = ()
@@ -168,7 +181,12 @@ def classify_table_columns(root: Path, tables: Sequence[CsvFile]) -> ColumnRoles
         words += [name] * (not reason and is_text_column(cells))
     left_out = {name: left_out[name] for name in names if name in left_out}
     features = [name for name in names if name not in left_out]
-    return ColumnRoles(features, classes, left_out, len(similar_tables) < len(tables), texts, words)
+    incomplete = [
+        name for name in left_out if name not in kinds or left_out[name] == _SPARSE_REASON
+    ]
+    return ColumnRoles(
+        features, classes, left_out, len(similar_tables) < len(tables), texts, words, incomplete
+    )
 
 
 def _has_sentences(cells: Sequence[str]) -> bool:
@@ -237,6 +255,7 @@ def _inspect_column(
     tables: Sequence[CsvFile],
     is_text: bool | None,
     categories_by_table: Sequence[WordsAndRows],
+    min_share: float,
 ) -> tuple[Sequence[str], str]:
     """Return a column's class names, if any, and why it cannot be a feature ("" if it can).
 
@@ -245,6 +264,7 @@ def _inspect_column(
         tables: the files.
         is_text: the result of `_is_text` for the column.
         categories_by_table: the result of `_read_words` for the column.
+        min_share: the share of its cells in which a feature has values.
     """
     if is_text is None:
         return (), "it is empty"
@@ -264,8 +284,8 @@ def _inspect_column(
             return (), "it is the same in all rows of a file"
         if len(classes) == 1 or not all(map(parse_class_label, {*filled} - {*codes})):
             classes = ()
-    if len(filled) < len(cells) / 2:
-        return classes if has_label_name else (), "most of its cells are empty"
+    if len(filled) < min_share * len(cells):
+        return classes if has_label_name else (), _SPARSE_REASON
     if not is_text and (
         invalid_cell := next((c for c in filled if parse_number_any_decimal(c) is None), "")
     ):

@@ -32,6 +32,7 @@ from hierfl.learning.data.readers.misleading_columns import (
     find_label_copies,
     find_sensor_words,
 )
+from hierfl.learning.data.readers.missing_proposal import propose_filling
 from hierfl.learning.data.readers.recording_proposal import count_table_rows, propose_recordings
 from hierfl.learning.data.readers.series_proposal import propose_series
 from hierfl.learning.tabular.cells import is_missing
@@ -153,7 +154,7 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
         test_names = open_tables(test_files, Csv(**settings), {})[0].names
         if (proposal.target or columns.label) not in test_names:
             settings["test"] = None  # in competitions, only the organizers know the labels
-    return propose_series(proposal, tables)
+    return propose_filling(found, propose_series(proposal, tables), tables)
 
 
 def _exclude_label_copies(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> ReaderProposal:
