@@ -53,6 +53,7 @@ nav:
       - Errors and reliability: reliability.md
       - Security and privacy: security.md
       - Performance: performance.md
+      - Upgrading: upgrading.md
   - Reference:
       - Limits of inputs: limits.md
       - Python API: api.md

@@ -17,6 +17,7 @@ from pydantic import (
     model_validator,
 )
 
+from hierfl.config.former_keys import FormerCsvKeys, FormerDataKeys, FormerReaderKeys, FormerSplit
 from hierfl.config.quantities import parse_duration_s
 from hierfl.config.types import (
     ConfigPath,
@@ -197,7 +198,7 @@ class LongTable(ConfigSection):
         return None if self.hold is None else parse_duration_s(self.hold)
 
 
-class Csv(ConfigSection):
+class Csv(FormerCsvKeys):
     """Reads rows of tables: CSV files and JSON Lines, also in gzip, Parquet and Excel's `.xlsx`.
 
     How a file is written is found out from the file. `delimiter`, `decimal` and `encoding` decide
@@ -222,11 +223,6 @@ class Csv(ConfigSection):
         padding: `first`: the first rows of a series, and those after a gap, end windows too, in
             which the earliest row is repeated. It needs `data.horizon: 0`.
         optional: features that a file may lack, with `missing: mean` or `previous-or-mean`.
-        filling: `causal`, or null: `previous` and windows use no later rows, and `predict` fills in
-            values as training does. `two-sided`, as up to 0.2.0: they do, and `predict` fills in
-            nothing.
-        made_up: rows of an outage, and those whose target only repeats an earlier reading, are
-            `skipped`, or learnt and `scored` like others; null: skipped, unless `rules` is 0.3.0.
         missing_values: cells that stand for a missing value, too, such as `[-999, M]`.
         missing_words: whether `missing: drop` leaves out rows that only lack a word of a feature:
             `keep` or `drop`; null: it does.
@@ -240,8 +236,6 @@ class Csv(ConfigSection):
             times say.
         dates: how 01/02/2024 is read: `day-first`, `month-first` or `year-first`; null: the whole
             column decides.
-        rules: `0.3.0`, as in runs of that release and earlier ones: times, durations and hidden
-            sheets are read as they were then; `current`, or null: as the manual says.
         rotated: whether `files` and `test` also match what log rotation has made of their files,
             such as `air.csv.1` and `air.csv.2.gz`.
         sheet: the sheet of workbooks; null: the first visible one with cells.
@@ -271,10 +265,7 @@ class Csv(ConfigSection):
     brackets: Literal["negative", "codes"] | None = None
     categories: ColumnNames | None = None
     series: OptionalColumnNames | None = None
-    filling: Literal["causal", "two-sided"] | None = None
     dates: Literal["day-first", "month-first", "year-first"] | None = None
-    rules: Literal["0.3.0", "current"] | None = None
-    made_up: Literal["skipped", "scored"] | None = None
     rotated: bool | None = None
     sheet: NonEmptyText | None = None
     long: LongTable | None = None
@@ -311,16 +302,6 @@ class Csv(ConfigSection):
     def fills_with_mean(self) -> bool:
         """Whether samples can have NaN, for which the model gets the mean."""
         return self.missing in ("mean", "previous-or-mean")
-
-    @property
-    def has_former_rules(self) -> bool:
-        """Whether files are read as by hierfl 0.3.0; see the key `rules`."""
-        return self.rules == "0.3.0"
-
-    @property
-    def scores_made_up_rows(self) -> bool:
-        """Whether rows of an outage are samples like others; see the key `made_up`."""
-        return self.made_up == "scored" if self.made_up else self.has_former_rules
 
     def of_device(self, name: str) -> Csv:
         """Return the keys with only the `columns` of one device."""
@@ -371,7 +352,7 @@ class TextFiles(ConfigSection):
     test: NonEmptyText | None = None
 
 
-class Sound(ConfigSection):
+class Sound(FormerReaderKeys):
     """Reads WAV, FLAC and OGG files as log-mel features.
 
     Attributes:
@@ -381,8 +362,6 @@ class Sound(ConfigSection):
             such as `name:2`; null: there are no classes.
         seconds: the length of a sample, rounded to 0.02. Shorter clips are padded, and longer
             ones are divided.
-        padding: `background`, or null: a clip is continued with its own quiet frames. `silence`, as
-            up to 0.3.0: with zeros, so that a model can learn its length.
         levels: `absolute`, or null: as recorded. `relative`: without the gain and the tilt of each
             piece, which depend on the microphone.
         bands: the number of bands of frequency.
@@ -394,7 +373,6 @@ class Sound(ConfigSection):
     test: NonEmptyText | None = None
     class_from: ClassSource | None = "folder"
     seconds: Annotated[Float, Field(ge=0.04, le=60)] = 1.0
-    padding: Literal["background", "silence"] | None = None
     levels: Literal["absolute", "relative"] | None = None
     bands: Annotated[Int, Field(ge=1, le=256)] = 40
     max_frequency: Annotated[Int, Field(ge=50, le=192_000)] = 8000
@@ -478,7 +456,7 @@ class Dataset(ConfigSection):
         return self.name or self.reader[0]
 
 
-class Data(ConfigSection):
+class Data(FormerDataKeys):
     """The data set and its partition.
 
     Attributes:
@@ -489,11 +467,9 @@ class Data(ConfigSection):
             instead of the test set: at the cloud or, with `partition: {kind: own}`, on each device.
         split: which samples `validation` holds out. `groups`, or null: whole series, recordings or
             blocks of time. `latest`: the newest series or rows, for logs that lose their oldest
-            ones. `stable` is the split of 0.3.0, row by row, and `shuffled` that of 0.2.0.
+            ones.
         standardize: with whose mean and deviation inputs are standardized; null: `federation` for
             readers and images of bytes, `none` for your own code.
-        constant: which features count as constant, and are not scaled; null: also those that vary
-            only by rounding errors. Runs of releases up to 0.2.0 have `exact`.
         transforms: torchvision's transforms for all samples.
         augment: those for training samples only.
         max_examples: limits the weight of a device in means, whatever number of samples it
@@ -519,7 +495,6 @@ class Data(ConfigSection):
     partition: Partition = Iid()
     validation: Annotated[Float, Field(ge=0, lt=1)] = 0.0
     standardize: Literal["federation", "device", "none"] | None = None
-    constant: Literal["exact"] | None = None
     transforms: tuple[NameWithOptions, ...] = ()
     augment: tuple[NameWithOptions, ...] = ()
     max_examples: Annotated[Int, Field(ge=1, le=2**31)] | None = None
@@ -527,7 +502,7 @@ class Data(ConfigSection):
     max_damaged_share: Annotated[Float, Field(ge=0, le=1)] = 0.1
     encoder: NonEmptyText | None = None
     window: Annotated[Int, Field(ge=1, le=65536)] | None = None
-    split: Literal["groups", "latest", "stable", "shuffled"] | None = None
+    split: Literal["groups", "latest", FormerSplit] | None = None
     stride: Annotated[Int, Field(ge=1, le=2**31)] | None = None
     horizon: Annotated[Int, Field(ge=0, le=2**24)] | None = None
 

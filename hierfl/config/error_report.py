@@ -10,6 +10,7 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from hierfl.config.former_keys import is_former_key
 from hierfl.config.renamed_keys import find_field_name, get_stored_name
 from hierfl.config.yaml_dialect import quote_yaml_string
 from hierfl.errors import ConfigError
@@ -165,7 +166,8 @@ def _describe_unknown_key(location: ErrorLocation, root: type[BaseModel]) -> str
         ".".join((*_drop_union_tags(location[:-1], root), near))
         for near in difflib.get_close_matches(name, known, n=1)
     ] or find_keys_by_name(name, root)
-    hint = f"did you mean {close[0]}?" if close else f"the keys here are {', '.join(known)}"
+    offered = [key for key in known if not any(is_former_key(model, key) for model in models)]
+    hint = f"did you mean {close[0]}?" if close else f"the keys here are {', '.join(offered)}"
     return f"there is no such key; {hint}"
 
 

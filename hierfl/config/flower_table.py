@@ -17,6 +17,7 @@ from typing import Any, get_args
 from pydantic import BaseModel
 
 from hierfl.config.data_section import Partition
+from hierfl.config.former_keys import FORMER_KEYS
 from hierfl.config.renamed_keys import get_stored_name
 from hierfl.config.schema import Config
 
@@ -86,8 +87,11 @@ def render_app_config_table() -> str:
         if isinstance(default, BaseModel):
             section_lines.append(f"\n[tool.flwr.app.config.{key}]")
             values = default.model_dump(mode="json", by_alias=False)
+            former_lines: list[str] = []
             for name, value in values.items():
-                section_lines += _render_key(name, value)
+                lines = former_lines if f"{key}.{name}" in FORMER_KEYS else section_lines
+                lines += _render_key(name, value)
+            section_lines += [f"{line}  # see docs/upgrading.md" for line in former_lines]
         else:
             top_level_lines += _render_key(key, default)
     return _APP_KEYS + "\n".join([*top_level_lines, *section_lines]) + "\n\n"

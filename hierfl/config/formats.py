@@ -29,9 +29,9 @@ if the key may differ between nodes and is in `PER_NODE_KEYS`.
 **To change how data are read or split**, always raise `RUN_FORMAT_VERSION`. Then either keep the
 former way:
 
-1. Add a key that selects it, with null for the new way, and set the key in the new step, as
-   `_upgrade_from_format_2` does. `--resume`, `replay`, `evaluate` and `predict` read the key from
-   the stored configuration.
+1. Add a value or a key that selects it to `hierfl.config.former_keys` and docs/upgrading.md, with
+   null for the new way, and set the key in the new step, as `_upgrade_from_format_3` does.
+   `--resume`, `replay`, `evaluate` and `predict` read the key from the stored configuration.
 2. Add the key to `INHERITED_READER_KEYS`. A run that continues from a stored run or model, and
    leaves the key null, then takes the stored value; see `hierfl.config.stored_reading`.
 3. Let `convert_for_nodes` leave the key out where its absence means the same, for nodes of earlier
@@ -114,10 +114,9 @@ _GROUP_SPLIT_MARK = "split_by_groups"
 
 def _upgrade_from_format_3(tree: RawConfig) -> None:
     """Keep the ways in which 0.3.0 read and split data."""
-    if isinstance(sound := get_dotted_value(tree, _SOUND_KEY), dict):
-        sound.setdefault("padding", "silence")
-    if isinstance(csv := get_dotted_value(tree, _CSV_KEY), dict):
-        csv.setdefault("rules", "0.3.0")
+    for key in (_CSV_KEY, _SOUND_KEY):
+        if isinstance(reader := get_dotted_value(tree, key), dict):
+            reader.setdefault("rules", "0.3.0")
     data = tree.get("data")
     if isinstance(data, dict) and _GROUP_SPLIT_MARK in data:
         del data[_GROUP_SPLIT_MARK]
@@ -140,7 +139,7 @@ INHERITED_READER_KEYS = (
     f"{_CSV_KEY}.brackets",
     f"{_CSV_KEY}.missing_words",
     f"{_CSV_KEY}.filling",
-    f"{_SOUND_KEY}.padding",
+    f"{_SOUND_KEY}.rules",
     f"{_CSV_KEY}.rules",
     "data.split",
 )
@@ -307,15 +306,13 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
     for settings, key, former in (
         (csv, "filling", "two-sided"),
         (csv, "rules", "0.3.0"),
+        (get_dotted_value(tree, _SOUND_KEY) or {}, "rules", "0.3.0"),
         (data, "split", "shuffled"),
     ):
         if settings.get(key) == former:
             del settings[key]
         elif settings.get(key) in ("causal", "stable", "groups"):
             settings[key] = None  # the same meaning, in the form that earlier releases ignore
-    sound = get_dotted_value(tree, _SOUND_KEY) or {}
-    if sound.get("padding") == "silence":
-        del sound["padding"]
     return make_format_header() | {"format": 2} | tree
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, get_args
 
+from hierfl.config.former_keys import FormerSplit
 from hierfl.config.json_schema import build_json_schema
-from hierfl.config.renamed_keys import FORMER_KEY_NAMES, list_key_names
 
 PAGE_INTRODUCTION = """# The topology file
 
@@ -49,6 +49,7 @@ with `# yaml-language-server: $schema=hierfl.schema.json`.
 | compress the model's change otherwise | [`downlink.codec`](algorithms.md#codecs) |
 | hide the votes from the edge | [`privacy`](#privacy) |
 | go on from a model, or train each night | `start_from`; `repeat.at` |
+| look up a key of a stored run that is not on this page | [Upgrading](upgrading.md) |
 """
 
 MAX_INLINE_SECTION_KEYS = 5
@@ -64,12 +65,14 @@ def render_reference_page() -> str:
     """Return the Markdown text of docs/topology.md."""
     schema = build_json_schema()
     definitions = schema["$defs"]
+    splits = definitions["Data"]["properties"]["split"]["anyOf"][0]
+    splits["enum"] = [one for one in splits["enum"] if one not in get_args(FormerSplit)]
     partition = definitions["Data"]["properties"]["partition"]
     partitions = [definitions.pop(one["$ref"].rpartition("/")[2]) for one in partition["oneOf"]]
     definitions["Data"]["properties"]["partition"] = partition | {"$ref": "Partition"}
     definitions = {name: _get_mapping_schema(kind) for name, kind in definitions.items()}
     definitions = {name: kind for name, kind in definitions.items() if "properties" in kind}
-    for section in (schema, *definitions.values()):  # former names have a table of their own
+    for section in (schema, *definitions.values()):  # docs/upgrading.md lists the hidden keys
         keys = section["properties"].items()
         section["properties"] = {key: value for key, value in keys if "doNotSuggest" not in value}
     sections = {"Partition": _render_partition_table(partitions)}
@@ -79,19 +82,9 @@ def render_reference_page() -> str:
     parts = [PAGE_INTRODUCTION, f"## {ROOT_SECTION_TITLE}\n", *_render_section(schema, definitions)]
     for name in sorted(sections):
         parts += [f"## {name}\n", *sections[name]]
-    parts += _render_former_names()
     page = "\n".join(parts)
     # A description that already stands beside a key is not repeated above the key's section.
     return "\n".join(part for part in parts if not part or f"| {part.strip()} |" not in page)
-
-
-def _render_former_names() -> Iterator[str]:
-    yield "## Former names\n"
-    yield "Both names work everywhere. Files that hierfl writes keep the former name.\n"
-    yield "| key | former name |\n|---|---|"
-    for key in FORMER_KEY_NAMES:
-        yield f"| `{key}` | `{list_key_names(key)[1]}` |"
-    yield ""
 
 
 def _get_mapping_schema(kind: SchemaNode) -> SchemaNode:

@@ -16,6 +16,7 @@ from hierfl.config.boards import check_boards, list_gateway_addresses
 from hierfl.config.data_section import Data
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.formats import convert_for_nodes, drop_unused_new_keys, make_format_header
+from hierfl.config.former_keys import FormerConfigKeys, move_former_keys_last
 from hierfl.config.nodes import Cloud, Edge
 from hierfl.config.quantities import resolve_gradient_time_s
 from hierfl.config.sections import (
@@ -43,7 +44,6 @@ from hierfl.config.types import (
     Bool,
     ComputeDeviceSetting,
     ConfigPath,
-    ConfigSection,
     Int,
     MeterCommandsByNode,
     NameWithOptions,
@@ -107,7 +107,7 @@ def _validate_mobility(value: Any, validate: Callable[[Any], Any]) -> Any:
     return validate(value)
 
 
-class Config(ConfigSection):
+class Config(FormerConfigKeys):
     """A federation's configuration. Node names are unique; each device belongs to one edge.
 
     Attributes:
@@ -128,8 +128,6 @@ class Config(ConfigSection):
         personal: name patterns of the parameters that each device trains and keeps for itself, such
             as `["head.*"]`: they are not voted on, and never sent. The devices then evaluate the
             models.
-        personal_buffers: null: the buffers of personal layers, such as BatchNorm's statistics,
-            stay with their device too; `shared`: they are averaged, as in runs of 0.2.0.
         device: where PyTorch computes gradients and evaluations: `auto`, `cpu`, `cuda`, `cuda:N` or
             `mps`, for all nodes or by node name (the others use the CPU). GPUs round differently
             from CPUs, so a run on GPUs ends with a different model hash.
@@ -180,7 +178,6 @@ class Config(ConfigSection):
     start_from: ConfigPath | None = None
     start_matching: Literal["position"] | None = None
     personal: tuple[NonEmptyText, ...] = ()
-    personal_buffers: Literal["shared"] | None = None
     data: Data = Data()
     loss: Loss = Loss()
     evaluate: Evaluate = Evaluate()
@@ -255,7 +252,9 @@ class Config(ConfigSection):
         return _dump_yaml(drop_unused_new_keys(self, self._to_raw_config()))
 
     def _to_raw_config(self) -> dict[str, Any]:
-        return self.model_dump(mode="json", exclude={*_KEYS_REPLACED_BY_APP} if self.app else None)
+        tree = self.model_dump(mode="json", exclude={*_KEYS_REPLACED_BY_APP} if self.app else None)
+        move_former_keys_last(tree)
+        return tree
 
     def with_app_as_algorithm(self, rounds: int = 0) -> Config:
         """Return a copy for views and reports, in which a Flower app appears as the algorithm.

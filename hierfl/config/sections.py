@@ -14,6 +14,7 @@ from pydantic import (
 )
 
 from hierfl.config.dotted_keys import flatten_to_dotted_keys
+from hierfl.config.former_keys import FormerAlgorithmKeys, FormerLossKeys
 from hierfl.config.quantities import parse_duration_s
 from hierfl.config.types import (
     MAX_WATTS,
@@ -121,7 +122,7 @@ def _validate_schedule(name: str) -> str:
     return name
 
 
-class Algorithm(ConfigSection):
+class Algorithm(FormerAlgorithmKeys):
     """The training algorithm.
 
     Attributes:
@@ -142,16 +143,12 @@ class Algorithm(ConfigSection):
             edge's devices for a round; null: they are drawn at random.
         tie: the result of a tied vote: a random bit, no change (`zero`), or the last majority
             (`keep`).
-        zeros: how devices vote where their gradient is exactly 0: with signs that cancel out
-            (`cancel`), or always +, as in earlier releases (`plus`).
         largest_only: with `true`, `sparse-signsgd` and `sparseloco` send the largest coordinates of
-            the whole model, as in earlier releases, and some parameters may never change; with
+            the whole model, as in their papers, and some parameters may never change; with
             `false`, a quarter of the coordinates sent is divided among all parameters.
         clip: the maximum norm of a device's gradient; larger gradients are scaled down.
         weight_decay: decoupled, as in AdamW: each step, and each local step, also multiplies all
             parameters by 1 - lr * weight_decay.
-        decay_rule: null: as `weight_decay` says. `summed`: a round subtracts lr * weight_decay *
-            edge_steps of the parameters, whatever the local steps, as in earlier releases.
         warmup: the number of rounds at the start during which the learning rate rises.
         lr_factors: factors of the learning rate for the parameters whose names match a pattern,
             such as `{"head.*": 10}`.
@@ -170,11 +167,9 @@ class Algorithm(ConfigSection):
     participation: Share = 1.0
     selection: NonEmptyText | None = None
     tie: Literal["random", "zero", "keep"] = "random"
-    zeros: Literal["cancel", "plus"] = "cancel"
     largest_only: Bool = False
     clip: Annotated[Float, Field(gt=0)] | None = None
     weight_decay: Annotated[Float, Field(ge=0)] = 0.0
-    decay_rule: Literal["summed"] | None = None
     warmup: Annotated[Int, Field(ge=0)] = 0
     lr_factors: dict[NonEmptyText, Annotated[Float, Field(gt=0)]] = Field(default_factory=dict)
     options: dict[str, OptionValue] = Field(default_factory=dict)
@@ -461,22 +456,18 @@ class Repeat(ConfigSection):
         return self
 
 
-class Loss(ConfigSection):
+class Loss(FormerLossKeys):
     """The loss of the built-in tasks.
 
     Attributes:
         balance: with `task: classification`, weights the classes so that rare ones count as much as
             frequent ones; the samples of all devices are counted.
-        normalize: null: the weighted losses of a batch are averaged. `batch`: their sum is divided
-            by the sum of the batch's weights, which cancels them on a device with one class. Runs
-            of releases up to 0.2.0 have `batch`.
         error: what `task: regression` minimizes. `squared`, or null, predicts the mean of what can
             happen, and `absolute` its median, which spikes move less.
     """
 
     balance: Bool = False
     error: Literal["squared", "absolute"] | None = None
-    normalize: Literal["batch"] | None = None
 
 
 class Overlap(ConfigSection):

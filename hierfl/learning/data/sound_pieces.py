@@ -32,11 +32,11 @@ RELATIVE_RANGE_DB = 25.0
 
 
 class PiecePreparation(nn.Module):
-    """Applies the keys `padding` and `levels` of the sound reader, to each piece on its own."""
+    """Fills the padding and applies the sound reader's key `levels`, to each piece on its own."""
 
     def __init__(self, settings: Sound) -> None:
         super().__init__()
-        self._fills_padding = settings.padding != "silence"
+        self._fills_padding = not settings.has_former_rules
         self._is_relative = settings.levels == "relative"
         octaves = np.log2(list_band_corners(settings.bands, settings.max_frequency)[1:-1])
         lines = np.vander(octaves, 2)

@@ -175,8 +175,8 @@ class RowSelection:
         """Return whether there are made-up samples to leave out; warn if they have to stay."""
         if not is_made_up.any():
             return False
-        if self._settings.scores_made_up_rows:
-            remedy = f"set {CSV_KEY}.made_up: skipped"
+        if self._settings.has_former_rules:
+            remedy = f"set {CSV_KEY}.rules: current"
         elif is_made_up.mean() >= max_share:
             remedy = f"they are {is_made_up.mean():.0%} of the samples, too many to leave out"
         else:

@@ -124,7 +124,7 @@ def test_the_sample_rate_hardly_changes_the_features(rate):
 
 
 def test_an_exported_model_computes_the_same_features():
-    settings = Sound(seconds=0.5, max_frequency=5512, padding="silence")
+    settings = Sound(seconds=0.5, max_frequency=5512, rules="0.3.0")
     model = WaveformModel(torch.nn.Identity(), settings)
     samples = make_noise(model.samples) * (np.arange(model.samples) < 3000)
     features = model(torch.from_numpy(samples).float()[None])[0]
@@ -135,7 +135,7 @@ def test_clips_are_padded_or_divided_and_have_their_folders_class(tmp_path):
     write_clip(tmp_path / "no" / "short.WAV", 0.01)
     long_clip = write_clip(tmp_path / "yes" / "long.wav", 2.5, seed=1)
     (tmp_path / "yes" / "notes.txt").write_text("no sound")
-    data = load(tmp_path, files="*/*", padding="silence")
+    data = load(tmp_path, files="*/*", rules="0.3.0")
     inputs, targets = data.train.get_batch(slice(None))
     assert [data.labels[target] for target in targets] == ["no", "yes", "yes", "yes"]
     assert (inputs[0, 1:] == -90).all()

@@ -49,13 +49,13 @@ def compute_inputs(root, clips, **keys):
 
 
 @pytest.mark.parametrize("samples", [2400, 7750])
-@pytest.mark.parametrize("keys", [{}, {"levels": "relative"}, {"padding": "silence"}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"levels": "relative"}, {"rules": "0.3.0"}], ids=str)
 def test_only_silence_tells_short_noise_from_long_noise(tmp_path, keys, samples):
     is_short = np.arange(80) % 2
     clips = [make_room(samples if short else RATE, seed) for seed, short in enumerate(is_short)]
     loudness = compute_inputs(tmp_path, clips, **keys).mean(2)
     accuracy = cross_val_score(LogisticRegression(), loudness, is_short).mean()
-    assert accuracy > 0.95 if "padding" in keys else accuracy < 0.7
+    assert accuracy > 0.95 if "rules" in keys else accuracy < 0.7
 
 
 def test_a_trimmed_clip_continues_with_its_room_and_not_with_its_sound(tmp_path):
@@ -68,7 +68,7 @@ def test_a_trimmed_clip_continues_with_its_room_and_not_with_its_sound(tmp_path)
     assert trimmed[24:].max() < whole.max() - 20
 
 
-@pytest.mark.parametrize("keys", [{}, {"levels": "relative"}, {"padding": "silence"}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"levels": "relative"}, {"rules": "0.3.0"}], ids=str)
 def test_an_exported_model_prepares_pieces_as_the_reader_does(tmp_path, keys):
     clips = [make_beep(RATE)[:samples] for samples in (50, 3001, 7900, RATE)] + [np.zeros(RATE)]
     waveforms = np.float32([np.pad(clip, (0, RATE - len(clip))) for clip in clips])
@@ -105,11 +105,11 @@ def test_init_keeps_loudness_where_it_is_needed(tmp_path, make_other, task, leve
     assert detect_data(tmp_path, "", DataChoices(task=task)).reader_settings.get("levels") == levels
 
 
-@pytest.mark.parametrize(("stored_format", "padding"), [(3, "silence"), (4, None)])
-def test_a_stored_run_keeps_its_padding_on_all_nodes(stored_format, padding):
+@pytest.mark.parametrize(("stored_format", "rules"), [(3, "0.3.0"), (4, None)])
+def test_a_stored_run_keeps_its_padding_on_all_nodes(stored_format, rules):
     tree = upgrade_config({"format": stored_format, "data": {"dataset": {"sound": {}}}})
     dataset = tree["data"]["dataset"]
     dataset["sound"] = Sound(**dataset["sound"]).model_dump()
     sent = convert_for_nodes(tree)
-    assert sent["data"]["dataset"]["sound"].get("padding") is None  # 0.3.0 would refuse a value
-    assert upgrade_config(sent)["data"]["dataset"]["sound"]["padding"] == padding
+    assert sent["data"]["dataset"]["sound"].get("rules") is None  # 0.3.0 would refuse a value
+    assert upgrade_config(sent)["data"]["dataset"]["sound"]["rules"] == rules
