@@ -18,6 +18,7 @@ from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.learning.models.builder import compute_output, use_eval_mode
 from hierfl.learning.models.head import WideAndDeepHead
 from hierfl.learning.models.weights_file import get_tensor_state
+from hierfl.learning.models.window_conversion import WINDOW_CONVERTERS
 from hierfl.learning.runtime.seeding import seeded_rng
 
 _AFFINE_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
@@ -120,7 +121,12 @@ def convert_network(
         expected = _apply_network(former, former_probe)
     if not layers:
         raise ConversionError("the model has no linear layer")
-    if not inputs.is_identity:
+    if not inputs.is_identity and type(former) in WINDOW_CONVERTERS:
+        if inputs.sources.ndim != 2:
+            raise ConversionError("its inputs are no windows of columns")
+        columns = inputs.select_features()
+        WINDOW_CONVERTERS[type(former)](tensors, columns.sources, columns.factor, columns.offset)
+    elif not inputs.is_identity:
         _convert_first_layer(tensors, *layers[0], inputs)
         if _find_head(former, layers[0][0]):  # its hidden layer takes the inputs too
             _convert_first_layer(tensors, *layers[1], inputs)

@@ -18,6 +18,7 @@ LAGS = (1, 2, 4, 8, 16)
 """The distances in rows over which changes are measured; each responds to another octave."""
 
 SIGNAL_MOMENTS = 4
+FIRST_LOG_FLOOR = math.log(1e-4)
 
 MOMENT_GAIN = 2.0
 """The factor of the moments, without which the larger logarithms would hide them at first."""
@@ -29,7 +30,6 @@ _FILTER_GAIN = 0.25
 """Filters learn the details of a recording by heart if they count as much as the statistics."""
 
 _FILTER_ROWS = 9
-_FIRST_VARIANCE_FLOOR = 1e-4
 
 
 def compute_moments(windows: torch.Tensor, count: int) -> torch.Tensor:
@@ -83,14 +83,17 @@ class SignalNet(nn.Module):
         outputs: the number of outputs.
         hidden: the size of the hidden layer.
         filters: the number of learnt filters.
+        noise: how much the statistics are varied in training, as a share of their deviation in the
+            batch. A sensor that is put on again has another gain.
 
     Attributes:
         log_floor: the logarithm of what is added to each column's variances, which can be 0.
     """
 
-    def __init__(self, columns: int, outputs: int, hidden: int, filters: int) -> None:
+    def __init__(self, columns: int, outputs: int, hidden: int, filters: int, noise: float) -> None:
         super().__init__()
-        self.log_floor = nn.Parameter(torch.full((columns,), math.log(_FIRST_VARIANCE_FLOOR)))
+        self.noise = noise
+        self.log_floor = nn.Parameter(torch.full((columns,), FIRST_LOG_FLOOR))
         self.filters = nn.Conv1d(columns, filters, _FILTER_ROWS, 2, _FILTER_ROWS // 2)
         features = (SIGNAL_MOMENTS + 2 + len(LAGS)) * columns + 2 * filters
         self.head = WideAndDeepHead(features, outputs, hidden, linear_gain=2.0)
@@ -108,8 +111,10 @@ class SignalNet(nn.Module):
             powers.append(changes.square().mean(2) / 2)
         levels = (torch.stack(powers, 1) + self.log_floor.exp()).log() / 2
         level = levels[:, :1]
-        contrast = CONTRAST_GAIN * (level - level.mean(2, keepdim=True))
-        statistics = torch.cat([MOMENT_GAIN * moments, level, contrast, levels[:, 1:] - level], 1)
+        varied = self._add_noise(self._add_noise(level, level), level.mean(2, keepdim=True))
+        contrast = CONTRAST_GAIN * (varied - varied.mean(2, keepdim=True))
+        statistics = torch.cat([MOMENT_GAIN * moments, varied, contrast, levels[:, 1:] - level], 1)
+        statistics = self._add_noise(statistics, statistics)
 
         # A gradient for the filters' inputs would cost much time, and serve only `log_floor`.
         responses = self.filters(centred / level.detach().exp().transpose(1, 2))
@@ -120,6 +125,13 @@ class SignalNet(nn.Module):
         outputs: torch.Tensor = self.head(torch.cat(features, 1))
         return outputs
 
+    def _add_noise(self, values: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+        """Return `values`, in training with noise in the shape and the scale of `like` [k, ...]."""
+        if not (self.training and self.noise):
+            return values
+        # Noise of a fixed size would drown classes that differ only slightly.
+        return values + self.noise * like.detach().std(0, correction=0) * torch.randn_like(like)
+
 
 def build_trend_net(shapes: ModelShapes, hidden: int = 64) -> nn.Module:
     """A small network on each column's last value, mean and slope in a window."""
@@ -127,10 +139,14 @@ def build_trend_net(shapes: ModelShapes, hidden: int = 64) -> nn.Module:
     return TrendNet(_count_columns(shapes), shapes.classes, hidden)
 
 
-def build_signal_net(shapes: ModelShapes, hidden: int = 64, filters: int = 16) -> nn.Module:
+def build_signal_net(
+    shapes: ModelShapes, hidden: int = 64, filters: int = 16, noise: float = 0.2
+) -> nn.Module:
     """A small network on statistics of a window and on learnt filters, for motion and vibration."""
     _check_sizes(hidden=hidden, filters=filters)
-    return SignalNet(_count_columns(shapes), shapes.classes, hidden, filters)
+    if type(noise) not in (int, float) or not 0 <= noise <= 1:
+        raise ValueError(f"noise should be a number from 0 to 1, not {noise!r}")
+    return SignalNet(_count_columns(shapes), shapes.classes, hidden, filters, noise)
 
 
 def _count_columns(shapes: ModelShapes) -> int:

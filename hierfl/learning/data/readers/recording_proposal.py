@@ -253,7 +253,8 @@ def _propose_signal_regression(
         return None
     lengths = [*filter(None, map(count_table_rows, tables))]
     proposal = _add_windows(proposal, tables, sampling, {target: lengths})
-    return replace(proposal, data={**proposal.data, "horizon": 0})
+    # Noise in the inputs would pull the predicted values towards their mean.
+    return replace(proposal, data={**proposal.data, "horizon": 0}, model={"signal": {"noise": 0}})
 
 
 def _list_numeric_inputs(proposal: ReaderProposal) -> list[str]:
