@@ -1,0 +1,290 @@
+"""What must hold in every schedule: safety, bounded progress, and a proper end.
+
+The checks judge by the schedule, by the nodes' files and by the ballots that edges count. They use
+none of hierfl's rules of membership.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+import os
+import shutil
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import Any
+
+from hierfl.cli import roles
+from hierfl.deploy.replay.main import replay_run
+from hierfl.edge.cluster import EdgeCluster
+from hierfl.errors import HierflError
+from hierfl.rounds.runner import RoundRunner
+from hierfl.rounds.state import RoundResult
+from tests.simulator.federation import Federation, Machine
+from tests.simulator.scheduler import EPOCH_S, Process
+from tests.simulator.schedules import REPEAT_PERIOD_S, ROUNDS
+
+PROGRESS_BOUND_S = 150.0
+"""Seconds within which a round ends, while the required nodes can reach each other."""
+
+STATUS_BOUND_S = 60.0
+"""Seconds within which status.json tells of a fault."""
+
+END_BOUND_S = 700.0
+"""Seconds for each tier, within which nodes end after their parents: a little more than T."""
+
+CHECK_INTERVAL_S = 5.0
+
+
+class Violation(Exception):
+    """A check has failed; the message begins with its name."""
+
+
+class Referee:
+    """Watches a federation until its end, and raises `Violation`."""
+
+    def __init__(self, federation: Federation) -> None:
+        self.federation = federation
+        self.replay_outcome = "no replay"
+        self._scheduler = federation.scheduler
+        self._config = federation.config
+        self._tree = federation.config.tree
+        self._machines = federation.machines
+        self._cloud = federation.machines["cloud"]
+        self._voters: dict[tuple[str, int, str], set[str]] = {}  # by edge, round and base
+        self._round_ended_at = 0.0
+        self._blocked_at = 0.0  # when a round was last impossible, or not due
+        self._run_starts: dict[Path, float] = {}
+        self._is_over = False
+
+    def run(self) -> None:
+        """Run the schedule, and check it."""
+        self._check_regularly()
+        self._scheduler.run_until(lambda: self._is_over or self._scheduler.crashes)
+        if self._scheduler.crashes:
+            raise self._scheduler.crashes[0]
+        for machine in self._machines.values():
+            if machine.process is not None:
+                machine.process.is_alive = False
+        self._check_models()
+        for run in self._list_finished_runs():
+            self._check_summary(run)
+        for run in self._list_finished_runs()[-1:]:
+            self._check_replay(run)
+
+    # -- safety ----------------------------------------------------------------------------------
+
+    def note_cluster_round(self, edge: EdgeCluster) -> None:
+        """Remember whose ballots an edge has counted."""
+        voters = {child.name for child in edge._grid.roster if child.voter.has_voted}
+        self._voters[edge.start.node, edge.start.round, edge._coordinator.hash] = voters
+
+    def check_round(self, parent: RoundRunner, result: RoundResult) -> None:
+        """Check a round that the cloud or a region has ended."""
+        self._scheduler.note(parent.node, f"ends round {result.round}, absent: {result.absent}")
+        votes = Counter[str]()
+        for edge in result.voters.keys() & self._tree.clusters.keys():
+            key = (edge, result.round, parent.coordinator.hash)
+            self._require(key in self._voters, f"replicas: {edge} has trained another model")
+            votes.update(self._voters.get(key, ()))
+        for edge in self._tree.children[parent.node]:
+            for device in self._tree.clusters.get(edge, ()):
+                self._require(votes[device] <= 1, f"twice: {device} counts at two edges")
+                is_true = (device in result.absent) != (device in votes)
+                self._require(is_true, f"summary: wrong about the absence of {device}")
+        if parent.node == "cloud":
+            self._round_ended_at = self._scheduler.now
+            self.federation.count_round()
+
+    def _require(self, holds: object, message: str) -> None:
+        if not holds:  # not raised, since the running node would catch it
+            self._scheduler.crashes.append(Violation(message))
+
+    def _check_summary(self, run: Path) -> None:
+        lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+        if [line["round"] for line in lines] != [*range(1, ROUNDS + 1)]:
+            raise Violation("summary: metrics.jsonl does not have each round once")
+        absences = Counter(name for line in lines for name in line.get("absent") or ())
+        if absences != Counter(_read_json(run / "summary.json").get("missed_rounds")):
+            raise Violation(f"summary: missed_rounds is not {dict(absences)}")
+
+    def _check_replay(self, run: Path) -> None:
+        for name in self._tree.children.keys() - {"cloud"}:
+            for record in self._machines[name].folder.glob("*/*.jsonl"):
+                if (target := run / "checkpoints" / record.parent.name).exists():
+                    shutil.copy(record, target)
+        output = io.StringIO()
+        errors: list[HierflError | None] = []
+
+        def replay() -> None:
+            try:
+                replay_run(roles.load_resolved_config(run / "config.yaml", []), run)
+                errors.append(None)
+            except HierflError as error:
+                errors.append(error)
+
+        self._scheduler.start_thread(Process("replay"), replay)
+        with redirect_stdout(output):
+            self._scheduler.run_until(lambda: errors or self._scheduler.crashes)
+        if not errors:
+            raise (self._scheduler.crashes or [Violation("replay: it does not end")])[0]
+        before = output.getvalue().partition("round 1/")[0]
+        has_warned = "warning: " in before or "has no record" in before
+        if errors[0] and not has_warned and "cannot read" not in errors[0].message:
+            raise Violation(f"replay: {errors[0].message}")
+        outcome = "replay differs" if errors[0] else "replay agrees"
+        self.replay_outcome = f"{outcome}{' after a warning' * bool(has_warned or errors[0])}"
+
+    # -- bounded progress ------------------------------------------------------------------------
+
+    def _check_regularly(self) -> None:
+        now = self._scheduler.now
+        federation = self.federation
+        self._date_run_folders()
+        is_due = self._is_round_due()
+        if not (is_due and self._can_work("cloud")):
+            self._blocked_at = now
+        quiet_s = now - max(self._round_ended_at, federation.changed_at)
+        if min(quiet_s, now - self._blocked_at) > PROGRESS_BOUND_S:
+            raise Violation(f"progress: no round has ended for {PROGRESS_BOUND_S:g} s")
+        if is_due and min(quiet_s, now - self._cloud.changed_at) > STATUS_BOUND_S:
+            self._check_status()
+        self._is_over = not federation.pending_changes and self._has_ended(quiet_s)
+        if not self._is_over:
+            self._scheduler.call_later(CHECK_INTERVAL_S, self._check_regularly)
+
+    def _date_run_folders(self) -> None:
+        """Give config.yaml the virtual date, from which `repeat` counts."""
+        for run in self._list_runs() if self._config.repeat else ():
+            if (run / "config.yaml").exists():
+                date = EPOCH_S + self._run_starts.setdefault(run, self._scheduler.now)
+                os.utime(run / "config.yaml", (date, date))
+
+    def _list_runs(self) -> list[Path]:
+        folder = self._cloud.folder
+        if self._config.repeat is None:
+            return [folder]
+        return sorted(folder.glob("[0-9]*"), key=lambda run: int(run.name)) or [folder / "1"]
+
+    def _list_finished_runs(self) -> list[Path]:
+        return [run for run in self._list_runs() if (run / "summary.json").exists()]
+
+    def _is_round_due(self) -> bool:
+        run = self._list_runs()[-1]
+        next_start = self._run_starts.get(run, math.inf) + REPEAT_PERIOD_S
+        return not (run / "summary.json").exists() or self._scheduler.now > next_start
+
+    def _is_healthy(self, name: str) -> bool:
+        machine = self._machines[name]
+        is_down = machine.outages or machine.crash_loops or self.federation.network.silent[name]
+        return not is_down and machine.exit_code is None
+
+    def _can_work(self, name: str) -> bool:
+        """Return whether a node has all that the manual says it needs for a round."""
+        if not self._is_healthy(name) or name not in self._tree.children:
+            return self._is_healthy(name)
+        can_talk = self.federation.network.can_talk
+        children = [*self._tree.children[name], *self._iter_guests(name)]
+        working = sum(can_talk(name, child) and self._can_work(child) for child in children)
+        return working >= self._count_required(name)
+
+    def _iter_guests(self, edge: str) -> Iterator[str]:
+        """Yield the devices that have lost their own edge, and may use this one."""
+        tree = self._tree
+        can_talk = self.federation.network.can_talk
+        if self._config.failover is None or edge not in tree.clusters:
+            return
+        parent = tree.parent_of(edge)
+        for other in tree.children[parent]:
+            is_lost = not (self._is_healthy(other) and can_talk(other, parent))
+            if other != edge and not self._machines[other].crash_loops:
+                devices = tree.clusters.get(other, ())
+                yield from (one for one in devices if is_lost or not can_talk(one, other))
+
+    def _count_required(self, parent: str) -> int:
+        config = self._config
+        children = len(self._tree.children[parent])
+        fewest = 3 if config.is_masked and parent in self._tree.clusters else 1
+        if parent in self._tree.min_children or config.failover is not None:
+            return self._tree.min_children.get(parent, 1)
+        has_begun = any((run / "metrics.jsonl").exists() for run in self._list_runs())
+        if config.repeat is not None and self._list_finished_runs():
+            return fewest
+        if has_begun or parent in self._tree.clusters:
+            return math.ceil(config.quorum_of(parent) * children)
+        return children
+
+    def _check_status(self) -> None:
+        run = self._list_runs()[-1]
+        if not self._is_healthy("cloud") or (run / "summary.json").exists():
+            return
+        status = _read_json(run / "pause.json") or _read_json(run / "status.json")
+        now = self._scheduler.now
+        settled = [
+            machine
+            for machine in self._machines.values()
+            if machine.crash_loops or now - machine.changed_at > STATUS_BOUND_S
+        ]
+        if len(settled) < len(self._machines) or now - status.get("written", 0) + EPOCH_S > 30:
+            return
+        if now - self._run_starts.get(run, 0) < STATUS_BOUND_S:
+            return
+        if not status["awaited"] and now - self._round_ended_at > PROGRESS_BOUND_S:
+            raise Violation("status: the run stands still, but waits for nobody")
+        nodes = status["edges"]
+        for node in nodes:
+            nodes += node.get("devices", ())
+            if node["state"] == "attached" and self._machines[node["name"]].outages:
+                raise Violation(f"status: {node['name']} is off, but shown as attached")
+
+    # -- the end ---------------------------------------------------------------------------------
+
+    def _has_ended(self, quiet_s: float) -> bool:
+        """Return whether nothing more is to be expected."""
+        finished = self._list_finished_runs()
+        if self._config.repeat is not None:
+            is_done = len(finished) >= 2 and quiet_s > STATUS_BOUND_S and not self._is_round_due()
+            return is_done or quiet_s > END_BOUND_S
+        if not finished and self._cloud.exit_code is None:
+            return quiet_s > 2 * PROGRESS_BOUND_S  # a single run waits for its quorum without limit
+        running = [name for name, one in self._machines.items() if not self._is_at_rest(one)]
+        if running and quiet_s > 4 * END_BOUND_S:
+            raise Violation(f"end: {', '.join(running)} still run")
+        return not running
+
+    def _is_at_rest(self, machine: Machine) -> bool:
+        if not self._is_healthy(machine.name):
+            return True
+        if not self.federation.schedule.is_deployed:
+            return False
+        stays = machine.name in self._tree.children and self._has_final_model(machine.name)
+        return stays or machine.failed_at > max(self._round_ended_at, self.federation.changed_at)
+
+    def _has_final_model(self, name: str) -> bool:
+        runs = self._list_finished_runs()
+        if not runs or name == "cloud":
+            return bool(runs)
+        model = _read_json(self._machines[name].folder / f"{name}.model" / "model.json")
+        if model.get("model_sha256") == _read_json(runs[-1] / "summary.json")["model_sha256"]:
+            return True
+        # Nodes below a region have the region's copy, which its codec has rounded.
+        edge = name if name in self._tree.children else self._tree.parent_of(name)
+        is_below_region = self._tree.parent_of(edge) != "cloud"
+        return is_below_region and model.get("rounds") == self._config.rounds_of(edge)
+
+    def _check_models(self) -> None:
+        schedule = self.federation.schedule
+        has_other_run = any(fault.kind == "new run" for fault in schedule.faults)
+        for name, machine in self._machines.items():
+            claims_success = machine.exit_code == 0 and not has_other_run
+            if (claims_success or name in schedule.must_finish) and not self._has_final_model(name):
+                raise Violation(f"model: {name} lacks it, and its exit code is {machine.exit_code}")
+            if machine.exit_code == 2:
+                raise Violation(f"end: {name} blames the configuration: {machine.error}")
+
+
+def _read_json(file: Path) -> dict[str, Any]:
+    return json.loads(file.read_bytes()) if file.exists() else {}

@@ -1,0 +1,139 @@
+"""Runs hierfl's commands as simulated processes, without what concerns only a real machine."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import os
+import socket
+import sys
+import zlib
+from collections.abc import Callable, Hashable
+from contextlib import nullcontext
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+
+import torch
+
+from hierfl import Data, Node
+from hierfl.cli import roles
+from hierfl.cloud.views.base import View
+from hierfl.config import Config
+from hierfl.learning.training.tasks import Classification
+from tests.simulator.system import SYSTEM
+
+
+class TinyTask(Classification):
+    """Sixteen samples with six features at each node."""
+
+    def load(self, node: Node) -> Data:
+        inputs, labels = _make_samples(node.name)
+        return Data((inputs[:12], labels[:12]), (inputs[12:], labels[12:]))
+
+
+class TinySharedTask(Classification):
+    """The same samples at all nodes."""
+
+    def load(self, node: Node) -> Data:
+        inputs, labels = _make_samples("all", 48)
+        return Data((inputs[:40], labels[:40]), (inputs[40:], labels[40:]))
+
+
+@functools.cache
+def _make_samples(name: str, count: int = 16) -> tuple[torch.Tensor, torch.Tensor]:
+    generator = torch.Generator().manual_seed(zlib.crc32(name.encode()))
+    return torch.randn(count, 6, generator=generator), torch.arange(count) % 2
+
+
+def run_command(role: str, name: str, topology: Path, folder: Path, stays: bool) -> None:
+    """Run `hierfl cloud`, `edge` or `device`, with `folder` as --out or --state."""
+    if role == "cloud":
+        roles.cloud(topology, out=folder, stay=stays)
+    elif role == "device":
+        roles.device(topology, [name], state=folder)
+    else:
+        roles.edge(topology, name, state=folder, stay=stays)
+
+
+class _NoConsole(View):
+    def handle(self, event: object) -> None:
+        """The timeline has the log instead."""
+
+
+def replace_attribute(reference: str, value: Any) -> None:
+    """Replace what "module.name" or "module.Class.name" refers to; it must exist."""
+    owner, _, name = reference.rpartition(".")
+    getattr(resolve_name(owner), name)
+    setattr(resolve_name(owner), name, value)
+
+
+def cache_pure_functions() -> None:
+    """Let the nodes share results that all of them compute alike, and that take half the time."""
+
+    def describe_data(config: Config, name: str = "cloud", *_: object) -> Hashable:
+        return name, config.task, config.is_masked, config.repeat is None
+
+    _cache("config.digest.shared_config_values", id)
+    _cache("config.digest.compute_config_digest", id)
+    _cache("config.read.parse_yaml", lambda text, *_: text, copy.deepcopy)
+    _cache("learning.training.node_data.load_node_data", describe_data)
+    _cache("learning.training.setup.summarize_splits", lambda *_: "the one shared data set")
+
+
+def _cache(reference: str, make_key: Callable[..., Hashable], duplicate: Any = copy.copy) -> None:
+    function = resolve_name(f"hierfl.{reference}")
+    results = {}
+
+    def cached(*arguments: Any, **options: Any) -> Any:
+        if (key := make_key(*arguments)) not in results:
+            # With the arguments, so that their ids are not reused.
+            results[key] = function(*arguments, **options), arguments
+        return duplicate(results[key][0])
+
+    for name, module in [*sys.modules.items()]:
+        if name.startswith("hierfl.") and vars(module).get(function.__name__) is function:
+            setattr(module, function.__name__, cached)
+
+
+def detach_from_machine() -> None:
+    """Turn off sockets, subprocesses, file locks, sensors, the console and the report."""
+
+    def do_nothing(*arguments: object, **options: object) -> None:
+        pass
+
+    def refuse_socket(*arguments: object) -> None:
+        raise AssertionError("a simulated node has used a real socket")
+
+    # As a part of hierfl, the tasks are not searched for imports and fingerprinted at each start.
+    sys.modules["hierfl.simulated_tasks"] = sys.modules[__name__]
+    for reference in (
+        "cli.roles.setup_node_logging",
+        "cli.roles.spawn_process_per_run",  # `Federation` starts the next process
+        "cli.roles.configure_torch",
+        "cli.run_context.configure_torch",
+        "link.bind._find_bind_error",
+        "link.listener.resolve_local_addresses",
+        "link.connector.is_tls_server",
+        "telemetry.costs.MachineSensors",
+        "telemetry.costs.CostReporter.__enter__",
+        "telemetry.costs.CostReporter.__exit__",
+        "cloud.main.freeze_heap",
+        "edge.main.freeze_heap",
+        "edge.main.keep_freed_memory",
+        "clients.main.freeze_heap",
+    ):
+        replace_attribute(f"hierfl.{reference}", do_nothing)
+    load_config = functools.cache(functools.partial(roles.load_resolved_config, overrides=[]))
+    for reference, value in {
+        "cli.roles.load_resolved_config": lambda topology, sets: load_config(topology),
+        "report.page.render_report": lambda runs: "",
+        "runs.folder.hold_lock": lambda *arguments, **options: nullcontext(),
+        "cloud.views.factory.open_console_view": lambda *arguments: _NoConsole(),
+        "edge.trained_model.run_in_subprocess": lambda name, *args: resolve_name(name)(*args),
+    }.items():
+        replace_attribute(f"hierfl.{reference}", value)
+    os.fsync = do_nothing
+    os.getpid = lambda: getattr(SYSTEM.scheduler.process, "pid", 1)
+    socket.socket.connect = socket.socket.bind = refuse_socket
+    torch.set_num_threads(1)

@@ -1,0 +1,168 @@
+"""Schedules: a topology with the default timeouts, and the faults that happen to its nodes."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+FOREVER = math.inf
+ROUNDS = 3
+REPEAT_PERIOD_S = 300
+
+FAULT_KINDS = ("kill", "power cut", "crash loop", "pause", "cut", "late start", "lost disk")
+
+
+@dataclass(frozen=True)
+class Fault:
+    """One fault.
+
+    Attributes:
+        kind: one of `FAULT_KINDS`, or "new run": the cloud is started with another folder.
+        node: the node; in a cut, the one whose packets to `peer` are dropped.
+        lasts_s: the seconds until it is repaired.
+        after_round: it begins after so many rounds of the cloud, counted over all runs,
+        delay_s: and so many seconds.
+    """
+
+    kind: str
+    node: str
+    lasts_s: float = FOREVER
+    after_round: int = 0
+    delay_s: float = 0.0
+    peer: str = ""
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """All that decides a simulation.
+
+    Attributes:
+        topology: the keys of the topology, without task and addresses.
+        seed: decides the order of threads and packets.
+        delay_s: the longest time that a packet takes.
+        is_deployed: as after `hierfl deploy`, parents have --stay and failed nodes start again.
+        must_finish: the nodes that must end with the model, whatever they say.
+    """
+
+    topology: dict[str, Any]
+    faults: list[Fault] = field(default_factory=list)
+    seed: int = 0
+    delay_s: float = 0.1
+    is_deployed: bool = False
+    must_finish: tuple[str, ...] = ()
+
+
+def make_edge(name: str, devices: int, **keys: Any) -> dict[str, Any]:
+    """Return an item of `edges`, whose devices are e1, e2, ... for the name "east"."""
+    return {"name": name, "devices": [f"{name[0]}{i + 1}" for i in range(devices)], **keys}
+
+
+def iter_links(parent: str, node: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield (child, parent) for all nodes below an item of a topology."""
+    yield from ((device, parent) for device in node.get("devices", ()))
+    for edge in node.get("edges", ()):
+        yield edge["name"], parent
+        yield from iter_links(edge["name"], edge)
+
+
+def draw_schedule(seed: int) -> Schedule:
+    """Return the schedule of a seed."""
+    draw = random.Random(seed)
+    topology = _draw_topology(draw)
+    delay_s = draw.choice([0.002, 0.1, 0.1, 0.4])
+    faults = [_draw_fault(draw, topology, delay_s) for _ in range(draw.choice([1, 1, 2, 2, 3, 4]))]
+    return Schedule(topology, faults, seed, delay_s, is_deployed=draw.random() < 0.5)
+
+
+def _draw_topology(draw: random.Random) -> dict[str, Any]:
+    def happens(probability: float) -> bool:
+        return draw.random() < probability
+
+    topology: dict[str, Any] = {"cloud": {}, "quorum": {}}
+    edges = [
+        make_edge("east", draw.choice([1, 2, 2, 3])),
+        make_edge("west", draw.choice([1, 1, 2])),
+    ]
+    fewest = 1
+    if happens(0.08):
+        topology["privacy"] = {"kind": "secure-sum"}
+        topology["weights"] = "equal"
+        edges = [make_edge("east", 4)]
+        fewest = 3
+    elif happens(0.5):
+        topology["failover"] = {"after": 10}
+    for edge in edges:
+        if happens(0.4):
+            key = draw.choice(["min_devices", "min_devices", "least"])
+            edge[key] = draw.randint(fewest, len(edge["devices"]))
+    if fewest == 1 and happens(0.2):
+        region = {"name": "region", "edges": edges, "rounds": draw.choice([1, 2])}
+        if happens(0.4):
+            region["min_edges"] = 1
+        edges = [region, make_edge("south", 1)] if happens(0.6) else [region]
+    if happens(0.4):
+        topology["cloud"][draw.choice(["min_edges", "min_edges", "least"])] = 1
+    if happens(0.15):
+        topology["quorum"]["devices"] = 0.5 if fewest == 1 else 0.75
+    if happens(0.15):
+        topology["quorum"]["edges"] = 0.5
+    if happens(0.2):
+        topology["repeat"] = {"every": f"{REPEAT_PERIOD_S}s", "accept_worse": True}
+    if happens(0.3):
+        topology["data"] = {"partition": {"kind": "iid"}}
+    return {**topology, "edges": edges}
+
+
+def _draw_fault(draw: random.Random, topology: dict[str, Any], delay_s: float) -> Fault:
+    links = [*iter_links("cloud", topology)]
+    kind = draw.choice(FAULT_KINDS)
+    node, peer = draw.sample(draw.choice(links), 2)
+    lasts_s = draw.choice([0.5, 3, 8, 15, 25, 60, 250, FOREVER]) * draw.uniform(0.7, 1.3)
+    if node == "cloud" and kind != "cut":
+        lasts_s = min(lasts_s, 100)
+        kind = "new run" if kind == "lost disk" else kind
+    after_round = draw.choice([0, *range(ROUNDS * (2 if "repeat" in topology else 1) + 1)])
+    window_s = draw.choice([4 * delay_s, 10 * delay_s, 10 * delay_s, 15])
+    begins_s = draw.uniform(0, window_s) + (0 if after_round else draw.uniform(0, 4))
+    if kind == "late start":
+        return Fault(kind, node, round(lasts_s, 1))
+    peer = peer if kind == "cut" else ""
+    return Fault(kind, node, round(lasts_s, 1), after_round, round(begins_s, 4), peer)
+
+
+_TWO_EDGES = [make_edge("east", 2), make_edge("west", 2)]
+_FAILOVER = {"edges": _TWO_EDGES, "failover": {"after": 10}}
+
+NAMED_SCHEDULES = {
+    "no-fault": Schedule({"edges": _TWO_EDGES}, must_finish=("east", "e1", "w2")),
+    "device-off": Schedule(_FAILOVER, [Fault("late start", "e2")], must_finish=("east", "e1")),
+    "device-off-at-each-edge": Schedule(
+        _FAILOVER, [Fault("late start", "e2"), Fault("late start", "w2")], must_finish=("e1", "w1")
+    ),
+    "repeat-without-uplink": Schedule(
+        {**_FAILOVER, "repeat": {"every": f"{REPEAT_PERIOD_S}s", "accept_worse": True}},
+        [Fault("cut", "east", peer="cloud")],
+        must_finish=("e1", "e2"),
+    ),
+    "new-run": Schedule(
+        {"edges": _TWO_EDGES},
+        [Fault("new run", "cloud", 3, after_round=1)],
+        is_deployed=True,
+        must_finish=("e1", "w1"),
+    ),
+    "edge-below-minimum": Schedule(
+        {"cloud": {"min_edges": 1}, "edges": [make_edge("east", 2, min_devices=2), _TWO_EDGES[1]]},
+        [Fault("kill", "e2", after_round=1)],
+        must_finish=("east", "e1"),
+    ),
+    "crashing-edge": Schedule(_FAILOVER, [Fault("crash loop", "east")], must_finish=("w1",)),
+    "device-elsewhere": Schedule(
+        {**_FAILOVER, "data": {"partition": {"kind": "iid"}}},
+        [Fault("cut", "e1", peer="east")],
+        must_finish=("e1",),
+    ),
+}
+"""Faults that hierfl has had, by name."""

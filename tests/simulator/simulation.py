@@ -1,0 +1,99 @@
+"""Runs one schedule after the other in this process, and describes their outcomes."""
+
+from __future__ import annotations
+
+import logging
+import re
+import tempfile
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+
+from tests.simulator.checks import Referee, Violation
+from tests.simulator.federation import Federation
+from tests.simulator.nodes import cache_pure_functions, detach_from_machine, replace_attribute
+from tests.simulator.schedules import NAMED_SCHEDULES, draw_schedule
+from tests.simulator.system import SYSTEM
+
+MEMORY_FOLDER = Path("/dev/shm")
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of a schedule: the check that has failed or "", and all that has happened."""
+
+    name: str
+    failure: str
+    replay: str
+    timeline: str
+
+
+class Simulator(logging.Handler):
+    """Connects the nodes' code and log to the referee of the running schedule."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._referees: list[Referee] = []  # all are kept; see `Scheduler`
+        detach_from_machine()
+        cache_pure_functions()
+        logging.basicConfig(level=logging.INFO, handlers=[self], force=True)
+        self._observe("edge.cluster.EdgeCluster._train_round", self._end_cluster_round)
+        self._observe("rounds.runner.RoundRunner.collect_reports", self._end_round)
+        self._observe("clients.device.TrainingDevice.vote", self._crash_if_looping)
+
+    def run(self, name: str) -> Outcome:
+        """Run the schedule with a name or a seed."""
+        schedule = NAMED_SCHEDULES.get(name) or draw_schedule(int(name))
+        failure = details = ""
+        parent = MEMORY_FOLDER if MEMORY_FOLDER.is_dir() else None
+        with tempfile.TemporaryDirectory(prefix="hierfl-simulator-", dir=parent) as folder:
+            referee = Referee(Federation(schedule, Path(folder)))
+            self._referees.append(referee)
+            try:
+                referee.run()
+            except Violation as violation:
+                failure = str(violation)
+            except Exception as error:
+                failure = f"crash: {error!r}"
+                details = traceback.format_exc()
+        lines = [str(schedule), *SYSTEM.scheduler.timeline, details]
+        timeline = re.sub(r"\S*hierfl-(simulator|replay)-\w+/", "", "\n".join(lines))
+        return Outcome(name, failure, referee.replay_outcome, timeline)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Add a node's log line to the timeline; tracebacks and protocol violations fail."""
+        scheduler = SYSTEM.scheduler
+        text = record.getMessage()
+        scheduler.log(getattr(scheduler.process, "name", ""), text)
+        if record.exc_info:
+            scheduler.crashes.append(record.exc_info[1])
+        elif "was disconnected and may connect again" in text and "recovery" not in text:
+            scheduler.crashes.append(Violation(f"replicas: {text}"))
+
+    def _observe(self, method: str, observer: Callable[[Any, Any], None]) -> None:
+        """Call `observer` with the object and the result after each call of a method by a node."""
+        original = resolve_name(f"hierfl.{method}")
+
+        def observed(owner: Any, *arguments: Any) -> Any:
+            result = original(owner, *arguments)
+            if SYSTEM.scheduler.process.name != "replay":
+                observer(owner, result)
+            else:  # a run must take some time
+                SYSTEM.scheduler.now += 0.001
+            return result
+
+        replace_attribute(f"hierfl.{method}", observed)
+
+    def _crash_if_looping(self, *_: object) -> None:
+        self._referees[-1].federation.crash_if_looping()
+
+    def _end_cluster_round(self, edge: Any, report: object) -> None:
+        self._crash_if_looping()
+        self._referees[-1].note_cluster_round(edge)
+
+    def _end_round(self, parent: Any, result: Any) -> None:
+        self._crash_if_looping()
+        self._referees[-1].check_round(parent, result)
