@@ -221,7 +221,7 @@ class Csv(FormerCsvKeys):
             `window` like `previous`. `mean` fills in the mean of the training data, and
             `previous-or-mean` does so where there is no last value; null: an error.
         padding: `first`: the first rows of a series, and those after a gap, end windows too, in
-            which the earliest row is repeated. It needs `data.horizon: 0`.
+            which the earliest row is repeated. It needs `data.horizon`.
         optional: features that a file may lack, with `missing: mean` or `previous-or-mean`.
         missing_values: cells that stand for a missing value, too, such as `[-999, M]`.
         missing_words: whether `missing: drop` leaves out rows that only lack a word of a feature:
@@ -236,6 +236,8 @@ class Csv(FormerCsvKeys):
             times say.
         dates: how 01/02/2024 is read: `day-first`, `month-first` or `year-first`; null: the whole
             column decides.
+        cycles: with `window`, makes inputs of the time of the `day`, of the `week` or of the
+            `year`, such as `[day, week]`.
         rotated: whether `files` and `test` also match what log rotation has made of their files,
             such as `air.csv.1` and `air.csv.2.gz`.
         sheet: the sheet of workbooks; null: the first visible one with cells.
@@ -270,6 +272,10 @@ class Csv(FormerCsvKeys):
     sheet: NonEmptyText | None = None
     long: LongTable | None = None
     class_from: ClassSource | None = None
+    cycles: (
+        Annotated[tuple[Literal["day", "week", "year"], ...], AfterValidator(_check_distinct)]
+        | None
+    ) = None
 
     @model_validator(mode="after")
     def _check_long_table(self) -> Csv:
@@ -511,8 +517,12 @@ class Data(FormerDataKeys):
         csv = self.dataset.csv or Csv()
         if self.horizon is not None and self.window is None:
             raise make_validation_error("horizon: needs the key window")
-        if csv.padding and self.horizon != 0:
-            raise make_validation_error("dataset.csv.padding: needs the key window, and horizon: 0")
+        if csv.padding and self.horizon is None:
+            raise make_validation_error("dataset.csv.padding: needs the keys window and horizon")
+        if csv.cycles and self.window is None:
+            raise make_validation_error(
+                "dataset.csv.cycles: needs the key window; for single rows, it is 1 with horizon: 0"
+            )
         if self.horizon and csv.class_from is not None:
             raise make_validation_error(
                 "horizon: should be null with class_from, since a file has one class"

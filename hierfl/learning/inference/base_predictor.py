@@ -18,6 +18,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.datastats.mismatches import name_numeric_inputs
 from hierfl.datastats.name_matching import ABSENT_COLUMN, is_missing_value, match_column_names
 from hierfl.errors import DataError
+from hierfl.learning.inference.forecast_times import FORECAST_TIME_COLUMN, list_forecast_times
 from hierfl.learning.inference.input_checker import IN_MEMORY_SOURCE, InputChecker
 from hierfl.learning.tabular.columns import (
     Array,
@@ -34,6 +35,7 @@ from hierfl.learning.tabular.csv_file import (
 from hierfl.learning.tabular.dialect import find_column_positions
 from hierfl.learning.tabular.missing_indicators import append_indicators
 from hierfl.learning.tabular.series import TimeSeriesIndex, fill_series
+from hierfl.learning.tabular.time_cycles import append_cycles
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +49,7 @@ class BasePredictor(ABC):
     Args:
         facts: the facts about the training data.
         csv_settings: the settings of the run's CSV reader, if the run has read CSV files.
+        horizon: the value of `data.horizon`; if it is above 0, forecasts get their times.
 
     Attributes:
         columns: the table columns that the model needs.
@@ -54,7 +57,10 @@ class BasePredictor(ABC):
         checker: warns of inputs that are unlike the training data.
     """
 
-    def __init__(self, facts: Facts, csv_settings: Csv | None = None) -> None:
+    def __init__(
+        self, facts: Facts, csv_settings: Csv | None = None, horizon: int | None = None
+    ) -> None:
+        self._horizon = (horizon or 0) if facts.target_shape is not None else 0
         self.facts = facts
         self.csv_settings = csv_settings or Csv()
         self.threshold: float | None = None
@@ -124,13 +130,26 @@ class BasePredictor(ABC):
                 Path("the table"),
                 f"it is taken for the start of a series; if it is not, pass {self.window} rows",
             )
-        previous_rows = np.full(len(rows), -1)
-        if self.needs_earlier_rows and len(rows) > 1:
-            series = self._index_series(columns, len(rows))
-            self.fill_missing_cells(rows, series)
-            previous_rows = series.find_previous_rows()
-            self.checker.check_time_steps(series.iter_time_steps())
-        return self.score_rows(rows, np.arange(len(rows)), previous_rows)
+        chosen = np.arange(len(rows))
+        if not self.needs_earlier_rows or len(rows) < (1 if self._needs_times else 2):
+            return self.score_rows(rows, chosen, np.full(len(rows), -1))
+        if is_row:
+            columns = {name: [cell] for name, cell in columns.items()}
+        series = self._index_series(columns, len(rows))
+        self.fill_missing_cells(rows, series)
+        previous_rows = series.find_previous_rows()
+        self.checker.check_time_steps(series.iter_time_steps())
+        scores = self.score_rows(rows, chosen, previous_rows, times=series.times)
+        return scores | self.compute_forecast_times(series, previous_rows)
+
+    def compute_forecast_times(self, series: TimeSeriesIndex, previous_rows: Array) -> SampleScores:
+        """Return the column `forecast_time` for all rows of `series`; {} without `data.horizon`."""
+        if not self._horizon:
+            return {}
+        times = list_forecast_times(
+            series.timestamps, series.times, previous_rows, self._horizon, self.facts.time_step_s
+        )
+        return {FORECAST_TIME_COLUMN: times}
 
     def _add_optional_columns(self, columns: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a table in memory with missing values for the optional columns that it lacks."""
@@ -153,7 +172,11 @@ class BasePredictor(ABC):
     @property
     def needs_earlier_rows(self) -> bool:
         """Whether the model's output for a row can depend on other rows of its time series."""
-        return self.window > 1 or self._fills_missing
+        return self.window > 1 or self._fills_missing or self._needs_times
+
+    @property
+    def _needs_times(self) -> bool:
+        return bool(self._horizon or self.csv_settings.cycles)
 
     @property
     def _fills_missing(self) -> bool:
@@ -183,17 +206,23 @@ class BasePredictor(ABC):
         return series
 
     def score_rows(
-        self, rows: Array, chosen: Array, previous_rows: Array, source: str = IN_MEMORY_SOURCE
+        self,
+        rows: Array,
+        chosen: Array,
+        previous_rows: Array,
+        source: str = IN_MEMORY_SOURCE,
+        times: Array | None = None,
     ) -> SampleScores:
         """Return the scores of the chosen rows; NaN or None for rows that lack a needed number.
 
-        With `data.window`, a row's scores predict the next row from this row and its predecessors.
+        With `data.window`, a row's scores predict a later row from this row and its predecessors.
 
         Args:
             rows: float64 [n, f], as `columns` encodes them.
             chosen: the indices of the rows to score, [k].
             previous_rows: the index of each row's predecessor in its series, [n]; -1: none.
             source: the file of the chosen rows, for warnings.
+            times: the time of each row in seconds since 1970 or NaN, [n], for `csv.cycles`.
         """
         facts = self.facts
         numeric = {
@@ -212,9 +241,18 @@ class BasePredictor(ABC):
             self._reported_category_counts[place] = len(words.names)
         while len(window_rows) < self.window:
             window_rows.insert(0, np.where(window_rows[0] < 0, -1, previous_rows[window_rows[0]]))
-        table = one_hot_encode(
-            rows[np.stack(window_rows, 1).ravel()], columns.count_categories(facts.categories)
-        )
+        positions = np.stack(window_rows, 1).ravel()
+        if cycles := self.csv_settings.cycles:
+            times = np.full(len(rows), np.nan) if times is None else times
+            if np.isnan(times[chosen]).any():
+                warn_once_per_folder(
+                    Path(source),
+                    f"the model uses the time of the {cycles[0]}, so its answers are worse for "
+                    "rows without a date: add a column of times",
+                )
+            used, positions = np.unique(positions, return_inverse=True)
+            columns, rows = append_cycles(columns, rows[used], times[used], cycles)
+        table = one_hot_encode(rows[positions], columns.count_categories(facts.categories))
         table = table[
             :, match_column_names(facts.columns, columns.list_feature_names(facts.categories))
         ]

@@ -216,6 +216,11 @@ def _describe_preparation(run: SavedModel) -> str:
     text = ""
     if run.facts.categories:
         text += "; COLUMN=WORD is 1 if that column has the word, else 0"
+    if (csv := run.config.data.dataset.csv) and csv.cycles:
+        text += (
+            "; <cycle>sin(day/k) is sin(2 pi k t), where t is the row's time in days since 1970 "
+            "(UTC if it has a zone), and likewise in weeks, and in years of 365.2425 days"
+        )
     if transforms := run.config.data.transforms:
         text += f"; apply data.transforms first ({', '.join(map(get_spec_name, transforms))})"
     return text
@@ -245,7 +250,9 @@ def _describe_outputs(run: SavedModel) -> TensorDescription:
 def _describe_regression_outputs(run: SavedModel) -> TensorDescription:
     assert isinstance(run.task, Regression)
     names = list_target_names(run.config, run.facts) or list_prediction_columns(run.facts)
-    subject = "the targets of the next row" if run.config.data.window else "the targets"
+    subject = "the targets"
+    if horizon := run.config.data.get_horizon(has_classes=False):
+        subject += " of the next row" if horizon == 1 else f" {horizon} rows later"
     mean, std = map(_to_list, run.task.target_scale)
     # The shape is left open: a user's model may return [n] or [n, 1] for a single target.
     if not any(mean) and all(value == 1 for value in std):

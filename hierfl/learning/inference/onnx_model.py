@@ -48,7 +48,7 @@ class OnnxPredictor(BasePredictor):
 
         config, facts = read_model_folder(folder)
         warn_of_missing_scaling(folder, config)
-        super().__init__(facts, config.data.dataset.csv)
+        super().__init__(facts, config.data.dataset.csv, config.data.horizon)
         self.config = config
         self.threshold = read_run_info(folder).get("threshold")
         options = onnxruntime.SessionOptions()

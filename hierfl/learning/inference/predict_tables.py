@@ -188,9 +188,14 @@ class CsvScorer:
                 self._reported_checks.add(self._series.skipped_check)
                 log.warning("%s", self._series.skipped_check)
             start = len(self._earlier_rows)
+            forecast_times = self._model.compute_forecast_times(self._series, previous_rows)
             for block in blocks:
-                yield self._score_block(block, rows, start, previous_rows)
-                start += len(block.rows)
+                file, scores = self._score_block(block, rows, start, previous_rows)
+                end = start + len(block.rows)
+                if self._has_times:
+                    scores |= {name: times[start:end] for name, times in forecast_times.items()}
+                yield file, scores
+                start = end
             # Keep only the rows that later windows can reach, so that memory stays bounded.
             needed = self._series.find_latest_rows(2 * self._model.window + 20)
             self._series.keep_rows(needed)
@@ -212,7 +217,9 @@ class CsvScorer:
     ) -> tuple[str, SampleScores]:
         """Return the file of a block that begins at `rows[start]`, and its scores and times."""
         chosen = start + np.arange(len(block.rows))
-        scores = self._model.score_rows(rows, chosen, previous_rows, str(block.path))
+        scores = self._model.score_rows(
+            rows, chosen, previous_rows, str(block.path), self._series.times
+        )
         self._unanswered.add_rows(rows, chosen, self._model.pad_series(previous_rows))
         if self._has_times is None:  # all files get the columns of the first
             self._has_times = any(block.texts[0]) and "time" not in scores

@@ -48,7 +48,7 @@ class TorchPredictor(BasePredictor):
     """
 
     def __init__(self, module: nn.Module, task: Task, config: Config, facts: Facts) -> None:
-        super().__init__(facts, config.data.dataset.csv)
+        super().__init__(facts, config.data.dataset.csv, config.data.horizon)
         self._module = module
         self._task = task
         self._config = config

@@ -19,6 +19,7 @@ from hierfl.errors import ConfigError, HierflError, PayloadError
 from hierfl.learning.data.preprocessing import InputStandardizer, StandardizingModel
 from hierfl.learning.inference.base_predictor import SampleScores
 from hierfl.learning.inference.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
+from hierfl.learning.inference.forecast_times import FORECAST_TIME_COLUMN
 from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.inference.predictor import TorchPredictor
@@ -93,6 +94,8 @@ class SavedModel:
             DataError: if the model has not learnt from samples like these.
         """
         scores = self.scores(data)
+        if self.config.data.horizon:
+            scores.pop(FORECAST_TIME_COLUMN, None)
         if isinstance(self.task, Reconstruction):
             scores.pop("column", None)
         columns = [scores["class"]] if "class" in scores else [*scores.values()]

@@ -67,7 +67,7 @@ def test_the_defaults() -> None:
           split: null
           stride: null
           horizon: null
-        loss: {balance: false, normalize: null}
+        loss: {balance: false, error: null, normalize: null}
         evaluate: {at: null, every: 1, metric: loss, mode: null, stop_at: null, patience: null,
                    keep_best: false}
         device: cpu

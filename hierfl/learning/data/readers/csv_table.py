@@ -88,6 +88,7 @@ from hierfl.learning.tabular.table_files import TABLE_SUFFIXES, open_tables
 from hierfl.learning.tabular.table_source import UnreadableTableError
 from hierfl.learning.tabular.time_cells import is_part_of_time
 from hierfl.learning.tabular.time_columns import find_time_columns
+from hierfl.learning.tabular.time_cycles import append_cycles
 from hierfl.units import format_count
 
 MAX_FLOAT32 = float(np.finfo(np.float32).max)
@@ -264,18 +265,24 @@ def read_csv(
 
     has_indicators = settings.missing == "mean" and not (window or scores_inputs)
     indicated = find_incomplete_columns(features, *tables) if has_indicators else []
+    fills_targets = bool(horizon) and not settings.has_former_rules
     samples: list[Batch] = []
     notes: list[DataNote] = []
     for split, split_paths in zip(splits, paths, strict=True):
-        left_out = split.make_counter(split_paths, labels)
-        selection = RowSelection(settings, columns.names, feature_count, left_out, scores_inputs)
-        rows, series_lengths = split.clean_and_order_rows(source, selection)
+        selection = RowSelection(
+            settings,
+            columns.names,
+            feature_count,
+            split.make_counter(split_paths, labels),
+            scores_inputs,
+        )
+        rows, series_lengths = split.clean_and_order_rows(source, selection, fills_targets)
         target_values = _convert_targets(rows[:, feature_count:], learns_classes)
         input_columns, inputs = append_indicators(features, rows[:, :feature_count], indicated)
+        input_columns, inputs = split.append_time_inputs(source, input_columns, inputs)
         table, feature_names = make_table_samples(input_columns, categories, inputs, target_values)
-        is_plain = not categories and not needs_float64
         if isinstance(table, TextSamples) or not window:
-            samples.append(_arrange_samples(table, is_plain))
+            samples.append(_arrange_samples(table, is_plain=not (categories or needs_float64)))
         else:
             if horizon is None:
                 horizon = 0 if settings.class_from or (stride and learns_classes) else 1
@@ -293,6 +300,7 @@ def read_csv(
                 horizon,
                 is_padded,
             )
+            windows.times = split.times if horizon else None
             samples.append(selection.select_windows(windows, series_lengths, split.order))
         notes += selection.report(source, is_test=split is not splits[0])
     return Data(
@@ -511,6 +519,7 @@ class _CsvSplitRows:
         recordings: those of the rows that `clean_and_order_rows` has returned.
         row_origins: where each of these rows is from; empty with `window`.
         order: the index that each of these rows had in `rows`, if they are grouped into series.
+        times: the time of each of these rows in seconds or NaN, likewise; None if none has one.
         skipped_check: what is assumed about the order of the rows, but could not be checked.
     """
 
@@ -536,6 +545,7 @@ class _CsvSplitRows:
         )
         self.recordings: list[Recording] = []
         self.order: Array = np.zeros(0, np.int64)
+        self.times: Array | None = None
         self.skipped_check = ""
         self._file_row_counts: dict[Path, int] = {}
         self._skipped_classes: list[str] = []
@@ -652,8 +662,16 @@ class _CsvSplitRows:
         is_known = (held == CellOrigin.OUTAGE) | (filled == CellOrigin.MEASURED)
         return np.where(is_known, held, filled)
 
+    def _fill_targets(self, series: Sequence[Array], origins: Array) -> None:
+        """Fill in targets, so that windows span their rows; mark them, so that none is scored."""
+        targets = self.rows[:, self._feature_count :]
+        target_origins = origins[:, self._feature_count :]
+        is_short_pause = np.isnan(targets) & (target_origins != CellOrigin.OUTAGE)
+        target_origins[is_short_pause] = CellOrigin.FILLED
+        fill_series(targets, series, (), self._settings, has_window=True)
+
     def clean_and_order_rows(
-        self, path: Path, selection: RowSelection
+        self, path: Path, selection: RowSelection, fills_targets: bool
     ) -> tuple[Array, list[list[int]]]:
         """Fill or drop missing values; return the rows and each series' segment lengths."""
         rows = self.rows
@@ -669,6 +687,8 @@ class _CsvSplitRows:
         if self._series and (fills_cells or (self._window or 0) > 1):
             self.skipped_check = self._series.skipped_check
         origins = self._classify_cells(series)
+        if fills_targets and self._fills_missing and origins is not None:
+            self._fill_targets(series, origins)
         if fills_cells:
             features = rows[:, : self._feature_count]
             if settings.missing == "linear":
@@ -691,9 +711,24 @@ class _CsvSplitRows:
         order = np.concatenate([one[is_complete[one]] for one in series])
         self.order = order
         assert self._series is not None
+        if np.isfinite(self._series.times).any():
+            self.times = self._series.times[order]
         self.recordings = self._series.list_recordings(series, after_gap, is_complete)
         self.row_origins.kept = order
         return _reorder_in_place(rows, order), [*filter(None, lengths)]
+
+    def append_time_inputs(
+        self, path: Path, columns: TableColumns, inputs: Array
+    ) -> tuple[TableColumns, Array]:
+        """Add the inputs of `csv.cycles` to the rows that `clean_and_order_rows` has returned."""
+        if not self._settings.cycles:
+            return columns, inputs
+        if self.times is None:
+            raise DataError(
+                f"{path}: {CSV_KEY}.cycles needs rows with dates, the oldest first",
+                "Add a column of times, or train without that key.",
+            )
+        return append_cycles(columns, inputs, self.times, self._settings.cycles)
 
     def _describe_linear_filling(self) -> str:
         if self._window and self._settings.filling != "two-sided":

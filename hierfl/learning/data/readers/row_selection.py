@@ -115,7 +115,7 @@ class RowSelection:
             order: for each row of `windows`, its index among the rows that were read.
         """
         parts = np.array([*chain(*lengths)])
-        is_short = (parts < windows.length + windows.horizon) & (not windows.is_padded)
+        is_short = parts < (1 if windows.is_padded else windows.length) + windows.horizon
         self._left_out.add(
             order[np.repeat(is_short, parts)],
             f"in events or gapless stretches of at most {parts[is_short].max(initial=0)} rows",
