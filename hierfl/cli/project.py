@@ -72,6 +72,17 @@ def init(
             "--reader", metavar="READER", help="A built-in reader, or module:Class for your own."
         ),
     ] = None,
+    forecast: Annotated[
+        str | None,
+        typer.Option(metavar="COLUMN", help="The column or sensor to forecast from its past."),
+    ] = None,
+    horizon: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ROWS|TIME",
+            help="How far ahead --forecast looks, such as 3 or 6h. Default: one row.",
+        ),
+    ] = None,
 ) -> None:
     """Create a new federation's folder, with a topology that fits your data and a README.
 
@@ -86,6 +97,8 @@ def init(
 
     Example: hierfl init garden --data /data/sensors --target soil
 
+    Example: hierfl init garden --data /data/sensors --forecast soil --horizon 6h
+
     Example: hierfl init garden --data digits --edges 2 --devices 3
     """
     from hierfl.scaffold.detect import DataChoices
@@ -93,22 +106,26 @@ def init(
 
     name = str(data)
     source = None if name == DATA_CHOICES[0] else data
-    choices = DataChoices(reader, task, target)
+    choices = _add_forecast_options(DataChoices(reader, task, target), forecast, horizon)
     found = None if name in DATA_CHOICES[1:] else find_project_data(folder, source, choices)
     if found is not None:
         print(escape_unprintable(f"found: {found}"))
-        if found.proposal.target_choices and sys.stdin.isatty():
+        if sys.stdin.isatty() and (wanted := _ask_for_forecast(found.proposal, choices)):
+            choices = wanted
+            found = find_project_data(folder, source, choices)
+        elif found.proposal.target_choices and sys.stdin.isatty():
             choices = _ask_for_target(found.proposal, choices)
             found = find_project_data(folder, source, choices)
-    elif target is not None or reader is not None:
-        option = "--reader" if target is None else "--target"
+    elif choices.target is not None or reader is not None:
+        option = "--forecast" if forecast else "--reader" if target is None else "--target"
         raise ConfigError(option, "needs your own data", "Name their folder with --data.")
     elif data is None:
         name = _ask_if_missing(
             "Your own data, or a built-in data set?", None, "own", click.Choice(DATA_CHOICES)
         )
     default_task = found.task if found else "classification"
-    task = _ask_if_missing("Which task?", choices.task, default_task, click.Choice(TASK_CHOICES))
+    known_task = choices.task if choices.horizon is None else default_task
+    task = _ask_if_missing("Which task?", known_task, default_task, click.Choice(TASK_CHOICES))
     if found is not None and task != found.task:
         found = find_project_data(folder, source, replace(choices, task=task))
     chosen = found or (None if name == DATA_CHOICES[0] else name)
@@ -129,6 +146,32 @@ def init(
         == "hosts",
     )
     create_project(project)
+
+
+def _add_forecast_options(
+    choices: DataChoices, column: str | None, horizon: str | None
+) -> DataChoices:
+    """Return the choices with the values of `--forecast` and `--horizon`."""
+    if column is None:
+        if horizon is not None:
+            raise ConfigError("--horizon", "needs --forecast COLUMN")
+        return choices
+    if choices.target is not None:
+        raise ConfigError("--forecast", "cannot be combined with --target", "Give one of them.")
+    return replace(choices, target=column, horizon="1" if horizon is None else horizon)
+
+
+def _ask_for_forecast(proposal: ReaderProposal, choices: DataChoices) -> DataChoices | None:
+    """Offer a forecast for a log without a target; return the new choices, or None if declined."""
+    if not proposal.forecast_choices or choices.task or proposal.target:
+        return None
+    names = {escape_unprintable(name): name for name in proposal.forecast_choices}
+    kind = click.Choice([*names, NO_TARGET])
+    answer = typer.prompt("The rows have times. Forecast what?", NO_TARGET, type=kind)
+    if answer not in names:
+        return None
+    horizon = typer.prompt("How far ahead, in rows or as a time such as 6h?", "1")
+    return replace(choices, target=names[answer], horizon=horizon)
 
 
 def _ask_for_target(proposal: ReaderProposal, choices: DataChoices) -> DataChoices:

@@ -104,6 +104,7 @@ def build_reader_settings(
     columns = data.columns
     left_out = dict(data.columns.excluded)
     target = None
+    is_forecast = bool(data.proposal.data.get("horizon"))
     proposed = data.proposal.target if data.task == task else None
     has_class_column = task == "classification" and "class_from" not in keys
     if has_class_column and (target := proposed or columns.label):
@@ -111,10 +112,13 @@ def build_reader_settings(
         notes.append(f"`{target}` is the label{', with the classes ' * bool(classes)}{classes}.")
     elif task == "regression":
         target = proposed or columns.regression_target
-        notes.append(f"`{target}` is predicted from the other columns.")
+        if not is_forecast:
+            notes.append(f"`{target}` is predicted from the other columns.")
     elif columns.label:
         left_out.setdefault(columns.label, "it is a label")
     features = [name for name in columns.features if name not in (target, *left_out)]
+    if is_forecast and target:
+        features.insert(0, target)
     if has_encoder:
         if words := [name for name in features if name in columns.categorical_columns]:
             keys["categories"] = words
@@ -126,7 +130,7 @@ def build_reader_settings(
     if target:
         keys["target"] = target
         left_out.pop(target, None)
-    if left_out or columns.files_differ or "optional" in keys:
+    if is_forecast or left_out or columns.files_differ or "optional" in keys:
         keys["features"] = features
         notes += [f"`{name}` is left out: {reason}." for name, reason in left_out.items()]
     return keys

@@ -25,6 +25,8 @@ def print_decisions(data: DetectedData, task: str, errors: Sequence[DataError]) 
     has_encoder = choose_encoder(data, []) is not None
     options = build_reader_settings(data, task, [], has_encoder)
     print(escape_unprintable(f"learns: {_describe_learning(data, task, options)}"))
+    if data.proposal.forecast_choices:
+        print("the rows have times: --forecast COLUMN predicts later values from earlier ones")
     if columns := _describe_excluded_columns(data, options):
         print(escape_unprintable(f"not inputs: {join_names(columns, 3)}"))
     if unused := _find_unused_files(data):

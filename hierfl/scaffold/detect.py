@@ -35,11 +35,13 @@ class DataChoices:
         format: the name of a built-in reader, or the `module:Class` of another one.
         task: the name of a built-in task.
         target: what is to be predicted, such as a column.
+        horizon: how far ahead the target is forecast, in rows or as a duration; None: it is not.
     """
 
     format: str | None = None
     task: str | None = None
     target: str | None = None
+    horizon: str | None = None
 
 
 @dataclass(frozen=True)
@@ -115,7 +117,9 @@ def detect_data(
     folder_depths = [len(parts) - 1 for parts in relative_parts]
     train, test = _find_train_test_names(top_level_names)
     # The top-level folders belong to devices if all files are in one, and they are not the classes.
-    undivided = FoundFiles(root, files, train, test, False, (), choices.task, choices.target)
+    undivided = FoundFiles(
+        root, files, train, test, False, (), choices.task, choices.target, choices.horizon
+    )
     class_folder_depth = 1 if reader_class.uses_class_folders(undivided) else 0
     has_device_folders = not train and min(folder_depths) > class_folder_depth
     devices = _list_device_names(root, top_level_names) if has_device_folders else []
@@ -123,6 +127,10 @@ def detect_data(
     found = replace(undivided, has_subfolders=has_subfolders, devices=devices)
     with guard_user_code(format_name):
         proposal = reader_class.propose_settings(found)
+    if choices.horizon is not None and not proposal.data.get("horizon"):
+        raise ConfigError(
+            "--forecast", f"needs tables, not {reader_class.description}", "Leave it out."
+        )
     if choices.target is not None and proposal.target is None:
         raise ConfigError(
             "--target", f"{reader_class.description} have no choice of targets", "Leave it out."

@@ -151,6 +151,7 @@ class ReaderProposal:
         model: the value of the key `model`; None: the usual model for the task and the reader.
         notes: sentences that explain the choices, for comments in the topology.
         sections: keys of other sections of the topology, such as `{"loss": {"balance": True}}`.
+        forecast_choices: the columns for which `init` offers `--forecast`.
     """
 
     settings: Mapping[str, Any]
@@ -165,6 +166,7 @@ class ReaderProposal:
     model: Any = None
     notes: Sequence[str] = ()
     sections: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    forecast_choices: Sequence[str] = ()
 
 
 class Reader(ABC):

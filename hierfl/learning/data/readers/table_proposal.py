@@ -25,6 +25,7 @@ from hierfl.learning.data.readers.column_roles import (
     classify_table_columns,
     find_axis_columns,
 )
+from hierfl.learning.data.readers.forecast_proposal import offer_forecast, propose_forecast
 from hierfl.learning.data.readers.identifier_columns import exclude_identifiers
 from hierfl.learning.data.readers.long_proposal import propose_long_table
 from hierfl.learning.data.readers.misleading_columns import (
@@ -147,6 +148,14 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
     if columns.text_columns:
         num_texts = sum(map(count_table_rows, tables))
     proposal = ReaderProposal(settings, columns, num_texts, notes=notes)
+    if found.horizon is not None:
+        proposal = _accept_target(found, proposal, tables, str(found.target))
+        by_path = {table.path: table for table in tables}
+        devices = [
+            [by_path[path] for path in paths] for paths in _group_by_device(found, [*by_path])
+        ]
+        return propose_filling(found, propose_forecast(proposal, devices, found.horizon), tables)
+    proposal = offer_forecast(proposal, tables)
     proposal = propose_recordings(found, proposal, tables, _propose_target)
     if proposal.task == "classification" and "class_from" not in proposal.settings:
         proposal = _exclude_label_copies(proposal, tables)
@@ -306,18 +315,21 @@ def _accept_target(
     columns = proposal.columns
     assert columns is not None
     names = [*columns.features, *columns.excluded]
+    option = "--target" if found.horizon is None else "--forecast"
     position = find_column_positions([wanted], names)[0]
     if position == ABSENT_COLUMN:
         kind = "sensor" if "long" in proposal.settings else "column"
         raise ConfigError(
-            "--target", f"there is no {kind} {wanted!r}", f"There are {join_names(names, 30)}."
+            option, f"there is no {kind} {wanted!r}", f"There are {join_names(names, 30)}."
         )
     if found.task not in (None, "classification", "regression"):
-        raise ConfigError("--target", f"{found.task} has no target", "Leave out one of them.")
+        raise ConfigError(option, f"{found.task} has no target", "Leave out one of them.")
     target = names[position]
     numbered = _find_numbered_classes(tables, replace(columns, features=[target]))
     columns = replace(columns, classes={**columns.classes, **numbered})
-    has_classes = target in columns.classes or is_word_column_in_files(tables, target)
+    # The whole numbers of a forecast are counts, unless the user says otherwise.
+    has_classes = target in columns.classes and found.horizon is None
+    has_classes |= bool(is_word_column_in_files(tables, target))
     task = found.task or ("classification" if has_classes else "regression")
     return replace(proposal, columns=columns, task=task, target=target)
 
