@@ -236,7 +236,7 @@ def evaluate(
 ) -> None:
     """Evaluate the model of a run on data, and write its output for each sample.
 
-    The last model is used, unless --best or --name is given.
+    The last model is used, unless --best or --name is given or the run has evaluate.prefer_best.
 
     Example: hierfl evaluate runs/garden --data new.csv --out scores.csv
     """
@@ -287,7 +287,8 @@ def export(
 ) -> None:
     """Write the model of a run in a format for other programs.
 
-    By default, a folder gets the best model (evaluate.keep_best), and a file the last one.
+    By default, a folder gets the best model (evaluate.keep_best), and a file the last one,
+    unless the run has evaluate.prefer_best.
 
     Example: hierfl export runs/garden --out garden.onnx
     """
