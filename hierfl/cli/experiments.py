@@ -62,6 +62,9 @@ def compare(
     out: ExperimentFolderOption = None,
     jobs: JobsOption = None,
     target: TargetOption = None,
+    references: Annotated[
+        bool, typer.Option("--references", help='Add the rows "each device alone" and "pooled".')
+    ] = False,
 ) -> None:
     """Compare algorithms on several partitions of the data and seeds; write a table and a plot.
 
@@ -89,6 +92,7 @@ def compare(
             _choose_job_count(jobs),
             processes,
             target,
+            references,
         )
 
 

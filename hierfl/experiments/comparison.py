@@ -15,6 +15,7 @@ from hierfl.api.topology import Topology, convert_to_topology, get_import_refere
 from hierfl.config import Config, load_config
 from hierfl.errors import ConfigError, DataError
 from hierfl.experiments.figure import PLOT_FILE, write_experiment_plot
+from hierfl.experiments.reference_rows import add_reference_rows, train_missing_references
 from hierfl.experiments.settings import hide_variant_secrets, parse_variant, split_list
 from hierfl.experiments.table import (
     build_comparison_table,
@@ -145,6 +146,7 @@ def compare(
     jobs: int | None = None,
     progress: bool = True,
     target: float | str | None = None,
+    references: bool = False,
 ) -> Comparison:
     """Run a federation with several algorithms and seeds, each run in its own process.
 
@@ -165,6 +167,7 @@ def compare(
         progress: whether to print the progress.
         target: a value of the metric, such as 0.8 or "80%"; the table in `out` then has the
             simulated time and the bytes to reach it.
+        references: whether the table in `out` gets the rows "each device alone" and "pooled".
 
     Raises:
         ConfigError: if a combination is invalid, or if the folder has runs of another topology.
@@ -206,7 +209,9 @@ def compare(
             processes,
             progress,
         )
-    build_comparison_table(trials, target_value).write(folder)
+    if references:
+        train_missing_references(trials, progress)
+    add_reference_rows(build_comparison_table(trials, target_value), trials).write(folder)
     write_comparison_plot(trials, folder / PLOT_FILE)
     runs: dict[str, list[Run]] = {}
     for trial in trials:
@@ -225,6 +230,7 @@ def run_comparison(
     jobs: int,
     processes: ProcessManager,
     target: str | None = None,
+    references: bool = False,
 ) -> None:
     """Run `hierfl compare`: execute the unfinished trials, then write the table and the plot.
 
@@ -238,6 +244,7 @@ def run_comparison(
         jobs: the number of runs at a time.
         processes: starts the runs.
         target: the value of `--target`.
+        references: the value of `--references`.
 
     Raises:
         HierflError: for any expected error.
@@ -256,9 +263,11 @@ def run_comparison(
         registry.add_trials(trials)
     # The registry is unlocked while the trials run, so that other commands can add their trials.
     _run_and_print_trials(trials, jobs, processes)
+    if references:
+        train_missing_references(trials)
     with registry.lock_and_load():
         all_trials = registry.merge_registered_trials(trials)
-        table = build_comparison_table(all_trials, target_value)
+        table = add_reference_rows(build_comparison_table(all_trials, target_value), all_trials)
         print(f"\n{table.text}")  # print first: the folder may be read-only
         table.write(out)
         print(f"{write_comparison_plot(all_trials, out / PLOT_FILE)}\nresults: {out}")

@@ -107,7 +107,7 @@ def build_comparison_table(
     config = done[0].config
     first = done[0].read_summary()
     metric = get_ranking_metric(done[0])
-    default_metric = _get_default_metric(done[0])
+    default_metric = get_default_metric(done[0])
     seeds = list_setting_values(trials, SEED)
     failed = collect_failures(trials)
     splits = {trial.setting["split"]: dump_partition(trial.config) for trial in trials}
@@ -137,7 +137,7 @@ def build_comparison_table(
             **({"wall_s": compute_mean([end["wall_s"] for end in summaries])} if timed else {}),
         }
         algorithms[name] = {**settings, "round_steps": steps, **sent}
-        algorithms[name] |= {_get_metric_key(key): cell for key, cell in cells.items()}
+        algorithms[name] |= {get_metric_key(key): cell for key, cell in cells.items()}
         target_cells = []
         for split, cell in cells[default_metric].items():
             records.append(
@@ -153,7 +153,7 @@ def build_comparison_table(
             if metric != default_metric:
                 other = cells[metric][split]
                 records[-1].update(
-                    {_get_metric_key(metric): other["mean"], f"{metric}_std": other["std"]}
+                    {get_metric_key(metric): other["mean"], f"{metric}_std": other["std"]}
                 )
             if target_columns:
                 split_trials = filter_trials(algorithm_trials, split=split)
@@ -236,7 +236,7 @@ def build_sweep_table(
         loss = compute_mean([end.get(LOSS) for end in summaries])
         sent = compute_mean([compute_bytes_per_device(end) if end else None for end in summaries])
         extra_means = {
-            _get_metric_key(name): summarize_final_metric(group, name)["mean"]
+            get_metric_key(name): summarize_final_metric(group, name)["mean"]
             for name in extra_columns
         }
         json_content.append(
@@ -314,7 +314,8 @@ def _make_target_columns(
     )
 
 
-def _get_metric_key(metric: str) -> str:
+def get_metric_key(metric: str) -> str:
+    """Return the key of a metric in table.json and table.csv."""
     return f"metric.{metric}" if metric in RESERVED_COLUMNS else metric
 
 
@@ -378,7 +379,7 @@ def get_ranking_metric(trial: ExperimentTrial) -> str:
     """Return the metric that ranks a trial: `evaluate.metric` if set, else accuracy or loss."""
     evaluate = trial.config.evaluate
     is_chosen = "metric" in evaluate.model_fields_set
-    return get_column_name(evaluate.metric) if is_chosen else _get_default_metric(trial)
+    return get_column_name(evaluate.metric) if is_chosen else get_default_metric(trial)
 
 
 def is_higher_better(trial: ExperimentTrial) -> bool:
@@ -387,7 +388,7 @@ def is_higher_better(trial: ExperimentTrial) -> bool:
     return metric == ACCURACY or (metric != LOSS and trial.config.evaluate.higher_is_better)
 
 
-def _get_default_metric(trial: ExperimentTrial) -> str:
+def get_default_metric(trial: ExperimentTrial) -> str:
     """Return accuracy, or the loss if the task has no accuracy."""
     return ACCURACY if ACCURACY in trial.read_summary() else LOSS
 

@@ -128,9 +128,10 @@ def load_trial_config(topology: Path | None, overrides: Sequence[str], experimen
         ConfigError: if a key is wrong.
     """
     runtime = "process" if read_raw_config(topology).get("app") else "memory"
-    config = _apply_original_defaults(
-        _load_resolved_config(topology, [f"runtime={runtime}", *overrides]), experiment, overrides
-    )
+    config = _load_resolved_config(topology, [f"runtime={runtime}", *overrides])
+    if not any(text.startswith("adapt") for text in overrides):  # tables show the common model
+        config = config.model_copy(update={"adapt": None})
+    config = _apply_original_defaults(config, experiment, overrides)
     check_runtime(config)
     return config
 

@@ -19,6 +19,7 @@ from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.training.dry_run import DeviceSampleCounts, is_loss_rising, perform_dry_run
 from hierfl.learning.training.setup import build_flat_model, load_task_and_facts
 from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.planning.adaptation import describe_adaptation_cost
 from hierfl.planning.boards import describe_boards
 from hierfl.planning.forecast import (
     TrafficForecast,
@@ -232,6 +233,8 @@ def print_config_summary(config: Config, file: IO[str]) -> None:
         print_line(f"{personal_note}: {_abbreviate_names(personal_layout.names)}")
     for line in collect_config_notes(config, steepness):
         print_line(line)
+    if cost := describe_adaptation_cost(config, layout):
+        print_line(cost)
     if config.is_noisy:
         accountant = PrivacyAccountant(config)
         epsilon = accountant.compute_epsilon_after(settings.rounds)

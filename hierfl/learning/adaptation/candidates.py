@@ -14,13 +14,11 @@ from hierfl.config import Config
 from hierfl.config.adapt_section import Adapt
 from hierfl.config.sections import METRIC_MODES
 from hierfl.errors import DataError
+from hierfl.learning.adaptation.blocks import MIN_GROUPS, cut_into_blocks, evaluate_blocks
 from hierfl.learning.adaptation.comparison import (
-    MIN_GROUPS,
-    BlockSums,
     ModelJudge,
     Stages,
     Sums,
-    divide_into_blocks,
     find_best_stage,
     score_best_stage,
 )
@@ -31,8 +29,6 @@ from hierfl.learning.models.class_guard import guard_classes
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.training.evaluation import (
-    choose_evaluation_batch_size,
-    compute_metric_sums,
     compute_metrics_from_devices,
 )
 from hierfl.learning.training.setup import build_flat_model
@@ -103,8 +99,7 @@ class CandidateTrainer:
         self._gradients = gradients if self._settings.alone else 0
         self._on_progress = on_progress
         groups = trainer.held_out_groups
-        blocks = divide_into_blocks(len(held_out), groups)
-        self._blocks = [held_out.take_subset(torch.from_numpy(block)) for block in blocks]
+        self._blocks = cut_into_blocks(held_out, groups)
         self._has_few_subjects = (
             held_out.group_kind in ("series", "groups")
             and groups is not None
@@ -124,7 +119,9 @@ class CandidateTrainer:
         guarded = unfamiliar if isinstance(self._task, Classification | Segmentation) else []
         model = guard_classes(self._model, self._common, guarded)
         initial = ModelState.from_model(self._model)
-        stages: dict[str, Stages] = {"common": [self._evaluate_blocks(self._common)]}
+        stages: dict[str, Stages] = {
+            "common": [evaluate_blocks(self._task, self._common, self._blocks)]
+        }
         states = {}
         self._load_common_model()
         stages["adapted"], states["adapted"] = self._train("adapted", self._settings.steps, model)
@@ -163,7 +160,7 @@ class CandidateTrainer:
         """Return the evaluations of `evaluated` during a training, and the best stage's state."""
         stages = []
         for _ in self._iter_stages(purpose, self._samples, steps):
-            stages.append(self._evaluate_blocks(evaluated))
+            stages.append(evaluate_blocks(self._task, evaluated, self._blocks))
             if find_best_stage(stages) == len(stages) - 1:
                 best = ModelState.from_model(self._model)
         return stages, best
@@ -180,8 +177,7 @@ class CandidateTrainer:
             self._load_common_model()
             for _ in self._iter_stages("half", seen, max(1, self._settings.steps // 2)):
                 pass
-            common_loss = self._evaluate(self._common, unseen)["loss"]
-            if not self._evaluate(evaluated, unseen)["loss"] < common_loss:
+            if not self._sum_loss(evaluated, unseen) < self._sum_loss(self._common, unseen):
                 return False
         return True
 
@@ -194,13 +190,8 @@ class CandidateTrainer:
         self._steps_done += 1
         self._on_progress(min(1.0, self._steps_done / self._total_steps))
 
-    def _evaluate_blocks(self, model: FlatModel) -> BlockSums:
-        return BlockSums.stack([self._evaluate(model, block) for block in self._blocks])
-
-    def _evaluate(self, model: FlatModel, samples: SampleSet) -> Sums:
-        batch_size = choose_evaluation_batch_size(self._config.algorithm.batch_size)
-        sums = compute_metric_sums(self._task, model, samples, batch_size)
-        return {name: total.numpy() for name, total in sums.items()}
+    def _sum_loss(self, model: FlatModel, samples: SampleSet) -> float:
+        return float(evaluate_blocks(self._task, model, [samples]).add_blocks()["loss"])
 
 
 def build_model_like(config: Config, trainer: DeviceTrainer) -> FlatModel:

@@ -16,10 +16,6 @@ import numpy as np
 
 from hierfl.protocol.evaluation_sums import Float64
 
-MAX_BLOCKS = 20
-MIN_GROUPS = 5
-"""With fewer groups of held-out samples, the groups are cut into `CUT_BLOCKS` blocks."""
-CUT_BLOCKS = 10
 MIN_BLOCKS = 3
 """With fewer blocks, no difference counts."""
 
@@ -27,21 +23,6 @@ SIGNIFICANCE = 0.05
 """The probability with which one test takes a model for better that is not."""
 
 Sums = Mapping[str, Float64]
-
-
-def divide_into_blocks(count: int, groups: np.ndarray | None) -> list[np.ndarray]:
-    """Return the positions of the samples in each block: whole groups, or consecutive samples.
-
-    Args:
-        count: the number of held-out samples.
-        groups: the group of each, int64 [count]; None: unknown.
-    """
-    numbers = np.unique(np.zeros(count) if groups is None else groups, return_inverse=True)[1]
-    group_count = int(numbers.max()) + 1
-    if group_count < MIN_GROUPS:
-        return np.array_split(np.argsort(numbers, kind="stable"), min(count, CUT_BLOCKS))
-    size = min(group_count, MAX_BLOCKS)
-    return [np.flatnonzero(numbers % size == block) for block in range(size)]
 
 
 @dataclass(frozen=True)

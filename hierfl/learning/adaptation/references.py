@@ -1,0 +1,108 @@
+"""Trains without a federation, for comparison: each device alone, and on all samples pooled."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import torch
+
+from hierfl.config import CLOUD, Config
+from hierfl.config.sections import Faults
+from hierfl.learning.adaptation.blocks import cut_into_blocks, evaluate_blocks
+from hierfl.learning.adaptation.comparison import score_best_stage
+from hierfl.learning.adaptation.local_training import ModelState, train_locally
+from hierfl.learning.data.samples import SampleSet
+from hierfl.learning.training.evaluation import (
+    compute_metrics_from_devices,
+    should_evaluate_at_devices,
+)
+from hierfl.learning.training.node_data import load_all_node_data
+from hierfl.learning.training.setup import (
+    make_trainer,
+    prepare_evaluation_samples,
+    prepare_initial_model,
+)
+from hierfl.learning.training.shared_data import make_shared_data_trainers
+from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.numerics.layout import Layout
+from hierfl.numerics.rng import make_keyed_generator
+from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
+
+
+class _PooledTrainer(DeviceTrainer):
+    """Takes a minibatch from each of some trainers of one model, weighted by their samples."""
+
+    def __init__(self, trainers: Sequence[DeviceTrainer]) -> None:
+        first = trainers[0]
+        super().__init__(first.task, first.model, first.samples, first.batch_size)
+        self._trainers = trainers
+
+    def compute_gradient(self, generator: np.random.Generator) -> float:
+        examples = sum(trainer.examples for trainer in self._trainers)
+        gradient = torch.as_tensor(self.model.gradient)
+        total = torch.zeros_like(gradient)
+        loss = 0.0
+        for trainer in self._trainers:
+            share = trainer.examples / examples
+            loss += share * trainer.compute_gradient(generator)
+            total.add_(gradient, alpha=share)
+        gradient.copy_(total)
+        return loss
+
+
+def train_references(
+    config: Config, count_gradients: Callable[[Config, Layout], int]
+) -> dict[str, dict[str, float]]:
+    """Return the metrics of "alone" and of "pooled", on the samples on which a run is evaluated.
+
+    Both begin with the run's initial model, have no noise and no attackers, and stop early without
+    flattering their score; see `score_best_stage`. They are empty without such samples.
+
+    Args:
+        config: the run's configuration.
+        count_gradients: returns the number of minibatches of each device.
+
+    Raises:
+        HierflError: see `load_all_node_data` and `make_trainer`.
+    """
+    data, facts = load_all_node_data(config)
+    at_devices = should_evaluate_at_devices(config, data[CLOUD].test)
+    evaluate = config.evaluate.model_copy(update={"at": "devices" if at_devices else None})
+    plain = {"privacy": None, "faults": Faults(), "personal": (), "evaluate": evaluate}
+    config = config.model_copy(update=plain)
+    initial = prepare_initial_model(config, data[CLOUD], facts, config.data.is_own)
+    names = config.tree.devices
+    if config.data.is_own:
+        trainers = {name: make_trainer(config, name, data[name], initial.facts) for name in names}
+    else:
+        trainers = make_shared_data_trainers(config, names, data[CLOUD], CLOUD)
+    gradients = count_gradients(config, initial.model.layout)
+    start = ModelState.from_model(initial.model)
+
+    def train(name: str, trainer: DeviceTrainer, blocks: list[SampleSet]) -> EvaluationSums:
+        start.load_into(initial.model)
+        rng = make_keyed_generator(config.seed, name, 0, 0, "alone")
+        pauses = train_locally(trainer, gradients, rng)
+        stages = [evaluate_blocks(trainer.task, initial.model, blocks) for _ in pauses]
+        return EvaluationSums(score_best_stage(stages).add_blocks(), math.nan)
+
+    test = None if at_devices else prepare_evaluation_samples(config, data[CLOUD], initial.facts)
+    all_blocks = cut_into_blocks(test, data[CLOUD].held_out_groups) if test else []
+    alone = {}
+    for name, trainer in trainers.items():
+        trainer.model = initial.model
+        if at_devices and trainer.test:
+            blocks = cut_into_blocks(trainer.test, trainer.held_out_groups)
+            all_blocks += blocks
+            alone[name] = train(name, trainer, blocks)
+        elif test:
+            alone[name] = train(name, trainer, all_blocks)
+    if (merged := merge_evaluations(alone, False)) is None:
+        return {"alone": {}, "pooled": {}}
+    pooled = train(CLOUD, _PooledTrainer([*trainers.values()]), all_blocks)
+    return {
+        "alone": compute_metrics_from_devices(data[CLOUD].task, merged[0]),
+        "pooled": compute_metrics_from_devices(data[CLOUD].task, pooled),
+    }
