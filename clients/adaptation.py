@@ -131,7 +131,7 @@ class _DeviceAdapter:
             chosen = CandidateTrainer(
                 self._config, self._name, trainer, self._count_gradients(), self._note_progress
             ).choose_model()
-            save_chosen_model(self._folder, self._config, trainer, rounds, chosen)
+            save_chosen_model(self._folder, self._config, trainer, rounds, chosen, self._name)
         except HierflError as error:
             log.warning("%s keeps the common model: %s", self._name, format_error(error))
         except Exception:  # such as a lack of memory; the run has its model nevertheless

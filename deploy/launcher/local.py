@@ -12,9 +12,10 @@ from pathlib import Path
 
 from hierfl.cloud.views.base import View
 from hierfl.cloud.views.relay import receive_events
-from hierfl.config import Config
+from hierfl.config import CLOUD, Config
 from hierfl.config.boards import list_boards, list_gateway_addresses, refuse_boards
 from hierfl.config.hosts import list_process_nodes, list_process_roles
+from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.deploy.launcher.job import (
     MachineLostError,
     assign_gpus,
@@ -91,6 +92,12 @@ def run_local(
                 remote_prefix=placement.launch_prefixes.get(name, ()),
             )
 
+    def can_go_on(placed: Config, dead: Collection[str]) -> bool:
+        # Once the final model is written, only the comparison of `adapt` is left to do.
+        is_adapting = config.adapt is not None and _read_model_time(out) != earlier_model_time
+        return (is_adapting and CLOUD not in dead) or _can_continue_without(placed, dead)
+
+    earlier_model_time = _read_model_time(out)  # a finished run can be extended
     write_job_marker(config, out)
     restart = config.restart == "always"
     with slurm.requeue_at_time_limit():
@@ -106,11 +113,18 @@ def run_local(
                     started,
                     restart=restart,
                     check=placement.check,
-                    can_go_on=partial(_can_continue_without, placement.config),
+                    can_go_on=partial(can_go_on, placement.config),
                     can_survive_kill=partial(_can_fail_over, placement.config),
                 )
                 supervisor.run([*build_commands(placement, events)])
                 return
+
+
+def _read_model_time(out: Path) -> int:
+    """Return when the final model of a run folder was written, in nanoseconds; 0: never."""
+    with suppress(OSError):
+        return (out / MODEL_WEIGHTS_FILE).stat().st_mtime_ns
+    return 0
 
 
 def _can_continue_without(config: Config, processes: Collection[str]) -> bool:

@@ -19,6 +19,7 @@ import typer
 from typer.core import TyperGroup
 
 from hierfl.cli import (
+    adaptation,
     boards,
     containers,
     experiments,
@@ -111,6 +112,7 @@ PANEL_BY_COMMAND: dict[Callable[..., None], str] = {
     results.predict: RESULTS_PANEL,
     results.evaluate: RESULTS_PANEL,
     results.export: RESULTS_PANEL,
+    adaptation.adapt: RESULTS_PANEL,
     roles.cloud: NODES_PANEL,
     roles.edge: NODES_PANEL,
     roles.device: NODES_PANEL,

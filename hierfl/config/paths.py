@@ -22,11 +22,16 @@ LATEST_MODEL_FILE = "latest.safetensors"
 MODEL_DESCRIPTION_FILE = "model.json"
 """The name of the file that describes a model; see `hierfl.learning.inference.model_folder`."""
 
+COMMON_MODEL_FOLDER = "common.model"
+"""The model folder with the common model, inside that of a device which uses another model."""
+
 
 def resolve_model_file(path: Path) -> Path:
     """Return the file of a model; a run folder stands for its last model, finished or not."""
     if not path.is_dir():
         return path
+    if (path / COMMON_MODEL_FOLDER).is_dir():  # what a device has adapted never starts a run
+        path /= COMMON_MODEL_FOLDER
     # A finished run that gets more rounds has both files for a while.
     is_unfinished = (path / LATEST_MODEL_FILE).is_file() and not (path / "summary.json").exists()
     return path / (LATEST_MODEL_FILE if is_unfinished else MODEL_WEIGHTS_FILE)

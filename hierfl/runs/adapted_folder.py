@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
 from pathlib import Path
 
-COMMON_MODEL_FOLDER = "common.model"
-"""The model folder with the common model, inside one that holds another model."""
+from hierfl.config.paths import COMMON_MODEL_FOLDER, MODEL_DESCRIPTION_FILE
 
 HOLDS_KEY = "holds"
 """Which model the folder holds: "common", "adapted" or "alone"."""
 
 GUARDED_CLASSES_KEY = "guarded_classes"
 """The positions of the classes for which the common model's answer stands."""
+
+
+def read_held_kind(folder: Path) -> str:
+    """Return a model folder's value of `HOLDS_KEY`; "" if it has none."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        return str(json.loads((folder / MODEL_DESCRIPTION_FILE).read_bytes())[HOLDS_KEY])
+    return ""
 
 
 def find_common_model(folder: Path) -> Path:

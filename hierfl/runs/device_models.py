@@ -8,9 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from hierfl.config import Config, load_config
+from hierfl.config.boards import list_boards
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.config.validators import make_unknown_node_error
 from hierfl.errors import ConfigError
+from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.model_choice import ModelChoice, choose_model
 
 
@@ -37,7 +39,8 @@ def choose_device_model(folder: Path, name: str, best: bool | None = None) -> Mo
     # A device that has joined saves its model under a name that the topology does not have.
     if own_folder is None and name not in config.tree.devices:
         raise make_unknown_node_error("device", name, [*config.tree.devices])
-    if not config.has_device_models:
+    adapts = config.adapt is not None and name not in list_boards(config.tree)
+    if not (config.has_device_models or adapts):
         return replace(common, device=name)
     if own_folder is None:
         raise ConfigError(
@@ -67,7 +70,8 @@ def _find_model_folder(run: Path, config: Config, name: str) -> Path | None:
     # `hierfl device` keeps the model of its last run, which may be another one.
     kept = Path(".hierfl", config.name, f"{name}.model")
     run_hashes = {_read_hash(run / file) for file in (MODEL_DESCRIPTION_FILE, "best.json")} - {""}
-    return kept if _read_hash(kept / MODEL_DESCRIPTION_FILE) in run_hashes else None
+    common_hash = _read_hash(find_common_model(kept) / MODEL_DESCRIPTION_FILE)
+    return kept if common_hash in run_hashes else None
 
 
 def _read_hash(description: Path) -> str:

@@ -21,6 +21,8 @@ from hierfl.config.paths import (
     resolve_model_file,
 )
 from hierfl.quoting import escape_unprintable
+from hierfl.runs.adaptation_record import MODEL_PHRASES
+from hierfl.runs.adapted_folder import read_held_kind
 from hierfl.runs.coverage import COVERAGE_KEY
 from hierfl.runs.metric_keys import get_column_name, get_summary_metrics
 from hierfl.runs.repeated import (
@@ -80,6 +82,8 @@ class ModelChoice:
         name = name or str(self.folder)
         kind = "best" if self.is_best else "last"
         text = f"the {kind} model of {name}" if self.is_run else f"the model in {name}"
+        if not self.is_run and (held := read_held_kind(self.folder)) in MODEL_PHRASES:
+            text = f"{MODEL_PHRASES[held]} in {name}"
         if (round_ := self.read_round()) is not None:
             text += f", after round {round_}"
         return escape_unprintable(

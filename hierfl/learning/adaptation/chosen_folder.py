@@ -6,18 +6,24 @@ from copy import copy
 from pathlib import Path
 
 from hierfl.config import Config
+from hierfl.config.paths import COMMON_MODEL_FOLDER
 from hierfl.learning.adaptation.candidates import ChosenModel, summarize_adaptation
 from hierfl.learning.inference.model_folder import replace_model_folder
 from hierfl.learning.inference.node_model import save_device_model
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.runs.adaptation_record import ADAPTATION_KEY, MODEL_PHRASES
-from hierfl.runs.adapted_folder import COMMON_MODEL_FOLDER, GUARDED_CLASSES_KEY, HOLDS_KEY
+from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY, HOLDS_KEY
 from hierfl.runs.strict_json import nan_to_none
 from hierfl.units import join_names
 
 
 def save_chosen_model(
-    folder: Path, config: Config, trainer: DeviceTrainer, rounds: int, chosen: ChosenModel
+    folder: Path,
+    config: Config,
+    trainer: DeviceTrainer,
+    rounds: int,
+    chosen: ChosenModel,
+    name: str,
 ) -> None:
     """Write the chosen model with the device's figures and, unless it is that, the common model.
 
@@ -27,6 +33,7 @@ def save_chosen_model(
         trainer: the device's samples and the common model.
         rounds: the number of rounds that the common model has been trained for.
         chosen: the device's choice.
+        name: the device's name.
 
     Raises:
         HierflError: if the folder cannot be written; an existing folder is then unchanged.
@@ -38,10 +45,10 @@ def save_chosen_model(
     own = copy(trainer)
     own.model = chosen.model
     with replace_model_folder(folder, config) as new:
-        save_device_model(new, config, own, rounds, details, folder.stem)
+        save_device_model(new, config, own, rounds, details, name)
         if chosen.kind != "common":
             inner = new / COMMON_MODEL_FOLDER
-            save_device_model(inner, config, trainer, rounds, {HOLDS_KEY: "common"}, folder.stem)
+            save_device_model(inner, config, trainer, rounds, {HOLDS_KEY: "common"}, name)
 
 
 def describe_choice(name: str, trainer: DeviceTrainer, chosen: ChosenModel) -> list[str]:

@@ -105,7 +105,7 @@ def load_samples_from_path(
     """
     if not path.exists():
         raise ConfigError("--data", f"{path} does not exist")
-    config, targets = _override_data_path(run, path, targets)
+    config, targets = override_data_path(run, path, targets)
     run.task.config = config
     with guard_user_code(run.config.task):
         data = run.task.load(make_node(config, CLOUD))
@@ -113,12 +113,12 @@ def load_samples_from_path(
     samples = data.train if data.test is None else data.test
     if not len(samples):
         raise DataError(f"{path}: there are no samples")
-    _check_samples_match_model(run, data, samples, path, run.task.targets if targets else "none")
+    check_samples_match_model(run, data, samples, path, run.task.targets if targets else "none")
     loaded = NodeData(run.task, samples, None, run.facts, data)
     return prepare_samples(config, loaded, samples, run.facts), targets
 
 
-def _check_samples_match_model(
+def check_samples_match_model(
     run: SavedModel, data: Data, samples: SampleSet, path: Path, targets: TargetKind
 ) -> None:
     """Raise a DataError if the samples' shapes, columns or classes do not fit the model."""
@@ -175,7 +175,7 @@ def _has_dataset_files(name: str, path: Path) -> bool:
     return folder is not None and folder.is_relative_to(path)
 
 
-def _override_data_path(run: SavedModel, path: Path, targets: bool) -> tuple[Config, bool]:
+def override_data_path(run: SavedModel, path: Path, targets: bool) -> tuple[Config, bool]:
     """Return the run's configuration changed to read `path`, and whether targets are read."""
     config = run.config
     root, file = (path, None) if path.is_dir() else (path.parent, path.name)
