@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Mapping
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -251,6 +252,18 @@ def _write_onnx_graph(
             f"the model cannot be exported to ONNX: {lines[0] if lines else type(error).__name__}"
         ) from error
     assert program is not None
+    _remove_debug_notes(program.model)
     program.model.metadata_props.update(description.to_metadata())
     program.model.doc_string = "\n".join([description.model, *description.format_lines()])
     program.save(destination, external_data=False)
+
+
+def _remove_debug_notes(model: Any) -> None:
+    """Remove the exporter's notes from an `onnx_ir.Model`: they have the paths of source files."""
+    graphs = [model.graph, *model.functions.values()]
+    for graph in graphs:  # the list grows by the branches of conditions and the bodies of loops
+        for node in graph:
+            graphs += [one.value for one in node.attributes.values() if one.type.name == "GRAPH"]
+        for part in (graph, *graph):
+            part.metadata_props.clear()
+            part.doc_string = None
