@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
-from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN, deduplicate_class_names
 from hierfl.learning.tabular.cells import (
     are_in_brackets,
@@ -32,7 +31,6 @@ from hierfl.learning.tabular.csv_file import (
     read_skipping_unreadable,
 )
 from hierfl.learning.tabular.dialect import find_column_positions
-from hierfl.learning.tabular.table_files import open_tables
 from hierfl.learning.tabular.time_columns import find_date_columns
 
 UNNAMED_COLUMN_PATTERN = re.compile(r"(Unnamed: \d+(\.\d+)?)?")
@@ -117,11 +115,6 @@ def find_axis_columns(names: Sequence[str]) -> list[str]:
     """
     triples = zip(names, names[1:], names[2:], strict=False)
     return next(([*one] for one in triples if ",".join(one).casefold() == "x,y,z"), [])
-
-
-def classify_columns(root: Path, files: Sequence[Path]) -> ColumnRoles:
-    """Return the possible role of each column in the CSV `files`, which are below `root`."""
-    return classify_table_columns(root, open_tables(files, Csv(), {}))
 
 
 def classify_table_columns(
