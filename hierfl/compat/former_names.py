@@ -1250,6 +1250,8 @@ hierfl.learning.prepare:transformed hierfl.learning.data.transforms:apply_transf
 hierfl.learning.pretrained hierfl.learning.models.pretrained
 hierfl.learning.pretrained:Encoder hierfl.learning.models.pretrained:PretrainedEncoder
 hierfl.learning.pretrained:FILES hierfl.learning.models.network_files:NETWORK_FILE_PATTERNS
+hierfl.learning.pretrained:_Pooled hierfl.learning.models.pretrained:_PooledVisionModule
+hierfl.learning.pretrained:_Sentences hierfl.learning.models.pretrained:_SentenceEmbeddingModule
 hierfl.learning.pretrained:Framing hierfl.learning.models.pretrained:ImagePreprocessor
 hierfl.learning.pretrained:KEY hierfl.learning.models.network_files:ENCODER_KEY
 hierfl.learning.pretrained:OF_OTHERS hierfl.learning.models.network_files:IGNORED_FILE_PATTERNS

@@ -67,11 +67,14 @@ def _is_current_hierfl() -> bool:
 
 
 class PresentModuleLoader(SourceFileLoader):
-    """Loads a module as usual, and gives it a `__getattr__` for its former names."""
+    """Loads a module as usual, and adds what programs and pickles of earlier releases need."""
 
     def exec_module(self, module: ModuleType) -> None:
         vars(module)["__getattr__"] = lambda name: find_missing_attribute(module, name)
         super().exec_module(module)
+        from hierfl.compat.pickles import add_pickle_upgrades
+
+        add_pickle_upgrades(module)
         if self.name.startswith(MODULES_WITH_MEMBER_ALIASES):
             from hierfl.compat.members import add_member_aliases
 
