@@ -10,7 +10,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -26,6 +26,7 @@ from hierfl.clients.privacy_ledger import PrivacyLedger
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.environment import EnvironmentFingerprint
+from hierfl.config.kept_settings import list_unset_settings
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.datastats.data_warnings import compute_data_marks
 from hierfl.datastats.facts import Facts
@@ -52,7 +53,7 @@ from hierfl.learning.training.setup import (
     make_trainer,
 )
 from hierfl.learning.training.shared_data import make_shared_data_trainers
-from hierfl.learning.training.trained_samples import check_held_out_samples
+from hierfl.learning.training.trained_samples import TrainedSamples, check_held_out_samples
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import WarmStart, use_former_scaling
 from hierfl.link import link_pb2 as pb
@@ -117,6 +118,7 @@ class DeviceProcess:
         self._missed_final_model: list[str] = []
         # Filled by `startup`, without the devices that skip this run:
         self._ledgers: dict[str, PrivacyLedger] = {}
+        self._unsaved_samples: dict[str, TrainedSamples] = {}
         self._trainers: dict[str, DeviceTrainer] = {}
         self._devices: dict[str, TrainingDevice] = {}
         self._clients: dict[str, LinkClient | FailoverClient] = {}
@@ -209,7 +211,7 @@ class DeviceProcess:
         config = self._config
         try:
             self._trainers, environment = _make_trainers(
-                config, self._upstream, self._identities, self._state_folder, self._own_name
+                config, self._upstream, self._identities, self._check_held_out_samples
             )
         except RunAlreadyFinished:
             if self._keeps_model:
@@ -220,9 +222,19 @@ class DeviceProcess:
             load_previous_model(config, trainer, name, self._state_folder)
             if config.repeat is not None and config.repeat.when is not None:
                 save_sample_count(self._state_folder, name, trainer.examples)
+        environment = environment.with_model_options(list_unset_settings(config))
         for name, trainer in self._trainers.items():
             fingerprint = environment.with_model_options(trainer.model.options)
             self._upstream[name]["common"] = fingerprint.to_text()
+
+    def _check_held_out_samples(self, name: str, data: NodeData) -> NodeData:
+        """Return a device's data, with a remark if earlier runs know its held-out samples."""
+        data_by_node = {self._own_name or name: data}
+        for record in check_held_out_samples(self._config, data_by_node, self._state_folder):
+            self._unsaved_samples[name] = record
+            if record.warning:
+                data = replace(data, remarks=(record.warning, *data.remarks))
+        return data
 
     def _make_client(self, name: str, connections: ConnectionPool, max_frame: int) -> LinkClient:
         """Return a device's link to its edge, whose frames have at most `max_frame` bytes."""
@@ -279,6 +291,9 @@ class DeviceProcess:
         self, name: str, handler: VoteHandler, request: pb.StepRequest
     ) -> pb.Ballot | pb.OutOfSync:
         """Answer a step request for a device, and count the compute time."""
+        # Not earlier: a device that is refused for another split has learnt none of its samples.
+        if record := self._unsaved_samples.pop(name, None):
+            record.save()
         with self._compute_lock:
             started_at = time.monotonic()
             reply = handler(request)
@@ -417,8 +432,7 @@ def _make_trainers(
     config: Config,
     upstream: Mapping[str, ChildOptions],
     identities: Mapping[str, NodeIdentity | None],
-    state: Path,
-    own_name: str | None,
+    check_own_data: Callable[[str, NodeData], NodeData],
 ) -> tuple[dict[str, DeviceTrainer], EnvironmentFingerprint]:
     """Return the trainer of each device, and the fingerprint that must be equal on all nodes.
 
@@ -438,7 +452,7 @@ def _make_trainers(
     for name, options in upstream.items():
         data = _load_data_or_skip_run(config, name, options)
         if data is not None:
-            own_data[name] = _record_trained_samples(config, own_name or name, data, state)
+            own_data[name] = check_own_data(name, data)
     # In parallel, because an edge replies only after its other devices have enrolled, too.
     replies = run_parallel(
         [
@@ -458,15 +472,6 @@ def _make_trainers(
     if not trainers:
         raise NodeSkipsRun("no device of this process takes part in this run")
     return trainers, build_environment_fingerprint(config)
-
-
-def _record_trained_samples(config: Config, name: str, data: NodeData, state: Path) -> NodeData:
-    """Record a device's training samples; add a remark if earlier runs know its held-out ones."""
-    for record in check_held_out_samples(config, {name: data}, state):
-        record.save()
-        if record.warning:
-            data = replace(data, remarks=(record.warning, *data.remarks))
-    return data
 
 
 def _load_data_or_skip_run(config: Config, name: str, upstream: ChildOptions) -> NodeData | None:

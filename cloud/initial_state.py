@@ -15,6 +15,7 @@ from hierfl.cloud.observers import LinkEventAdapter
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.environment import EnvironmentFingerprint
+from hierfl.config.kept_settings import list_kept_settings
 from hierfl.datastats.data_warnings import (
     DATA_MARK_KEY_BYTES,
     collect_data_warnings,
@@ -144,7 +145,8 @@ class CloudInitialState:
         test = prepare_evaluation_samples(config, data, facts)
         if enrol is not None and enrolled is None:  # store only facts that yielded a model
             save_global_facts(enrolment_store.open_run(run), run, facts)
-        common = build_environment_fingerprint(config, data).with_model_options(model.options)
+        options = {**model.options, **list_kept_settings(config, out)}
+        common = build_environment_fingerprint(config, data).with_model_options(options)
         former = FormerModel.from_initial_model(config, data, start)
         initial = cls(
             data.task, model, plan, test, store.join_run(run), run, faults, common, former
@@ -193,7 +195,8 @@ def prepare_initial_state(
         return initial, None, attendance
     edges = options["children"]
     previous_facts = read_previous_facts(config, out)
-    common = build_environment_fingerprint(config).to_text()
+    kept_settings = list_kept_settings(config, out)
+    common = build_environment_fingerprint(config).with_model_options(kept_settings).to_text()
     key = b"" if config.privacy else os.urandom(DATA_MARK_KEY_BYTES)
     reply = pb.EnrolReply(common=common, key=key)
     guests = GuestSummaries(config)

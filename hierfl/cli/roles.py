@@ -99,13 +99,13 @@ def cloud(
     Example: hierfl cloud topology.yaml --out runs/first --page 0.0.0.0:8080
     """
     from hierfl.cli.changed_tree import check_tree_unchanged
-    from hierfl.config.stored_reading import inherit_reader_settings, options_for
     from hierfl.runs.folder import is_run_finished, lock_node_state
     from hierfl.runs.repeated import NextRun
     from hierfl.tls.policy import wait_for_valid_certificate
 
     setup_node_logging()
     config = load_resolved_config(topology, sets)
+    given = config
     _check_cloud_name(name)
     check_tree_unchanged("cloud", topology, sets, None if launched else out)
     is_first = True
@@ -125,14 +125,7 @@ def cloud(
         with serve_pause_page(next_run, endpoint):
             expected_nodes = wait_for_next_run(next_run)
     if out is not None:
-        given = config
-        config = inherit_reader_settings(given, out, resumes=True)
-        if options := options_for(config, given):
-            log.warning(
-                "this run keeps the reader settings with which it started; "
-                "start its devices with %s",
-                options,
-            )
+        config = _keep_settings_of_run(config, given, out)
     if out is not None and is_run_finished(config, out):
         log.warning("the run in %s is finished", out)
         if not launched:  # otherwise the launcher stops the other nodes
@@ -168,6 +161,19 @@ def cloud(
             run_cloud_node(config, folder, state, expected_nodes=expected_nodes)
     if stay:  # a new process finds the run finished, and waits without PyTorch's memory
         exit_for_restart()
+
+
+def _keep_settings_of_run(config: Config, topology: Config, out: Path) -> Config:
+    """Return `config` with the settings of the run in `out`; log those that `topology` lacks."""
+    from hierfl.config.kept_settings import format_set_options, restore_kept_settings
+    from hierfl.config.stored_reading import inherit_reader_settings
+
+    config = restore_kept_settings(inherit_reader_settings(config, out, resumes=True), out)
+    if (out / "config.yaml").exists() and (options := format_set_options(config, topology)):
+        log.warning(
+            "this run keeps the settings with which it started; start its devices with %s", options
+        )
+    return config
 
 
 def _check_cloud_name(name: str) -> None:

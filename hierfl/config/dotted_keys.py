@@ -39,6 +39,23 @@ def flatten_public_config(config: BaseModel) -> dict[str, object]:
     return flatten_to_dotted_keys(hide_value_secrets("", plain))
 
 
+def find_key_section(config: BaseModel, key: str) -> tuple[Any, str]:
+    """Return the section of a dotted key, or None if it is absent, and the key's last part."""
+    *path, name = key.split(".")
+    section: object = config
+    for step in path:
+        section = getattr(section, step, None)
+    return section, name
+
+
+def is_key_unset(config: BaseModel, key: str) -> bool:
+    """Return whether a configuration has the section of a dotted key, and the key's default."""
+    section, name = find_key_section(config, key)
+    if section is None:
+        return False
+    return bool(getattr(section, name) == type(section).model_fields[name].default)
+
+
 def replace_config_values(config: SectionT, values: Mapping[str, object]) -> SectionT:
     """Return a copy of a configuration with values replaced by dotted key, without validation.
 

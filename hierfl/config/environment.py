@@ -18,6 +18,9 @@ PROJECTION_TOLERANCE = 0.1
 CPUs and image decoders round differently; different samples differ by 1 and more.
 """
 
+UNSET_OPTION = "unset"
+"""Marks a key of the topology in `options`; see `hierfl.config.kept_settings`."""
+
 MAX_LISTED_NAMES = 4
 """The maximum number of files that an error message lists."""
 
@@ -44,7 +47,7 @@ class EnvironmentFingerprint:
 
     Attributes:
         code: a hash of each of the user's files, by path within the project folder.
-        options: the options of the model, such as its dropout rate.
+        options: the options of the model, such as its dropout rate, and some keys of the topology.
         data: the splits of a data set that all nodes load: `training` and `evaluation`.
         packages: the versions of installed packages.
         tolerant: at the cloud, whether nodes with a different fingerprint may take part.
@@ -85,6 +88,8 @@ class EnvironmentFingerprint:
         >>> cloud.describe_difference(pi, "pi-1")
         "nets.py at pi-1 differs from the cloud's"
         """
+        if missing := self.format_missing_settings(other):
+            return f"{name} needs {missing} {_KEPT_SETTINGS_REASON}"
         if files := _find_differing_keys(self.code, other.code):
             verb = "differs" if len(files) == 1 else "differ"
             return f"{_format_name_list(files)} at {name} {verb} from the cloud's"
@@ -115,6 +120,12 @@ class EnvironmentFingerprint:
                 )
         return ""
 
+    def format_missing_settings(self, other: EnvironmentFingerprint) -> str:
+        """Return the `--set` options for the cloud's keys that a node leaves unset; "" if none."""
+        keys = _find_differing_keys(self.options, other.options)
+        missing = (key for key in keys if other.options[key] == UNSET_OPTION)
+        return " ".join(f"--set {key}={self.options[key]}" for key in missing)
+
     def describe_package_differences(self, other: EnvironmentFingerprint, name: str) -> str:
         """List the packages whose versions differ between a node and the cloud; "" if none."""
         packages = _find_differing_keys(self.packages, other.packages)
@@ -126,11 +137,15 @@ class EnvironmentFingerprint:
         return f"{name} has {pairs}" if pairs else ""
 
 
+_KEPT_SETTINGS_REASON = "because an earlier release began this run"
+
 _FINGERPRINT_ADAPTER = TypeAdapter(EnvironmentFingerprint)
 
 
 def suggest_difference_fix(difference: str) -> str:
     """Return the remedy for a result of `EnvironmentFingerprint.describe_difference`."""
+    if _KEPT_SETTINGS_REASON in difference:
+        return "start it with these options, or add the keys to its topology"
     if "data set" in difference:
         return (
             "copy the same files to all machines, and split them alike: with a fixed seed, or by "

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import yaml
 
-from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.dotted_keys import is_key_unset, replace_config_values
 from hierfl.config.formats import (
     INHERITED_READER_KEYS,
     READER_CHANGES_BY_FORMAT,
@@ -36,24 +36,10 @@ def inherit_reader_settings(config: Config, folder: Path, resumes: bool = False)
     except ConfigError:
         return config
     keys = (*INHERITED_READER_KEYS, *(RESUMED_RUN_KEYS if resumes else ()))
-    kept = {key: get_dotted_value(stored, key) for key in keys if _is_null(config, key)}
+    kept = {key: get_dotted_value(stored, key) for key in keys if is_key_unset(config, key)}
     return replace_config_values(
         config, {key: value for key, value in kept.items() if value is not None}
     )
-
-
-def options_for(config: Config, topology: Config) -> str:
-    """Return the `--set` options that make `topology` read data like `config`; "" if it does."""
-    wanted, given = (
-        one.model_dump(mode="json", include={"algorithm", "data", "loss"})
-        for one in (config, topology)
-    )
-    keys = [
-        key
-        for key in (*INHERITED_READER_KEYS, *RESUMED_RUN_KEYS)
-        if get_dotted_value(wanted, key) != get_dotted_value(given, key)
-    ]
-    return " ".join(f"--set {key}={get_dotted_value(wanted, key)}" for key in keys)
 
 
 def describe_release_changes(folder: Path) -> str:
@@ -82,12 +68,3 @@ def read_stored_config(folder: Path) -> RawConfig:
         else:
             tree = yaml.safe_load(run.read_bytes())
     return tree if isinstance(tree, dict) else {}
-
-
-def _is_null(config: Config, key: str) -> bool:
-    """Return whether a configuration has the section of a dotted key, and null for the key."""
-    *path, name = key.split(".")
-    section: object = config
-    for step in path:
-        section = getattr(section, step, None)
-    return section is not None and getattr(section, name) is None

@@ -12,10 +12,10 @@ import yaml
 from hierfl.config import Config, load_config, read_config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.formats import FIRST_RELEASE_KEYS, RUN_FORMAT_VERSION
+from hierfl.config.kept_settings import format_set_options
 from hierfl.config.stored_reading import (
     describe_release_changes,
     inherit_reader_settings,
-    options_for,
 )
 from hierfl.runs.repeated import NextRun
 from hierfl.version import __version__
@@ -100,8 +100,8 @@ def test_devices_can_be_given_the_reading_of_a_stored_run(tmp_path: Path) -> Non
         new, store(tmp_path, yaml.safe_dump(written_by("0.2.0, first edition")))
     )
     assert kept.data.dataset.csv.missing_words == "keep"
-    assert load_config(None, [*SETS, *options_for(kept, new).split()[1::2]]) == kept
-    assert options_for(new, new) == ""
+    assert load_config(None, [*SETS, *format_set_options(kept, new).split()[1::2]]) == kept
+    assert format_set_options(new, new) == ""
 
 
 @pytest.mark.parametrize("text", ["", "[", "- 1", "format: 99"])

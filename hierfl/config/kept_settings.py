@@ -1,0 +1,101 @@
+"""Holds all nodes of a run that an earlier release began to the behaviour of that release.
+
+Only the cloud has the run's stored configuration; nodes that are started by hand read the user's
+topology, in which an absent key now means something else. Digests cannot show that, since they must
+be equal across releases. So a node names the keys that it leaves unset in the `options` of its
+`EnvironmentFingerprint`, the cloud names the values that the run keeps, and parents compare them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import get_args
+
+from hierfl.config.boards import list_boards
+from hierfl.config.dotted_keys import find_key_section, is_key_unset, replace_config_values
+from hierfl.config.environment import UNSET_OPTION, EnvironmentFingerprint
+from hierfl.config.formats import (
+    INHERITED_READER_KEYS,
+    RUN_FORMAT_VERSION,
+    get_dotted_value,
+    upgrade_config,
+)
+from hierfl.config.former_keys import FORMER_KEYS
+from hierfl.config.schema import Config
+from hierfl.config.stored_reading import read_stored_config
+from hierfl.errors import ConfigError
+
+_VOTING_KEYS = ("algorithm.zeros", "algorithm.largest_only")
+
+KEPT_KEYS = tuple(sorted({*FORMER_KEYS, *INHERITED_READER_KEYS, *_VOTING_KEYS, "start_matching"}))
+"""All keys that the upgrade of a stored configuration can set."""
+
+
+def restore_kept_settings(config: Config, folder: Path) -> Config:
+    """Fill unset keys with the values of the run in a folder, if an earlier release began it."""
+    stored = _read_earlier_values(folder)
+    return replace_config_values(
+        config, {key: value for key, value in stored.items() if is_key_unset(config, key)}
+    )
+
+
+def format_set_options(config: Config, topology: Config) -> str:
+    """Return the `--set` options that give `topology` the kept keys of `config`; "" if it has."""
+    return " ".join(
+        f"--set {key}={str(getattr(*find_key_section(config, key))).lower()}"
+        for key in KEPT_KEYS
+        if is_key_unset(topology, key) and not is_key_unset(config, key)
+    )
+
+
+def list_kept_settings(config: Config, folder: Path) -> dict[str, str]:
+    """Return what the cloud's configuration keeps of such a run, as text by dotted key."""
+    return {
+        key: str(value).lower()
+        for key, value in _read_earlier_values(folder).items()
+        if getattr(*find_key_section(config, key), None) == value and not is_key_unset(config, key)
+    }
+
+
+def list_unset_settings(config: Config, node: str | None = None) -> dict[str, str]:
+    """Return `UNSET_OPTION` for each kept key that a node computes with and leaves unset.
+
+    Args:
+        config: the node's configuration.
+        node: its name; None: any device that is no board.
+    """
+    if config.app is not None:
+        return {}
+    keys = [*KEPT_KEYS]
+    if node in config.tree.clusters or node in list_boards(config.tree):
+        keys = [*_VOTING_KEYS]
+    elif node in config.tree.children:
+        keys = [*_VOTING_KEYS, "algorithm.decay_rule"]
+    elif not config.has_device_models:  # then a device continues no model of its own
+        keys.remove("start_matching")
+    return {key: UNSET_OPTION for key in keys if is_key_unset(config, key)}
+
+
+def adopt_reader_settings(config: Config, cloud_fingerprint: str) -> Config:
+    """Fill unset reader keys from the cloud's fingerprint, for the model that an edge saves."""
+    kept = EnvironmentFingerprint.from_text(cloud_fingerprint).options
+    for key in INHERITED_READER_KEYS:
+        if key in kept and is_key_unset(config, key):
+            section, name = find_key_section(config, key)
+            words, _ = get_args(type(section).model_fields[name].annotation)  # Literal | None
+            if kept[key] in get_args(words):
+                config = replace_config_values(config, {key: kept[key]})
+    return config
+
+
+def _read_earlier_values(folder: Path) -> Mapping[str, object]:
+    """Return the values of a run of an earlier format; {} if the folder has no such run."""
+    stored = read_stored_config(folder)
+    if stored.get("format") == RUN_FORMAT_VERSION:
+        return {}
+    try:
+        stored = upgrade_config(stored)
+    except ConfigError:  # whoever opens the run reports that
+        return {}
+    return {key: value for key in KEPT_KEYS if (value := get_dotted_value(stored, key))}
