@@ -18,7 +18,7 @@ from hierfl.cloud.selection import ModelSelection
 from hierfl.cloud.views.base import RoundEvaluated, RunFinished, TrainingStarted, View
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config
-from hierfl.config.paths import MODEL_WEIGHTS_FILE
+from hierfl.config.paths import BEST_MODEL_FILE, MODEL_WEIGHTS_FILE, PREFERRED_MODEL_KEY
 from hierfl.config.secrets import choose_file_mode
 from hierfl.learning.inference.model_folder import build_model_json
 from hierfl.learning.models.weights_file import to_safetensors
@@ -28,7 +28,7 @@ from hierfl.planning.privacy import PrivacyAccountant
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.vectors import hash_model
 from hierfl.rounds.state import ParentState, RoundResult
-from hierfl.runs.baseline_file import BASELINE_FILE, BaselineRecord
+from hierfl.runs.baseline_file import BASELINE_FILE, BEST_BASELINE_FILE, BaselineRecord
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, is_same_group
 from hierfl.runs.interface_counters import read_interface_counters
 from hierfl.runs.metric_keys import get_column_name, get_line_columns, get_line_metrics
@@ -177,13 +177,19 @@ class RunWriter:
         self._metrics_file.append(metrics.to_json())
         self._view.handle(RoundEvaluated(metrics))
 
-    def _write_baselines(self, record: BaselineRecord) -> None:
-        """Write baseline.json; the run goes on without it, and readers ignore an older one."""
+    def _write_baselines(self, record: BaselineRecord, name: str = BASELINE_FILE) -> None:
+        """Write a record; the run goes on without it, and readers ignore an older one."""
         text = record.model_dump_json(exclude_none=True)
         try:
-            replace_file(self._out / BASELINE_FILE, text.encode() + b"\n")
+            replace_file(self._out / name, text.encode() + b"\n")
         except OSError as error:
-            log.info("round %d: cannot write %s: %s", record.round, BASELINE_FILE, error.strerror)
+            log.info("round %d: cannot write %s: %s", record.round, name, error.strerror)
+
+    def save_best_model(self, evaluation: ModelEvaluation) -> None:
+        """Write the best model so far, with its baselines and the counts of its classes."""
+        self.save_model(BEST_MODEL_FILE, evaluation)
+        if evaluation.baselines is not None:
+            self._write_baselines(evaluation.baselines, BEST_BASELINE_FILE)
 
     def save_model(
         self, name: str, evaluation: ModelEvaluation, write: Callable[..., None] = write_file
@@ -206,6 +212,8 @@ class RunWriter:
             "metrics": nan_to_none(evaluation.metrics),
             "model_sha256": sha256,
         }
+        if name == BEST_MODEL_FILE and self._config.evaluate.prefer_best:
+            run_details[PREFERRED_MODEL_KEY] = True
         write(file.with_suffix(".json"), build_model_json(self._config, self._facts, run_details))
         return sha256
 

@@ -7,13 +7,14 @@ from pathlib import Path
 
 from hierfl.cloud.metrics import Figures, Summary, Worst, figures_text, worst_text
 from hierfl.config import Config
+from hierfl.config.paths import prefers_best_model
 from hierfl.planning.forecast import TrafficForecast, format_compression_ratio
 from hierfl.protocol.group_kinds import describe_split
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import format_adaptation_lines
 from hierfl.runs.baseline_file import format_baseline_lines
 from hierfl.runs.coverage import Coverage
-from hierfl.runs.model_choice import ModelChoice
+from hierfl.runs.model_choice import ModelChoice, read_best_evaluation
 from hierfl.runs.privacy_records import format_privacy_budget
 from hierfl.units import format_bytes, format_count, format_duration, join_names
 
@@ -42,7 +43,13 @@ def format_summary_lines(summary: Summary, folder: Path) -> Iterator[str]:
     )
     if summary.absences:
         yield summary.absences
-    yield from format_baseline_lines(folder, summary.rounds, summary.figures)
+    best = read_best_evaluation(folder) if summary.best else None
+    if best is None or best[0] == summary.rounds:
+        yield from format_baseline_lines(folder, summary.rounds, summary.figures)
+    else:
+        use = "" if summary.worse_than_former else ", which `predict` uses"
+        yield f"the best model{use}: {format_metrics(best[1])} after round {best[0]}"
+        yield from format_baseline_lines(folder, *best, kind="best")
     if counts := summary.evaluated_on:
         coverage = Coverage(counts["devices"], counts["samples"])
         yield f"evaluated on {coverage.describe(summary.devices)}"
@@ -62,7 +69,8 @@ def format_summary_lines(summary: Summary, folder: Path) -> Iterator[str]:
         names = join_names([escape_unprintable(name) for name in summary.unchanged])
         yield f"warning: these parameters have not changed, as if they had no gradient: {names}"
     better = ModelChoice(folder).describe_better_model("`predict` uses it, and --best")
-    if better and not summary.worse_than_former:  # a worse run has its own warning
+    # A worse run has its own warning.
+    if better and not (summary.worse_than_former or prefers_best_model(folder)):
         yield better
     if summary.privacy:
         yield f"privacy: {format_privacy_budget(summary.privacy)}"

@@ -45,7 +45,7 @@ def choose_model_by_options(
         raise ConfigError("--best", "cannot be combined with --last", "Give one of them.")
     if name is not None:
         return choose_device_model(folder, name, best=not last)
-    return choose_model(folder, best or (default_is_best and not last))
+    return choose_model(folder, not last if best or last or default_is_best else None)
 
 
 def print_model_notes(choice: ModelChoice, asked_for_best: bool) -> None:

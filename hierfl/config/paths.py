@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Collection
 from pathlib import Path
@@ -15,6 +16,12 @@ _FORMERLY_CWD_RELATIVE_KEYS = {"start_from", "data.root", "security.certs"}
 
 MODEL_WEIGHTS_FILE = "model.safetensors"
 """The name of the file with the model's weights in a run folder or model folder."""
+
+BEST_MODEL_FILE = "best.safetensors"
+"""The best model of a run with `evaluate.keep_best`; best.json describes it."""
+
+PREFERRED_MODEL_KEY = "is_preferred"
+"""The key of best.json that says that the run has `evaluate.prefer_best`."""
 
 LATEST_MODEL_FILE = "latest.safetensors"
 """The name of the file with the last saved model of a run that is not finished."""
@@ -35,6 +42,16 @@ def resolve_model_file(path: Path) -> Path:
     # A finished run that gets more rounds has both files for a while.
     is_unfinished = (path / LATEST_MODEL_FILE).is_file() and not (path / "summary.json").exists()
     return path / (LATEST_MODEL_FILE if is_unfinished else MODEL_WEIGHTS_FILE)
+
+
+def prefers_best_model(folder: Path) -> bool:
+    """Return whether a folder has the best model of a run with `evaluate.prefer_best`."""
+    weights = folder / BEST_MODEL_FILE
+    try:
+        description = json.loads(weights.with_suffix(".json").read_bytes())
+        return bool(description[PREFERRED_MODEL_KEY]) and weights.is_file()
+    except (OSError, ValueError, KeyError, TypeError):
+        return False
 
 
 def find_model_description(weights: Path) -> Path | None:
@@ -79,6 +96,8 @@ def resolve_config_paths(config: Config, file: Path | None, option_keys: Collect
         config = replace_config_values(config, {**paths, "folder": folder})
     if config.start_from is None:
         return config
+    if prefers_best_model(config.start_from):
+        return replace_config_values(config, {"start_from": config.start_from / BEST_MODEL_FILE})
     return replace_config_values(config, {"start_from": resolve_model_file(config.start_from)})
 
 

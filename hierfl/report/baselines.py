@@ -1,4 +1,4 @@
-"""Renders a report's trivial baselines, the recall of each class, and the confusion matrix."""
+"""Renders a report's trivial baselines, the scores of each class, and the confusion matrix."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from html import escape
 from hierfl.report.sections import format_column_label, render_table
 from hierfl.runs.baseline_file import BaselineRecord, ClassCounts, read_baseline_record
 from hierfl.runs.metric_keys import get_line_metrics
+from hierfl.runs.model_choice import read_best_evaluation
 from hierfl.runs.results import RunResult
 from hierfl.units import format_metric
 
@@ -29,7 +30,7 @@ _PRIVACY_NOTE = (
 
 
 def render_baselines_section(runs: Sequence[RunResult]) -> str:
-    """Render each run's last evaluation beside its baselines; "" if no run has any."""
+    """Render the metrics of each run's kept model beside its baselines; "" if no run has any."""
     parts = []
     for run in runs:
         if content := _render_run(run):
@@ -42,10 +43,16 @@ def _render_run(run: RunResult) -> str:
     if line is None:
         return _render_note(_PRIVACY_NOTE) if run.config.privacy and run.summary else ""
     record = read_baseline_record(run.folder, line["round"])
+    metrics = get_line_metrics(line)
+    kind = "last"
+    best = read_best_evaluation(run.folder)
+    if best and (best_record := read_baseline_record(run.folder, best[0])):
+        record = best_record
+        metrics = best[1]
+        kind = "best"
     if record is None:
         return ""
-    metrics = get_line_metrics(line)
-    warning = record.describe_unbeaten_baseline(metrics)
+    warning = record.describe_unbeaten_baseline(metrics, kind)
     html = f'<p class="warn">{escape(warning)}</p>' if warning else ""
     html += _render_comparison(record, metrics)
     if record.classes is not None:
@@ -76,17 +83,21 @@ def _render_comparison(record: BaselineRecord, metrics: Mapping[str, float | Non
 
 
 def _render_class_table(counts: ClassCounts) -> str:
-    """Render a row for each true class: its size, its recall, and its row of the matrix."""
-    headers = ["true class", f"{counts.unit}s", "recall"]
-    caption = "The recall of each class: the share of it that the model finds."
+    """Render a row for each true class: its size, its scores, and its row of the matrix."""
+    headers = ["true class", f"{counts.unit}s", "precision", "recall", "F1"]
+    caption = (
+        "Precision is the share of a class's predictions that are right, recall the share of the "
+        "class that the model finds, and F1 their harmonic mean."
+    )
     if counts.confusion is not None:
         headers += counts.names
         caption += " The other columns are the confusion matrix: the predicted classes."
         caption += " Green is right and orange is wrong; the stronger, the larger the share."
     rows = ["".join(f"<th>{escape(header)}</th>" for header in headers)]
     for index, (name, total) in enumerate(zip(counts.names, counts.targets, strict=True)):
-        recall = f"{counts.hits[index] / total:.2%}" if total else "-"
-        cells = f"<td>{escape(name)}</td><td>{total:,}</td><td>{recall}</td>"
+        cells = f"<td>{escape(name)}</td><td>{total:,}</td>"
+        for score in counts.score_class(index):
+            cells += "<td>-</td>" if score is None else f"<td>{score:.2%}</td>"
         for column, count in enumerate(counts.confusion[index] if counts.confusion else ()):
             color = _HIT_COLOR if column == index else _MISS_COLOR
             opacity = 0.6 * count / max(total, 1)

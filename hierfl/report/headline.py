@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from hierfl.report.sections import format_column_label
 from hierfl.runs.metric_keys import get_line_columns
+from hierfl.runs.model_choice import read_best_evaluation
 from hierfl.runs.results import RunResult
 from hierfl.units import format_bytes, format_count, format_duration, format_metric
 
@@ -35,6 +36,10 @@ def _describe_run(run: RunResult) -> str:
         round_, value = found
         sentence += f", the {format_column_label(metric)} is {format_metric(metric, value)}"
         sentence += f" (in round {round_:,})" if round_ != last["round"] else ""
+        best_round, best = read_best_evaluation(run.folder) or (round_, {})
+        if best_round != round_ and metric in best:
+            kept = format_metric(metric, best[metric])
+            sentence += f" ({kept} with the best model, of round {best_round:,})"
         sentence += " and"
     else:
         sentence += ","

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.config.paths import (
+    BEST_MODEL_FILE,
     LATEST_MODEL_FILE,
     MODEL_DESCRIPTION_FILE,
     MODEL_WEIGHTS_FILE,
+    prefers_best_model,
     resolve_model_file,
 )
 from hierfl.quoting import escape_unprintable
@@ -26,7 +28,6 @@ from hierfl.runs.adapted_folder import read_held_kind
 from hierfl.runs.coverage import COVERAGE_KEY
 from hierfl.runs.metric_keys import get_column_name, get_summary_metrics
 from hierfl.runs.repeated import (
-    BEST_MODEL_FILE,
     find_last_model,
     list_runs,
     read_summary_or_empty,
@@ -118,13 +119,14 @@ class ModelChoice:
         return ""
 
 
-def choose_model(folder: Path, best: bool) -> ModelChoice:
+def choose_model(folder: Path, best: bool | None) -> ModelChoice:
     """Select the weights file to use from a folder, for all commands and `load_model`.
 
     Args:
         folder: a model folder, a run folder, or the folder of runs that follow each other. Of such
             runs, the latest is taken whose model was not worse than the one before.
         best: whether to take the run's best model, if it has saved one; otherwise its last model.
+            None: the best one with `evaluate.prefer_best`.
 
     Raises:
         ConfigError: if the folder is none of these.
@@ -139,9 +141,23 @@ def choose_model(folder: Path, best: bool) -> ModelChoice:
         names = [run.name for run in list_runs(folder)]
         folder = weights.parent
         later_runs = tuple(names[names.index(folder.name) + 1 :])
+    if best is None:
+        best = prefers_best_model(folder)
     has_best = best and (folder / BEST_MODEL_FILE).exists()
     file = BEST_MODEL_FILE if has_best else resolve_model_file(folder).name
     return ModelChoice(folder, file, later_runs=later_runs)
+
+
+def read_best_evaluation(folder: Path) -> tuple[int, dict[str, float | None]] | None:
+    """Return the round and all metrics of a run's best model; None if it has saved none."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        description = json.loads((folder / BEST_MODEL_FILE).with_suffix(".json").read_bytes())
+        metrics = description["metrics"]
+        numbers = {
+            name: None if metrics[name] is None else float(metrics[name]) for name in metrics
+        }
+        return int(description["round"]), numbers
+    return None
 
 
 def warn_of_better_start(weights: Path) -> None:

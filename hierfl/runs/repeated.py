@@ -13,7 +13,7 @@ from typing import Any
 
 from hierfl.config import Config, load_config
 from hierfl.config.digest import shared_config_values
-from hierfl.config.paths import MODEL_WEIGHTS_FILE
+from hierfl.config.paths import BEST_MODEL_FILE, MODEL_WEIGHTS_FILE
 from hierfl.config.quantities import parse_period_s
 from hierfl.config.sections import Repeat
 from hierfl.config.stored_reading import inherit_reader_settings
@@ -28,8 +28,6 @@ log = logging.getLogger(__name__)
 
 DAY_S = 86400.0
 
-BEST_MODEL_FILE = "best.safetensors"
-"""The best model of a run with `evaluate.keep_best`; best.json describes it."""
 
 POLL_S = 0.5
 """Seconds between checks of the row count and of the wall clock, which may jump."""

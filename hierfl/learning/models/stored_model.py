@@ -10,10 +10,15 @@ import numpy as np
 
 from hierfl.config import Config, load_config, make_config
 from hierfl.config.formats import make_format_header
-from hierfl.config.paths import MODEL_WEIGHTS_FILE, find_model_description, resolve_model_file
+from hierfl.config.paths import (
+    BEST_MODEL_FILE,
+    MODEL_WEIGHTS_FILE,
+    find_model_description,
+    resolve_model_file,
+)
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, PayloadError
-from hierfl.runs.repeated import BEST_MODEL_FILE, read_run_facts
+from hierfl.runs.repeated import read_run_facts
 
 STORED_CONFIG_KEYS = {"name", "seed", "task", "model", "data"}
 """What a model needs of its run's configuration."""

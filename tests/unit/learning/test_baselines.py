@@ -232,6 +232,18 @@ def run_on_tables(folder, write_table, csv, data=None, **keys):
     return hierfl.run(json.loads(json.dumps(topology)), runtime="memory", out=folder / "run")
 
 
+@pytest.mark.parametrize("classes", [4, 60])
+def test_scores_of_classes_with_one_device_at_each_edge(classes):
+    outputs, labels = draw_classified(classes)
+    task = make_task(tasks.Classification, classes)
+    record, _ = evaluate_federation(task, outputs, labels, edges=(1, 1))
+    expected = sk.precision_recall_fscore_support(
+        labels, outputs.argmax(1), labels=range(classes), zero_division=np.nan
+    )
+    scores = np.array([*map(record.classes.score_class, range(classes))], float)
+    np.testing.assert_allclose(scores.T, expected[:3])
+
+
 @pytest.mark.parametrize("evaluators", [DEVICES, ("cloud",)])
 def test_a_run_reports_the_most_frequent_class_and_the_matrix(tmp_path, capsys, evaluators):
     rng = np.random.default_rng(0)
@@ -254,9 +266,10 @@ def test_a_run_reports_the_most_frequent_class_and_the_matrix(tmp_path, capsys, 
     line = f"baseline: accuracy {score_most_frequent(labels):.2%} ({rule})"
     assert line in "".join(capsys.readouterr())
     page = (run.folder / "report.html").read_text()
-    recalls = sk.recall_score(labels, predicted, average=None)
-    for name, count, recall in zip(names, np.bincount(labels.astype(int)), recalls, strict=True):
-        assert f"<td>{name}</td><td>{count}</td><td>{recall:.2%}</td>" in unescape(page)
+    table = sk.precision_recall_fscore_support(labels, predicted, zero_division=np.nan)
+    for name, *scores, count in zip(names, *table, strict=True):
+        cells = "".join(f"<td>{score:.2%}</td>" for score in scores).replace("nan%", "-")
+        assert f"<td>{name}</td><td>{count}</td>{cells}" in unescape(page)
     assert names[0] not in page and run.summary["metrics"].keys() == {"loss", "accuracy"}
 
     (run.folder / "baseline.json").write_text('{"round": 2, "classes": {}}')
