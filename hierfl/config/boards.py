@@ -137,6 +137,8 @@ def _find_problems(config: Any) -> Iterator[tuple[str, str]]:
         yield "data.dataset.csv.target", "should be set"
     if not config.data.is_own:
         yield "data.partition", "should be {kind: own}"
+    if config.evaluate.false_alarms is not None:
+        yield "evaluate.false_alarms", "should not be set"
     yield from _find_unsupported_keys(config, "")
 
 

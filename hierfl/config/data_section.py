@@ -245,6 +245,10 @@ class Csv(FormerCsvKeys):
             times. The other keys then name sensors as their columns.
         class_from: in place of `target`, each file is a recording of one class, which is the name
             of its `folder`, its own `name`, or a part of that, such as `name:2`.
+        anomaly_label: the column that marks anomalies, which files may lack. It is no input, marked
+            rows are left out of training, and `hierfl evaluate` compares the alarms with it.
+        normal_labels: its values in normal rows; null: 0, false, no, none, normal, ok, good,
+            healthy and benign, in any case.
     """
 
     files: NonEmptyText = "*.csv"
@@ -276,6 +280,17 @@ class Csv(FormerCsvKeys):
         Annotated[tuple[Literal["day", "week", "year"], ...], AfterValidator(_check_distinct)]
         | None
     ) = None
+    anomaly_label: NonEmptyText | None = None
+    normal_labels: (
+        Annotated[tuple[NonEmptyText | Float | bool, ...], AfterValidator(check_not_empty)] | None
+    ) = None
+
+    @model_validator(mode="after")
+    def _check_anomaly_label(self) -> Csv:
+        used = map(str.casefold, (*(self.features or ()), *(self.target or ())))
+        if self.anomaly_label is not None and self.anomaly_label.casefold() in used:
+            raise make_validation_error("anomaly_label: should be neither a feature nor a target")
+        return self
 
     @model_validator(mode="after")
     def _check_long_table(self) -> Csv:

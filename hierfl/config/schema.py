@@ -284,7 +284,8 @@ class Config(FormerConfigKeys):
     @property
     def has_device_models(self) -> bool:
         """Whether a part of the trained model belongs to each device, which then saves it."""
-        return bool(self.personal) or self.scales_per_device
+        has_thresholds = self.data.is_own and self.evaluate.false_alarms is not None
+        return bool(self.personal) or self.scales_per_device or has_thresholds
 
     @property
     def moves_devices(self) -> bool:
@@ -558,6 +559,8 @@ def _check_training(config: Config) -> None:
         raise make_validation_error("loss.balance: belongs to task: classification")
     if config.faults.label_flip and config.task != "classification" and ":" not in config.task:
         raise make_validation_error("faults.label_flip: belongs to task: classification")
+    if config.evaluate.false_alarms and config.task != "reconstruction" and ":" not in config.task:
+        raise make_validation_error("evaluate.false_alarms: belongs to task: reconstruction")
     if config.faults.attack is not None and not config.faults.colluding:
         raise make_validation_error("faults.attack: needs devices in faults.colluding")
     if config.repeat is not None and config.repeat.when is not None and not config.data.is_own:

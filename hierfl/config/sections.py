@@ -67,6 +67,9 @@ class Evaluate(ConfigSection):
         keep_best: saves the best model as best.safetensors.
         prefer_best: with `keep_best`, all commands take the best model unless the last is asked
             for, and a run that cannot evaluate has only the last one instead of being refused.
+        false_alarms: for `reconstruction`, the share of normal samples that may raise the alarm,
+            such as 0.01. Each device then fits the score to its training samples, and the threshold
+            to its held-out ones; null: it is the error that 1% of the training samples exceed.
     """
 
     at: Literal["cloud", "devices"] | None = None
@@ -77,6 +80,7 @@ class Evaluate(ConfigSection):
     patience: Annotated[Int, Field(ge=1)] | None = None
     keep_best: Bool = False
     prefer_best: Bool = False
+    false_alarms: Annotated[Float, Field(ge=1e-9, le=0.5)] | None = None
 
     @model_validator(mode="after")
     def _check_mode_known(self) -> Evaluate:

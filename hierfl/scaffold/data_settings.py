@@ -52,7 +52,7 @@ def build_data_section(
     section |= data.proposal.data
     section["partition"] = {"kind": "own" if data.devices else "iid"}
     if "test" not in data.reader_settings:
-        section["validation"] = 0.1
+        section.setdefault("validation", 0.1)
     if data.devices:
         return section, notes
     notes.append(

@@ -24,6 +24,10 @@ DEVICE_MODEL_HINT = (
     ".hierfl/NAME/DEVICE.model on the device."
 )
 
+NO_THRESHOLD_WARNING = (
+    "this model raises no alarms: a threshold needs the training data. " + DEVICE_MODEL_HINT
+)
+
 
 def lacks_device_scaling(folder: Path, config: Config) -> bool:
     """Return whether a saved model lacks the input standardization that it was trained with.

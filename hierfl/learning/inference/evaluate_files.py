@@ -20,7 +20,6 @@ from hierfl.learning.data.readers.registry import make_reader
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.data.statistics import compute_data_facts
 from hierfl.learning.data.types import Data, TargetKind
-from hierfl.learning.inference.predictor import TorchPredictor
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.inference.scores_file import check_output_is_not_input, open_scores_file
 from hierfl.learning.runtime.dataset_sources import (
@@ -65,9 +64,8 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
     )
     model = run.flat()
     if out is not None:
-        predictor = TorchPredictor(model.module.eval(), run.task, run.config, run.facts)
         with open_scores_file(out) as write:
-            for scores in predictor.score_prepared_samples(samples):
+            for scores in run.predictor.score_prepared_samples(samples):
                 write(scores, "")
     if not targets:
         return {}

@@ -25,7 +25,7 @@ from hierfl.learning.inference.export_description import (
 )
 from hierfl.learning.inference.model_folder import read_run_info, write_model_folder
 from hierfl.learning.inference.onnx_model import ONNX_SCORES_FILE
-from hierfl.learning.inference.saved_model import SavedModel, find_anomaly_threshold
+from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
 from hierfl.learning.models.network_files import fetch_network_folder, list_network_files
 from hierfl.learning.models.waveform_model import WaveformModel
@@ -96,6 +96,8 @@ def export_model(
         if is_folder_name(destination):
             _export_folder(run, module, destination, with_encoder)
             return None
+        if run.config.evaluate.false_alarms or read_run_info(run.folder).get("anomaly_scorer"):
+            log.warning("this file has the autoencoder alone; for alarms, export to a folder")
         description = describe_exported_file(run, module, standardizes)
         if destination.suffix == ".pt":
             # Opened here, because torch.save raises RuntimeError, not OSError, for a bad path.
@@ -120,8 +122,7 @@ def _export_folder(
         run_info = {"round": metrics.pop("round", None), "metrics": metrics}
         if get_column_name("round") in metrics:  # a metric with this name
             metrics["round"] = metrics.pop(get_column_name("round"))
-    if (anomaly_threshold := find_anomaly_threshold(run)) is not None:
-        run_info["threshold"] = anomaly_threshold
+    run_info |= run.alarms.to_run_info()
     if lacks_device_scaling(run.folder, run.config):
         run_info[POOLED_SCALING_KEY] = True
     run_info |= serialize_records(read_model_records(run.folder))
@@ -171,6 +172,7 @@ class _TaskScoresModule(nn.Module):
         super().__init__()
         self.module = module
         self._task = run.task
+        self._score = run.alarms.make_score_function(run.task)
         self.standard = run.standard
 
     def prepare_batch(self, rows: torch.Tensor) -> Batch:
@@ -182,7 +184,7 @@ class _TaskScoresModule(nn.Module):
 
     def forward(self, rows: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """Return the scores in their order."""
-        return tuple(self._task.scores(self.module, self.prepare_batch(rows)).values())
+        return tuple(self._score(self.module, self.prepare_batch(rows)).values())
 
 
 def _export_onnx(

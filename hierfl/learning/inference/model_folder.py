@@ -20,7 +20,7 @@ from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
 from hierfl.config.user_modules import collect_user_code
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
-from hierfl.learning.inference.device_scaling import POOLED_SCALING_KEY
+from hierfl.learning.inference.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
 from hierfl.learning.models.stored_model import STORED_CONFIG_KEYS, parse_model_json
 from hierfl.loader import add_search_folder
 from hierfl.process.replace_file import rename_path, replace_file
@@ -32,11 +32,13 @@ RUN_INFO_KEYS = (
     "metrics",
     "model_sha256",
     "threshold",
+    "alarm_warning",
+    "anomaly_scorer",
     HOLDS_KEY,
     GUARDED_CLASSES_KEY,
     ADAPTATION_KEY,
 )
-"""The keys of `model.json` about the run: round, metrics, model hash, threshold, and `adapt`."""
+"""The keys of `model.json` about the run: round, metrics, model hash, alarms, and `adapt`."""
 
 _STORED_DATA_KEYS = {
     "dataset",
@@ -71,7 +73,8 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
         **settings,
         "input_kind": facts.input_kind,
         "learnt_from": stored_facts,
-        # A device's own folder overrides this with `run_info`.
+        # A device's own folder overrides these with `run_info`.
+        **({"alarm_warning": NO_THRESHOLD_WARNING} if config.evaluate.false_alarms else {}),
         **({POOLED_SCALING_KEY: True} if config.scales_per_device else {}),
         **run_info,
     }

@@ -11,12 +11,12 @@ import numpy as np
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
+from hierfl.learning.inference.alarm_calibration import calibrate_alarms
 from hierfl.learning.inference.device_scaling import POOLED_SCALING_KEY
 from hierfl.learning.inference.model_folder import write_model_folder
 from hierfl.learning.inference.predict_tables import add_device_dialect
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.weights_file import to_safetensors
-from hierfl.learning.training.evaluation import compute_anomaly_threshold
 from hierfl.learning.training.setup import build_flat_model, load_task_and_facts
 from hierfl.learning.training.tasks import make_task
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -53,10 +53,11 @@ def save_device_model(
             )
     # The files that this model will score are written like those that it was trained on.
     config = add_device_dialect(config, name or folder.stem, facts)
-    anomaly_threshold = compute_anomaly_threshold(trainer.task, trainer.model, [trainer.samples])
     details: dict[str, object] = {POOLED_SCALING_KEY: False} if config.scales_per_device else {}
-    if anomaly_threshold is not None:
-        details["threshold"] = anomaly_threshold
+    held_out = [trainer.held_out] if trainer.held_out else []
+    details |= calibrate_alarms(
+        trainer.task, trainer.model, [trainer.samples], held_out, config.evaluate.false_alarms
+    ).to_run_info()
     _write_node_model(folder, config, trainer.model, facts, rounds, {**details, **run_info})
 
 

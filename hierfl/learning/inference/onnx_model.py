@@ -5,6 +5,7 @@ Importing PyTorch takes a Raspberry Pi many seconds.
 
 from __future__ import annotations
 
+import logging
 import os
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,6 +18,8 @@ from hierfl.learning.inference.device_scaling import warn_of_missing_scaling
 from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.tabular.columns import Array
+
+log = logging.getLogger(__name__)
 
 ONNX_SCORES_FILE = "scores.onnx"
 """A graph from unprepared rows to the task's scores."""
@@ -50,7 +53,10 @@ class OnnxPredictor(BasePredictor):
         warn_of_missing_scaling(folder, config)
         super().__init__(facts, config.data.dataset.csv, config.data.horizon)
         self.config = config
-        self.threshold = read_run_info(folder).get("threshold")
+        run_info = read_run_info(folder)
+        self.threshold = run_info.get("threshold")
+        if warning := run_info.get("alarm_warning"):
+            log.warning("%s: %s", folder, warning)
         options = onnxruntime.SessionOptions()
         options.log_severity_level = 3
         self._session = onnxruntime.InferenceSession(folder / ONNX_SCORES_FILE, options)

@@ -21,6 +21,7 @@ from hierfl.learning.data.readers.registry import load_reader_class
 from hierfl.learning.data.readers.sound import list_piece_seconds
 from hierfl.learning.data.readers.text import read_nonempty_lines, strip_blank_lines
 from hierfl.learning.data.samples import WindowSamples
+from hierfl.learning.inference.alarms import add_alarms
 from hierfl.learning.inference.base_predictor import SampleScores
 from hierfl.learning.inference.evaluate_files import (
     is_trained_on_builtin_dataset,
@@ -38,7 +39,6 @@ from hierfl.learning.inference.predict_tables import (
 from hierfl.learning.inference.predictor import TorchPredictor
 from hierfl.learning.inference.saved_model import (
     SavedModel,
-    find_anomaly_threshold,
     list_data_devices,
 )
 from hierfl.learning.tabular.lines import LineReader
@@ -59,16 +59,25 @@ def score_paths(run: SavedModel, paths: Sequence[Path], follow: bool = False) ->
         DataError: if the samples do not fit the model.
     """
     check_files_exist(paths)
+    for file, scores in _score_by_format(run, paths, follow):
+        yield file, scores if "alarm" in scores else add_alarms(scores, run.alarms.threshold)
+
+
+def get_table_settings(run: SavedModel) -> Csv:
+    """Return a model's CSV settings, with the dialect of its files on this machine."""
+    config = add_device_dialect(run.config, list_data_devices(run)[0], run.facts)
+    return config.data.dataset.csv or Csv()
+
+
+def _score_by_format(run: SavedModel, paths: Sequence[Path], follow: bool) -> FileScores:
     dataset = run.config.data.dataset
     reader_class = None if dataset.name else load_reader_class(str(dataset))
     unit = reader_class.prediction_unit if reader_class else "path"
     if reader_class and unit == "file" and STDIN_PATH not in paths:
         yield from _score_files_with_reader(run, reader_class.suffixes, paths, follow)
     elif unit != "image" and run.facts.columns and (unit == "csv row" or are_table_files(paths)):
-        local_config = add_device_dialect(run.config, list_data_devices(run)[0], run.facts)
-        settings = local_config.data.dataset.csv or Csv()
-        run.predictor.threshold = find_anomaly_threshold(run)
-        yield from CsvScorer(run.predictor, settings).score_files(paths, follow)
+        run.predictor.threshold = run.alarms.threshold
+        yield from CsvScorer(run.predictor, get_table_settings(run)).score_files(paths, follow)
     elif run.facts.input_kind == "texts":
         yield from _score_text_lines(run.predictor, paths, follow)
     elif STDIN_PATH in paths:
@@ -114,7 +123,6 @@ def _score_files_with_reader(
 ) -> FileScores:
     """Yield the scores of each file's samples, calling the run's reader once per file."""
     is_sound = run.config.data.dataset.sound is not None
-    threshold = find_anomaly_threshold(run) if is_sound else None
 
     def score_file(file: str) -> Iterable[SampleScores]:
         samples, _ = load_samples_from_path(run, Path(file), targets=False)
@@ -123,8 +131,7 @@ def _score_files_with_reader(
             return batches
         parts = [*batches]
         scores = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
-        if threshold is not None:
-            scores["threshold"] = np.full(len(samples), threshold)
+        scores = add_alarms(scores, run.alarms.threshold)
         if isinstance(pieces := samples.samples, WindowSamples):  # an own task may load others
             scores["start"] = list_piece_seconds(pieces)
         return [scores]

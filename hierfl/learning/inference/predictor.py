@@ -22,6 +22,7 @@ from hierfl.learning.data.samples import (
     as_samples,
 )
 from hierfl.learning.data.types import Data
+from hierfl.learning.inference.alarm_calibration import ScoreFunction
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.models.embeddings import embed_samples
 from hierfl.learning.runtime.seeding import seeded_rng
@@ -45,12 +46,16 @@ class TorchPredictor(BasePredictor):
         task: its task.
         config: the run's configuration, or the part that a model folder stores.
         facts: the facts about the training data.
+
+    Attributes:
+        score_function: computes the outputs of a batch; by default, the task does.
     """
 
     def __init__(self, module: nn.Module, task: Task, config: Config, facts: Facts) -> None:
         super().__init__(facts, config.data.dataset.csv, config.data.horizon)
         self._module = module
         self._task = task
+        self.score_function: ScoreFunction = task.scores
         self._config = config
 
     @property
@@ -159,7 +164,7 @@ class TorchPredictor(BasePredictor):
 
     def _score_batch(self, batch: Batch, size: int) -> dict[str, torch.Tensor]:
         try:
-            batch_scores = self._task.scores(
+            batch_scores = self.score_function(
                 self._module, add_placeholder_targets(batch, self.facts)
             )
         except NotImplementedError:

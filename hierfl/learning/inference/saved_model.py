@@ -15,25 +15,26 @@ from torch import nn
 from hierfl.config import Config, load_config
 from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.datastats.facts import Facts
-from hierfl.errors import ConfigError, HierflError, PayloadError
+from hierfl.errors import ConfigError, PayloadError
 from hierfl.learning.data.preprocessing import InputStandardizer, StandardizingModel
+from hierfl.learning.inference.alarm_calibration import AlarmCalibration
+from hierfl.learning.inference.alarms import add_alarms
 from hierfl.learning.inference.base_predictor import SampleScores
 from hierfl.learning.inference.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
 from hierfl.learning.inference.forecast_times import FORECAST_TIME_COLUMN
 from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.inference.predictor import TorchPredictor
+from hierfl.learning.inference.run_calibration import calibrate_from_local_data
 from hierfl.learning.inference.target_names import list_prediction_columns, match_columns_to_targets
 from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.waveform_model import WaveformModel
 from hierfl.learning.models.weights_file import load_weights
 from hierfl.learning.tabular.columns import Array
-from hierfl.learning.training.evaluation import compute_anomaly_threshold
 from hierfl.learning.training.node_data import (
     find_local_devices,
     load_node_data,
-    prepare_samples,
     require_facts,
 )
 from hierfl.learning.training.setup import build_flat_model
@@ -93,7 +94,7 @@ class SavedModel:
         Raises:
             DataError: if the model has not learnt from samples like these.
         """
-        scores = self.scores(data)
+        scores = self.predictor.scores(data)
         if self.config.data.horizon:
             scores.pop(FORECAST_TIME_COLUMN, None)
         if isinstance(self.task, Reconstruction):
@@ -104,9 +105,23 @@ class SavedModel:
     def scores(self, data: Any) -> SampleScores:
         """Return all outputs for new samples by name, such as class and probability.
 
-        See `predict`.
+        A reconstruction has `mse`, `column`, `threshold` and `alarm` (1 or 0). See `predict`.
         """
-        return self.predictor.scores(data)
+        return add_alarms(self.predictor.scores(data), self.alarms.threshold)
+
+    @cached_property
+    def alarms(self) -> AlarmCalibration:
+        """The anomaly score and threshold; for a run folder, from its data on this machine."""
+        if not isinstance(self.task, Reconstruction):
+            return AlarmCalibration()
+        if (self.folder / "config.yaml").exists():
+            devices = list_data_devices(self)
+            alarms = calibrate_from_local_data(self.config, self.task, self.flat(), devices)
+        else:
+            alarms = AlarmCalibration.from_run_info(read_run_info(self.folder))
+        if alarms.warning:
+            log.warning("%s: %s", self.folder, alarms.warning)
+        return alarms
 
     @property
     def targets(self) -> dict[str, str]:
@@ -122,6 +137,9 @@ class SavedModel:
         """The object that preprocesses new samples and applies the model to them."""
         predictor = TorchPredictor(self.flat().module.eval(), self.task, self.config, self.facts)
         predictor.checker = self.checker
+        # Other runs have the task's score, and need not read their data for it.
+        if self.config.evaluate.false_alarms or not (self.folder / "config.yaml").exists():
+            predictor.score_function = self.alarms.make_score_function(self.task)
         return predictor
 
     @cached_property
@@ -241,27 +259,8 @@ def list_data_devices(run: SavedModel) -> list[str]:
 
 
 def find_anomaly_threshold(run: SavedModel) -> float | None:
-    """Return the reconstruction error above which a row is an anomaly; None if unknown.
-
-    A model folder stores the threshold. For a run folder, it is computed from the run's tables or
-    sounds on this machine; see `compute_anomaly_threshold`.
-    """
-    config = run.config
-    dataset = config.data.dataset
-    device_samples = []
-    if not (run.folder / "config.yaml").exists():
-        return read_run_info(run.folder).get("threshold")
-    if isinstance(run.task, Reconstruction) and (dataset.csv or dataset.sound):
-        for name in list_data_devices(run)[: 10 if config.data.is_own else 1]:
-            with suppress(HierflError):
-                loaded = load_node_data(config, name)
-                if not run.facts.difference(require_facts(loaded), "the run", name):
-                    device_samples.append(
-                        prepare_samples(config, loaded, loaded.require_train_samples(), run.facts)
-                    )
-    return (
-        compute_anomaly_threshold(run.task, run.flat(), device_samples) if device_samples else None
-    )
+    """Return the `mse` above which a sample raises the alarm; None if unknown."""
+    return run.alarms.threshold
 
 
 def _make_no_model_error(run: Path, config: Config) -> ConfigError:

@@ -285,10 +285,9 @@ def make_trainer(
     if not config.data.is_own:
         shares = shares or partition_node_data(config, data)
         samples = samples.take_subset(torch.from_numpy(shares[name]))
+        needs_test = config.devices_evaluate or config.adapt or config.evaluate.false_alarms
         test = (
-            _select_matching_test_samples(data.test, samples)
-            if (config.devices_evaluate or config.adapt) and data.test
-            else None
+            _select_matching_test_samples(data.test, samples) if needs_test and data.test else None
         )
         data = replace(data, test=test, held_out_groups=None)
     samples = apply_transforms(samples, config.data.augment, "data.augment")

@@ -46,6 +46,7 @@ from hierfl.learning.data.samples import (
 )
 from hierfl.learning.data.types import Data, TargetKind
 from hierfl.learning.tabular import data_warnings
+from hierfl.learning.tabular.anomaly_labels import locate_anomaly_label, parse_anomaly_labels
 from hierfl.learning.tabular.cells import (
     NA_WORDS,
     are_in_brackets,
@@ -145,6 +146,7 @@ class CsvReader(Reader):
             has_targets &= have_known_class(files, settings.class_from, inputs.facts)
         if not has_targets:
             changes |= {"target": None, "class_from": None}
+        changes["anomaly_label"] = None  # the marked rows are scored too
         changes["features"] = inputs.facts.sources
         changes["categories"] = tuple(inputs.facts.categories) or None
         changes |= _get_trained_reader_settings(inputs.facts)
@@ -414,6 +416,7 @@ def _choose_feature_names(
     excluded = {*find_column_positions(settings.series or (), file.names)}
     if not uses_past_targets:
         excluded.update(find_column_positions(settings.target or (), file.names))
+    excluded.update(locate_anomaly_label(settings, file.names))
     if window or settings.long:
         excluded.update(_find_excluded_time_columns(file, settings))
     default_names = sorted(
@@ -552,6 +555,7 @@ class _CsvSplitRows:
         self._held_origins: Array | None = None
         self.row_origins = RowOrigins(settings)
         self._values = bytearray()
+        self._is_anomaly = bytearray()
         self._dtype = dtype
         self._row_count = 0
         # Among several files, a data logger's newest one can have very few rows.
@@ -568,7 +572,8 @@ class _CsvSplitRows:
         grid_lines = [np.zeros(0, np.int64)]
         file.locate_columns(self._settings.series or ())
         index = self._series or TimeSeriesIndex(self._settings, None)
-        texts = index.select_columns(file, file.names, file.sample_cells)
+        texts = [*index.select_columns(file, file.names, file.sample_cells)]
+        texts.append(locate_anomaly_label(self._settings, file.names))
         try:
             for block in file.read_blocks(self._columns, texts, self._min_rows_for_truncation):
                 self._check_values(file, block)
@@ -584,13 +589,17 @@ class _CsvSplitRows:
                     grid_lines.append(np.array(block.lines))
                 self.low = np.fmin(self.low, np.fmin.reduce(block.rows))
                 self.high = np.fmax(self.high, np.fmax.reduce(block.rows))
+                if self._settings.anomaly_label:
+                    labels = parse_anomaly_labels(block.texts[-1], self._settings)
+                    self._is_anomaly += (labels == 1).tobytes()
                 if self._series:
-                    self._series.add_rows(file.path, *block.texts)
+                    self._series.add_rows(file.path, *block.texts[:-1])
                 if not self._window:
-                    self.row_origins.add_rows(file.path, *block.texts)
+                    self.row_origins.add_rows(file.path, *block.texts[:-1])
         except UnreadableTableError:
             self.row_origins.forget_file(file.path)
             del self._values[size:]
+            del self._is_anomaly[rows:]
             self._row_count = rows
             if self._series:
                 self._series.keep_rows(slice(rows))
@@ -694,7 +703,9 @@ class _CsvSplitRows:
             if settings.missing == "linear":
                 warn_once_per_folder(path, self._describe_linear_filling())
             fill_series(features, series, words, settings, has_window=bool(self._window))
-        if settings.missing is None and origins is None and not series:
+        if settings.anomaly_label:
+            selection.skip_anomalies(path, np.array(self._is_anomaly, bool))
+        elif settings.missing is None and origins is None and not series:
             return rows, []
         missing = np.isnan(rows)
         needs_words = settings.missing == "drop" and settings.missing_words != "keep"

@@ -12,6 +12,7 @@ import torch
 
 from hierfl.config.data_section import Csv
 from hierfl.datastats.data_notes import LOST_CLASS_PREFIX, DataNote
+from hierfl.errors import DataError
 from hierfl.learning.data.readers.file_classes import parse_file_class
 from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.tabular.columns import Array
@@ -73,6 +74,16 @@ class RowSelection:
         self._sample_rows: Array | None = None
         self._scores_made_up_rows = False
         self._warnings: list[str] = []
+
+    def skip_anomalies(self, source: Path, is_anomaly: Array) -> None:
+        """Leave out the rows, bool [n], that the label marks; raise a DataError if it marks all."""
+        label = self._settings.anomaly_label
+        if len(is_anomaly) and is_anomaly.all():
+            raise DataError(
+                f"{source}: the column {label} marks all rows as anomalies",
+                f"Add normal rows, or name their values in {CSV_KEY}.normal_labels.",
+            )
+        self._left_out.add(is_anomaly, f"that the column {label} marks as anomalies")
 
     def select_rows(self, missing: Array, origins: Array | None, has_window: bool) -> Array:
         """Return which rows are kept, bool [n].

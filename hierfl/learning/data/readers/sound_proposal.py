@@ -11,6 +11,7 @@ from typing import Any
 
 from hierfl.config.data_section import Sound
 from hierfl.errors import ConfigError, DataError
+from hierfl.learning.data.readers.anomaly_proposal import propose_alarms
 from hierfl.learning.data.readers.base import FoundFiles, ReaderProposal
 from hierfl.learning.data.readers.file_classes import (
     are_numbered_names,
@@ -74,7 +75,7 @@ def propose_sound_settings(found: FoundFiles) -> ReaderProposal:
         for rule in _find_rules_across_folders(files) if question else ():
             question += f"; for classes in the names, give {_describe_choice(files, rule)}"
             other_rules.append(rule)
-        return ReaderProposal(
+        proposal = ReaderProposal(
             settings | {"seconds": seconds, "class_from": None},
             task="reconstruction",
             summary=f"reconstruct {clips} in pieces of {seconds:g} s, to find unusual sounds",
@@ -83,6 +84,7 @@ def propose_sound_settings(found: FoundFiles) -> ReaderProposal:
             model={"autoencoder": {"hidden": [64, 8]}},
             notes=["Keep only usual sounds in these folders: all others then have large errors."],
         )
+        return propose_alarms(found, proposal)
 
     seconds = max(MIN_PROPOSED_SECONDS, longest) if longest <= MAX_WHOLE_CLIP_SECONDS else 1.0
     classes = join_names(list_classes(files, rules[0]), 6)

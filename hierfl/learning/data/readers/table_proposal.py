@@ -17,6 +17,7 @@ import numpy as np
 from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import ConfigError, DataError
+from hierfl.learning.data.readers.anomaly_proposal import propose_table_alarms
 from hierfl.learning.data.readers.base import FoundFiles, ReaderProposal
 from hierfl.learning.data.readers.column_roles import (
     LABEL_COLUMN_NAMES,
@@ -156,7 +157,11 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
         ]
         return propose_filling(found, propose_forecast(proposal, devices, found.horizon), tables)
     proposal = offer_forecast(proposal, tables)
-    proposal = propose_recordings(found, proposal, tables, _propose_target)
+    # For a reconstruction, --target names the column that marks anomalies.
+    wanted = replace(found, target=None) if found.task == "reconstruction" else found
+    proposal = propose_recordings(wanted, proposal, tables, _propose_target)
+    if proposal.task == "reconstruction":
+        return propose_table_alarms(found, proposal, tables)
     if proposal.task == "classification" and "class_from" not in proposal.settings:
         proposal = _exclude_label_copies(proposal, tables)
     if test_files and "class_from" not in proposal.settings:

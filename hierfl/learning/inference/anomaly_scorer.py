@@ -1,0 +1,98 @@
+"""Scores how unusual a sample is for one device.
+
+An autoencoder alone reconstructs the faults that lie along the directions that it has learnt. As in
+process monitoring with Hotelling's T² and the squared prediction error, the score therefore adds
+the squared Mahalanobis distance from the device's training samples to the reconstruction error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from hierfl.learning.data.samples import Batch
+from hierfl.learning.models.builder import compute_output
+
+RECONSTRUCTION_WEIGHT = 0.25
+"""The error's share of the score. More helps with curved relations, and hides other faults."""
+
+MIN_VARIANCE = 1e-3
+"""Is added to variances, as a share of the inputs' own, so that exact relations can be inverted."""
+
+MAX_CORRELATED_FEATURES = 512
+"""With more features, correlations are ignored, since their number grows with the square."""
+
+MAX_INPUT = 1e15
+"""Larger inputs are cut off: an overflow would give NaN, and so no alarm."""
+
+
+@dataclass(frozen=True)
+class AnomalyScorer:
+    """The statistics of normal samples with f features, in the scaling that the model takes.
+
+    Attributes:
+        mean: float32 [f].
+        whitening: W with W Wᵀ = the inverse covariance, [f, f]; only its diagonal, [f], for more
+            than `MAX_CORRELATED_FEATURES`.
+        usual_error: the mean squared reconstruction error, a scalar > 0.
+    """
+
+    mean: torch.Tensor
+    whitening: torch.Tensor
+    usual_error: torch.Tensor
+
+    @classmethod
+    def fit(cls, rows: torch.Tensor, mean_error: float) -> AnomalyScorer:
+        """Return the scorer for normal rows [n, f], which a model reconstructs with this error."""
+        count, features = rows.shape
+        variance, mean = torch.var_mean(rows.double(), 0, correction=0)
+        variance = variance.where(variance > 0, 1.0)
+        whitening = variance.rsqrt()
+        if features <= MAX_CORRELATED_FEATURES:
+            scaled = (rows - mean) * whitening
+            values, vectors = torch.linalg.eigh(scaled.T @ scaled / count)
+            # With few rows for each feature, the smallest eigenvalues are underestimated.
+            values = values + MIN_VARIANCE + min(1.0, features / count) ** 2
+            whitening = whitening[:, None] * vectors * values.rsqrt()
+        usual_error = mean_error + MIN_VARIANCE * variance.mean()
+        return cls(mean.float(), whitening.float().contiguous(), usual_error.float())
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> AnomalyScorer:
+        """Return the scorer that `to_json` has stored."""
+        return cls(**{name: torch.tensor(values).float() for name, values in stored.items()})
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the attributes as numbers and lists."""
+        return {name: values.tolist() for name, values in vars(self).items()}
+
+    def score_batch(
+        self, model: nn.Module, batch: Batch, names_column: bool = False
+    ) -> dict[str, torch.Tensor]:
+        """Return each sample's score as `mse`, [k], which is about 1 for normal samples.
+
+        Args:
+            model: the autoencoder.
+            batch: inputs [k, f], or [k, steps, f], whose steps are averaged; targets are ignored.
+            names_column: whether to add `column`: the index of the feature whose correction alone
+                would lower the score most, if the reconstruction stayed the same.
+        """
+        inputs = batch[0] if isinstance(batch, tuple | list) else batch
+        inputs = inputs.clamp(-MAX_INPUT, MAX_INPUT)
+        errors = (compute_output(model, inputs).reshape_as(inputs) - inputs).square()
+        errors = errors * (RECONSTRUCTION_WEIGHT / self.usual_error)
+        whitening = self.whitening.to(inputs.device)
+        centred = inputs - self.mean.to(inputs.device)
+        whitened = centred @ whitening if whitening.ndim == 2 else centred * whitening
+        distance_weight = 1 - RECONSTRUCTION_WEIGHT
+        scores = {"mse": (distance_weight * whitened.square() + errors).flatten(1).mean(1)}
+        if names_column:
+            if whitening.ndim == 2:  # each feature's deviation from what the others predict
+                whitened = whitened @ whitening.T / whitening.square().sum(1).sqrt()
+            parts = distance_weight * whitened.square() + errors
+            scores["column"] = (parts.sum(1) if parts.ndim == 3 else parts).argmax(-1)
+        return scores
