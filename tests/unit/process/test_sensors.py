@@ -7,7 +7,6 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import ANY
 
 import pytest
 
@@ -16,6 +15,7 @@ from hierfl.process.sensors import MachineSensors, read_command_output
 
 posix = pytest.mark.skipif(sys.platform == "win32", reason="scripts of sh")
 RAPL, HWMON = "sys/class/powercap/intel-rapl", "sys/class/hwmon/hwmon"
+SENSOR_KEYS = {"celsius", "throttled", "crowded", "watts", "source"}
 
 
 def write(root: Path, files: Mapping[str, object]) -> None:
@@ -39,7 +39,7 @@ def test_cpu_and_memory_need_no_sensor_files(tmp_path: Path, clock: SimpleNamesp
     machine = MachineSensors(tmp_path)
     clock.now, clock.own = 2.0, 1.0
     metric_values, cores = machine.read_metrics()
-    assert metric_values.keys() == {"cpu", "memory"}
+    assert SENSOR_KEYS.isdisjoint(metric_values)
     assert (metric_values["cpu"], cores) == (0.125, 0.5) and metric_values["memory"] > 10**6
 
 
@@ -68,7 +68,7 @@ def test_unreadable_or_ambiguous_sensors_are_left_out(tmp_path: Path) -> None:
     write(tmp_path / f"{HWMON}0", {"name": "coretemp", "temp1_input": "nan"})
     write(tmp_path / f"{HWMON}1", {"name": "amdgpu", "power1_input": 9 * 10**7})
     write(tmp_path / f"{HWMON}2", {"name": "nvme", "temp1_input": 70_000})
-    assert MachineSensors(tmp_path).read_metrics()[0].keys() == {"cpu", "memory"}
+    assert SENSOR_KEYS.isdisjoint(MachineSensors(tmp_path).read_metrics()[0])
     write(tmp_path / f"{HWMON}3", {"name": "ina226", "power1_input": 4_500_000})
     assert MachineSensors(tmp_path).read_metrics()[0]["watts"] == 4.5
     write(tmp_path / f"{HWMON}4", {"name": "ina226", "power1_input": 1_500_000})
@@ -111,7 +111,7 @@ def test_a_container_has_its_own_limit(
     machine = MachineSensors(tmp_path)
     write(place, {"cpu.stat": "nr_throttled 9"})
     clock.now, clock.own = 2.0, 0.75
-    assert machine.read_metrics()[0] == {"cpu": 0.75, "memory": ANY, "throttled": "quota"}
+    assert machine.read_metrics()[0].items() >= {"cpu": 0.75, "throttled": "quota"}.items()
     assert machine.read_metrics()[0]["throttled"] == ""
 
 

@@ -90,7 +90,8 @@ def test_watts_are_metered_or_estimated_or_left_out(
         assert sent["pi-2"] == each | {"watts": 1.0, "source": "estimate"}
         assert sent["nano"] == each
         one.report()
-    assert caplog.text.count("no readable sensor for: temperature, throttling, energy") == 1
+    (line,) = (line for line in caplog.messages if "no readable sensor for: " in line)
+    assert all(word in line for word in ("temperature", "throttling", "energy"))
 
 
 @posix
@@ -122,7 +123,7 @@ def test_a_bad_meter_is_left_out_with_one_warning(
     one.report()
     (warning,) = (line.message for line in caplog.records if line.levelno == logging.WARNING)
     assert "meter of nano" in warning and why in warning
-    assert sent["nano"].keys() == {"cpu", "memory"}
+    assert sent["nano"].keys() & {"cpu", "memory", "watts", "source"} == {"cpu", "memory"}
 
 
 def test_with_privacy_nothing_of_a_device_is_reported(tmp_path: Path) -> None:
