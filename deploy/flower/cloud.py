@@ -15,6 +15,7 @@ from hierfl.cloud.main import run_cloud_node
 from hierfl.cloud.views.lines import PlainTextView
 from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD, Config
+from hierfl.config.kept_settings import restore_kept_settings
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.deploy.flower.node_dispatcher import NodeDispatcher
 from hierfl.deploy.flower.settings import (
@@ -113,4 +114,6 @@ def resolve_discovered_config(
             f"only {total} of {discovery.devices} devices are attached: {counts}",
             "Start the others before the run, or set a smaller `devices` in the run config.",
         )
+    if discovery.out:  # the other nodes get this configuration
+        config = restore_kept_settings(config, Path(discovery.out))
     return resolve_config(config)
