@@ -66,7 +66,7 @@ class Settings:
         summed: with `secure-sum`, the largest number of ballots in a sum; 0: edges read ballots.
         largest_only: whether sparse algorithms take the largest coordinates of the whole model, so
             that some tensors may have none.
-        sums_decay: whether `algorithm.decay_rule` is `summed`, as in runs of earlier releases.
+        sums_decay: whether `algorithm.decay_rule` is `summed`.
     """
 
     seed: int = 1

@@ -59,7 +59,7 @@ class ParquetSource(TableSource):
 
     Args:
         path: the file.
-        has_former_rules: whether durations keep the file's unit, as in hierfl 0.3.0; otherwise
+        has_former_rules: whether durations keep the file's unit; otherwise
             they become seconds.
 
     Raises:
@@ -182,7 +182,7 @@ class WorkbookSource(TableSource):
     Args:
         path: the file.
         sheet: the name of the sheet; None: the first visible one that has cells.
-        has_former_rules: whether hidden sheets count as visible, as in hierfl 0.3.0.
+        has_former_rules: whether hidden sheets count as visible.
 
     Raises:
         DataError: if python-calamine is not installed.

@@ -155,7 +155,7 @@ class Classification(Task):
             "accuracy": int((outputs.argmax(1) == labels).sum()),
         }
         weights = self._compute_class_weights(labels.device)
-        if weights is None or self.config.loss.normalize == "batch":  # as in earlier releases
+        if weights is None or self.config.loss.normalize == "batch":
             return sums
         # A class without training samples cannot be learnt, and must not dominate the loss.
         is_trained = torch.tensor(self.facts.counts, device=labels.device) > 0
