@@ -16,6 +16,7 @@ from hierfl.errors import ConfigError
 from hierfl.quoting import escape_unprintable
 
 if TYPE_CHECKING:
+    from hierfl.config.data_section import Data
     from hierfl.runs.model_choice import ModelChoice
 
 BestOption = Annotated[
@@ -60,20 +61,18 @@ def print_model_notes(choice: ModelChoice, asked_for_best: bool) -> None:
         _print_note(f"warning: {better}")
 
 
-def print_target_names(
-    targets: Mapping[str, str], window: int | None, has_recordings: bool = False
-) -> None:
+def print_target_names(targets: Mapping[str, str], data: Data) -> None:
     """Say which target each output column predicts.
 
     Args:
         targets: the target of each column; nothing is printed if it is empty.
-        window: `data.window`; with a window, a row's output belongs to the following row.
-        has_recordings: whether a class belongs to the rows of the window instead.
+        data: the model's section `data`, which says to which row an output belongs.
     """
     if targets:
         pairs = ", ".join(f"{column} is {target}" for column, target in targets.items())
-        is_forecast = window and not (has_recordings and "class" in targets)
-        _print_note(f"columns: {pairs}{' (of the next row)' if is_forecast else ''}")
+        horizon = data.get_horizon(has_classes="class" in targets)
+        row = {0: "", 1: " (of the next row)"}.get(horizon, f" ({horizon} rows later)")
+        _print_note(f"columns: {pairs}{row}")
 
 
 def _print_note(text: str) -> None:

@@ -213,7 +213,7 @@ def predict(
     first = [] if follow else [*islice(scored_batches, 1)]
     with open_scores_file(out, as_json, files=len(files) > 1 or files[0].is_dir()) as write:
         print_model_notes(choice, best)
-        print_target_names(targets, config.data.window, config.data.has_recordings)
+        print_target_names(targets, config.data)
         for file, scores in chain(first, scored_batches):
             write(scores, file)
 
@@ -255,9 +255,7 @@ def evaluate(
         print("the samples have no targets; --out FILE writes the model's output for each")
     print_model_notes(choice, best)
     if out is not None:
-        print_target_names(
-            saved.targets, saved.config.data.window, saved.config.data.has_recordings
-        )
+        print_target_names(saved.targets, saved.config.data)
 
 
 def export(

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from decimal import Decimal
 
 import numpy as np
 
@@ -59,8 +60,9 @@ def list_forecast_times(
     is_unix_time = np.isfinite(parse_unix_times(cells))
     for row, local_time, lead_s, (zone, _) in zip(known, local_times, leads, zones, strict=True):
         if is_unix_time[row]:
-            unit = round(float(cells[row].replace(",", ".")) / times[row])
-            texts[row] = np.format_float_positional((local_time + lead_s) * unit, 6, trim="-")
+            count = Decimal(cells[row].replace(",", "."))  # a float would round nanoseconds
+            lead = Decimal(f"{lead_s:.6f}") * round(float(count) / times[row])
+            texts[row] = f"{(count + lead).normalize():f}"
             continue
         cell = format_time_cell(cells[row])
         with suppress(OverflowError, ValueError):  # after the year 9999

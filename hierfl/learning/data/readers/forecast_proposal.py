@@ -165,8 +165,8 @@ def _select_inputs(
         raise ConfigError("--forecast", f"{target!r} is the time of a row", "Name a reading.")
     reasons = {
         **dict.fromkeys(columns.categorical_columns, "it has words"),
-        **dict.fromkeys(times, "it is the time of a row"),
         **columns.excluded,
+        **dict.fromkeys(times, "it is the time of a row"),
         **dict.fromkeys(series, "it tells the series apart"),
     }
     reasons.pop(target, None)

@@ -46,7 +46,7 @@ class LogTiming:
     Attributes:
         stretches: the runs of rows without a gap.
         series_rows: the number of rows of each series.
-        span_s: the longest time that a device's log covers; 0 if one has no times.
+        span_s: the longest time that a device's log covers; 0 if a device has no times.
         date_orders: the values of `csv.dates` with which all times are read as they are without.
     """
 
@@ -109,12 +109,12 @@ def find_series_columns(tables: Sequence[CsvFile], target: str) -> list[str]:
     ]
     names.sort(key=lambda name: not _SOURCE_PATTERN.fullmatch(name))
     with suppress(DataError):  # reported when the files are read
-        stamps = [*zip(*map(table.cells, times), strict=False)]
+        stamps = [*zip(*(_read_column(table, at) for at in times), strict=False)]
         do_times_repeat = len({*stamps}) < 0.75 * len(stamps)
         columns = {}
         for name in names[:MAX_SERIES_CANDIDATES]:
             if do_times_repeat or _SOURCE_PATTERN.fullmatch(name):
-                cells = [*table.cells(table.index.place(name))]
+                cells = _read_column(table, table.index.place(name))
                 if 1 < len({*cells}) <= len(cells) / MIN_ROWS_PER_SERIES:
                     columns[name] = cells
         for chosen in chain(combinations(columns, 1), combinations(columns, 2)):
@@ -129,6 +129,10 @@ def find_series_columns(tables: Sequence[CsvFile], target: str) -> list[str]:
             and (is_word_column(cells[:100]) or _NUMBERED_SOURCE_PATTERN.fullmatch(name))
         ]
     return []
+
+
+def _read_column(table: CsvFile, position: int) -> list[str]:
+    return [cell.strip() for block in table.read_cell_blocks() for cell in block[position]]
 
 
 def _are_series_keys(keys: Sequence[object], stamps: Sequence[object]) -> bool:
