@@ -32,6 +32,7 @@ nav:
   - Use:
       - Topology file: topology.md
       - Your data: data.md
+      - Forecasts: forecasts.md
       - Your task: tasks.md
       - Algorithms: algorithms.md
       - Results: results.md
