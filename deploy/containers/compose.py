@@ -70,7 +70,7 @@ def render_compose_file(
     # Validated without TLS: the certificates need not exist until they are mounted.
     resolve_config(replace_config_values(config, {"security": Security(insecure=True)}))
     if config.app is not None:
-        read_topology_app(config)  # raises if Flower would refuse the app
+        read_topology_app(config, runs_here=False)  # raises if Flower would refuse the app
     project = ComposeProject(config, topology, overrides)
     image = f"${{HIERFL_IMAGE:-{IMAGE_NAME}}}" if build is None else IMAGE_NAME
     services = _build_services(project, image)

@@ -152,7 +152,7 @@ class _NodeServiceBuilder:
         if code.sources:
             self._settings["folder"] = layout.CODE_PATH
         if self._config.app is not None:
-            app_path = f"{layout.CODE_PATH}/{code.sources[0]}"
+            app_path = f"{layout.CODE_PATH}/{code.sources[0].parts[0]}"
             self._settings["app.path"] = format_inline_value(app_path)
         code_root = Path(os.path.relpath(code.root))
         for source in code.sources:

@@ -19,6 +19,7 @@ import tomli_w
 
 from hierfl.config import CLOUD, Config, Edge
 from hierfl.config.addresses import split_address
+from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower.commands import SuperLinkSpec, SuperNodeSpec
 from hierfl.deploy.flower.home import build_flower_environment, lock_flower_home
 from hierfl.deploy.flower.own_app import write_hierfl_app
@@ -130,11 +131,12 @@ def run_local_engine(config: Config, home: Path) -> None:
             for _, parent, _, node in tree.inner
             if not node.is_device
         ]
-        for number, device in enumerate(tree.devices):
+        node_configs = AppNodeConfigs(config)
+        for device in tree.devices:
             if device not in tree.later:
                 edge = addresses[tree.parent_of(device)]
-                part = {"partition-id": number, "num-partitions": len(tree.devices)}
-                nodes.append(SuperNodeSpec("device", device, edge, certs, part, data=data))
+                values = node_configs.resolve(device)
+                nodes.append(SuperNodeSpec("device", device, edge, certs, values, data=data))
         run_flower_engine(home, links, nodes)
 
 

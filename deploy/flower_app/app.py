@@ -19,6 +19,8 @@ from flwr.serverapp import ServerApp
 from packaging.requirements import InvalidRequirement, Requirement
 
 from hierfl.config import Config
+from hierfl.config.node_config import AppNodeConfigs
+from hierfl.config.requirements import parse_requirements
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.link.flower_compat import (
     flatten_dict,
@@ -79,12 +81,13 @@ class FlowerApp:
         return replace(self, run_config={**known, **overrides})
 
 
-def read_flower_app(folder: Path, overrides: Sequence[str]) -> FlowerApp:
+def read_flower_app(folder: Path, overrides: Sequence[str], *, runs_here: bool = True) -> FlowerApp:
     """Read the pyproject.toml of an app.
 
     Args:
         folder: the app's folder.
         overrides: values of `flwr run --run-config`: `key=value` strings, or a TOML file.
+        runs_here: whether the app's packages must be installed on this machine.
 
     Raises:
         ConfigError: if there is no app, Flower would refuse it, or an override is wrong.
@@ -119,13 +122,14 @@ def read_flower_app(folder: Path, overrides: Sequence[str]) -> FlowerApp:
         if own.is_file():
             raise ConfigError(str(own), "has the name of hierfl's own package", "Rename it.")
     dependencies = project["project"].get("dependencies", [])
-    warnings = check_dependencies_installed(str(file), dependencies)
+    warnings = check_dependencies_installed(str(file), dependencies) if runs_here else ()
+    requirements = parse_requirements(dependencies, str(file))
     found = FlowerApp(
         folder=folder,
         server_reference=parts["serverapp"],
         client_reference=parts["clientapp"],
         run_config=flatten_dict(app.get("config", {})),
-        dependency_names=frozenset(Requirement(text).name.lower() for text in dependencies),
+        dependency_names=frozenset(requirement.name.lower() for requirement in requirements),
         warnings=warnings,
     )
     return found.override_run_config(
@@ -133,15 +137,15 @@ def read_flower_app(folder: Path, overrides: Sequence[str]) -> FlowerApp:
     )
 
 
-def read_topology_app(config: Config) -> FlowerApp:
-    """Return the app of a topology, with the topology's run config.
+def read_topology_app(config: Config, *, runs_here: bool = True) -> FlowerApp:
+    """Return the app of a topology, with the topology's run config; see `read_flower_app`.
 
     Raises:
         ConfigError: if the topology has no app; see also `read_flower_app`.
     """
     if config.app is None:
         raise ConfigError("app", "this topology has no Flower app")
-    return read_flower_app(config.app.path, []).override_run_config(
+    return read_flower_app(config.app.path, [], runs_here=runs_here).override_run_config(
         config.app.run_config, "app.run_config"
     )
 
@@ -337,4 +341,8 @@ def describe_app_topology(config: Config) -> str:
     if app.run_config:
         lines.append("run config:")
         lines += [f"  {key} = {value!r}" for key, value in app.run_config.items()]
+    if app_section.node_config:
+        configs = AppNodeConfigs(config)
+        lines.append("keys of the node configs:")  # the values may be passwords
+        lines += [f"  {name}: {', '.join(configs.resolve(name))}" for name in config.tree.devices]
     return "\n".join(lines)

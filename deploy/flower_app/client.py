@@ -9,6 +9,7 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower_app.app import (
     derive_flower_run_id,
     fingerprint_app_code,
@@ -85,9 +86,8 @@ def _readdress_reply(reply: Message, request: Message) -> Message:
 def run_app_device(config: Config, name: str, own_name: str | None = None) -> None:
     """Serve as one device of a topology with an app, until the run is done.
 
-    The node config has the device's index in the topology as `partition-id`, and the number of
-    devices as `num-partitions`. Node ids count the cloud's children first, so that they equal the
-    ids that the ServerApp sees, and then the nodes below them.
+    Node ids count the cloud's children first, so that they equal the ids that the ServerApp sees,
+    and then the nodes below them.
 
     Args:
         config: the topology.
@@ -104,8 +104,6 @@ def run_app_device(config: Config, name: str, own_name: str | None = None) -> No
         log.warning("%s", line)
     credentials = load_identity(config, own_name or name)
     warn_of_expiry(credentials)
-    devices = config.tree.devices
-    partition = devices.index(name)
     app = load_app_component(flower_app.client_reference, "clientapp", ClientApp, flower_app.folder)
     if config.tree.parent_of(name) != CLOUD:
         refuse_legacy_interface(app, "clientapp")
@@ -124,10 +122,5 @@ def run_app_device(config: Config, name: str, own_name: str | None = None) -> No
         on_welcome=handle_welcome,
     )
     client.context.run_config = flower_app.run_config
-    node_config = config.app.node_config if config.app else {}
-    client.context.node_config = {
-        "partition-id": partition,
-        "num-partitions": len(devices),
-        **node_config,
-    }
+    client.context.node_config = AppNodeConfigs(config).resolve(name)
     client.serve()

@@ -60,7 +60,7 @@ class HostFleet:
         _refuse_unreachable_addresses(config, machines)
         _refuse_free_ports(config)
         if config.app is not None:
-            read_topology_app(config)  # raises if Flower would refuse the app
+            read_topology_app(config, runs_here=False)  # raises if Flower would refuse the app
         self._config = config
         self._code = collect_user_code(config)
         self._code_files = self._code.read_files()

@@ -213,11 +213,14 @@ def up_device(
 
     Example: hierfl flower up device --name east-0 --edge 192.0.2.2:8001 --data data
     """
+    from hierfl.config.node_config import fill_placeholders
     from hierfl.deploy.flower.commands import SuperNodeSpec
     from hierfl.deploy.flower.up import run_flower_engine
     from hierfl.deploy.flower_app.app import parse_config_overrides
 
     config = parse_config_overrides([node_config] if node_config else [], "--node-config")
+    partition = {key: value for key, value in config.items() if key == "partition-id"}
+    config = fill_placeholders(config, {"name": name, **partition})
     run_flower_engine(home, [], [SuperNodeSpec("device", name, edge, certs, config, port, data)])
 
 

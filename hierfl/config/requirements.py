@@ -6,12 +6,15 @@ them. A reader or a key that needs an extra gets one line in `EXTRA_RULES`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+
+from packaging.requirements import InvalidRequirement, Requirement
 
 from hierfl.config.schema import Config
 from hierfl.config.sections import MetricExporters
 from hierfl.config.user_modules import UserCodeBundle, collect_user_code
+from hierfl.errors import ConfigError
 
 ALL_ROLES = ("cloud", "edge", "device")
 
@@ -124,6 +127,22 @@ def find_requirements(
     rules = list_extra_rules(config, roles)
     encoder = get_pretrained_name(config) if {*roles} & {*ROLES_WITH_DATA} else None
     return TopologyRequirements(tuple(rules), code or collect_user_code(config), encoder)
+
+
+def parse_requirements(texts: Iterable[str], source: str = "dependencies") -> list[Requirement]:
+    """Parse requirements for pip, such as `torch>=2.5`.
+
+    Raises:
+        ConfigError: if one is malformed; the message begins with `source`.
+    """
+    requirements = []
+    for text in texts:
+        try:
+            requirements.append(Requirement(str(text)))
+        except InvalidRequirement:
+            hint = 'Write it like "pandas>=2" in pyproject.toml.'
+            raise ConfigError(source, f"{text!r} is not a requirement for pip", hint) from None
+    return requirements
 
 
 def format_hierfl_requirement(extras: Collection[str], package: str = "hierfl") -> str:

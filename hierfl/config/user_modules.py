@@ -21,6 +21,7 @@ from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 
+from hierfl.config.app_files import list_app_sources
 from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.schema import Config
@@ -247,14 +248,15 @@ class UserCodeBundle:
 def collect_user_code(config: Config) -> UserCodeBundle:
     """Return the user's own modules that a configuration names, with the modules they import.
 
-    For a Flower app this is the app's whole folder.
+    For a Flower app this is the app's folder; see `list_app_sources`.
 
     Raises:
         ConfigError: if a module is missing, or has a syntax error.
     """
     if config.app is not None:
         app = config.app.path.expanduser().resolve()
-        return _make_bundle(app.parent, [Path(app.name)], _read_requirements(app))
+        parts = (path.relative_to(app.parent) for path in list_app_sources(config, app))
+        return _make_bundle(app.parent, parts, _read_requirements(app))
     modules_by_root: dict[Path, list[str]] = {}
     for module, key in iter_module_references(config):
         try:
