@@ -40,6 +40,7 @@ nav:
       - Selection, mobility, channels and attacks: hooks.md
       - Watching a run: watching.md
       - Using the trained model: predict.md
+      - Alarms: alarms.md
       - Scale: scale.md
   - Machines:
       - Deploy over ssh: deploy.md

@@ -64,7 +64,10 @@ def init(
         ),
     ] = None,
     target: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="The column or sensor to predict.")
+        str | None,
+        typer.Option(
+            metavar="COLUMN", help="The column or sensor to predict, or that marks anomalies."
+        ),
     ] = None,
     reader: Annotated[
         str | None,

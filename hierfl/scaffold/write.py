@@ -288,7 +288,10 @@ def _render_readme(project: ProjectSettings, data: DetectedData | str) -> str:
         data_path = data.root / next(iter(data.devices), "")
         inside = data_path.is_relative_to(project.folder)
         data_path = data_path.relative_to(project.folder) if inside else data_path.resolve()
-        text = text.replace(get, "").replace(given, f" --data {quote_shell_path(data_path)}")
+        options = f" --data {quote_shell_path(data_path)}"
+        if data.proposal.data.get("standardize") == "device":
+            options += f" --name {data.devices[0]}"
+        text = text.replace(get, "").replace(given, options)
     # The user's names come last, so that nothing is replaced within them.
     return f"# {escape_markdown(project.folder.resolve().name)}{text}"
 

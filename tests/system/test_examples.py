@@ -75,6 +75,16 @@ def test_processes_end_with_the_bits_of_one_process(name: str, tmp_path: Path) -
 
 
 @pytest.mark.slow
+def test_a_blocked_pump_raises_the_alarm(tmp_path: Path) -> None:
+    here = made("alarms", tmp_path)
+    python(here, "-m", "hierfl", "init", "pumps", "--data", "data", "--task", "reconstruction")
+    run(here / "pumps", "../run", "runtime=memory")
+    metric_values = evaluate(here, "run", "--name", "pump-2", "--data", "check.csv")
+    assert metric_values["recall"] > 0.95
+    assert metric_values["false_alarms"] < 0.03
+
+
+@pytest.mark.slow
 def test_sensors_find_anomalies(tmp_path: Path) -> None:
     here = made("sensors", tmp_path)
     run(here, "runs/sensors", "runtime=memory", "algorithm.rounds=30")

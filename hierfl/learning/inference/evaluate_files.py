@@ -20,6 +20,7 @@ from hierfl.learning.data.readers.registry import make_reader
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.data.statistics import compute_data_facts
 from hierfl.learning.data.types import Data, TargetKind
+from hierfl.learning.inference.alarms import add_alarms
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.inference.scores_file import check_output_is_not_input, open_scores_file
 from hierfl.learning.runtime.dataset_sources import (
@@ -64,9 +65,10 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
     )
     model = run.flat()
     if out is not None:
+        threshold = run.alarms.threshold if run.alarms.scorer else None  # else `mse` is the error
         with open_scores_file(out) as write:
             for scores in run.predictor.score_prepared_samples(samples):
-                write(scores, "")
+                write(add_alarms(scores, threshold), "")
     if not targets:
         return {}
     return evaluate_model(

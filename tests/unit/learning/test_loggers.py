@@ -266,7 +266,7 @@ def test_predictions_say_when_which_column_and_from_which_error_on(hierfl):
     api.run(tree, runtime="memory", out="run", progress=False)
     put(Path("new"), {0: day(4).replace(",100.5", ",9000.5")})
     found = [*csv.DictReader(io.StringIO(hierfl("predict", "run", "new/0.csv").out))]
-    assert [*found[0]] == ["row", "mse", "column", "threshold", "time"]
+    assert [*found[0]] == ["row", "mse", "column", "threshold", "alarm", "time"]
     unusual = [row for row in found if float(row["mse"]) > float(row["threshold"])]
     assert [(row["time"], row["column"]) for row in unusual] == [("2024-01-05T04:00", "wet")]
     known = [*csv.DictReader(io.StringIO(hierfl("predict", "run", "data/a").out))]
