@@ -27,6 +27,7 @@ from hierfl.learning.inference.model_folder import read_model_folder, read_run_i
 from hierfl.learning.inference.predictor import TorchPredictor
 from hierfl.learning.inference.run_calibration import calibrate_from_local_data
 from hierfl.learning.inference.target_names import list_prediction_columns, match_columns_to_targets
+from hierfl.learning.models.class_guard import guard_classes
 from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.waveform_model import WaveformModel
@@ -47,6 +48,7 @@ from hierfl.learning.training.tasks import (
 )
 from hierfl.process.replace_file import replace_file
 from hierfl.quoting import quote_shell_path
+from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY
 from hierfl.runs.device_models import choose_device_model
 from hierfl.runs.model_choice import ModelChoice, choose_model
 
@@ -197,6 +199,9 @@ class SavedModel:
                 DEVICE_MODEL_HINT,
             )
         model = build_flat_model(self.config, self.task, self.facts)
+        if classes := read_run_info(self.folder, self.file).get(GUARDED_CLASSES_KEY):
+            common = build_flat_model(self.config, self.task, self.facts)
+            model = guard_classes(model, common, classes)
         load_weights(model, self.folder / self.file, "RUN")
         return model
 
@@ -231,12 +236,16 @@ def load_model(folder: Path | str, best: bool | None = None, name: str | None = 
     return model
 
 
-def load_chosen_model(choice: ModelChoice) -> SavedModel:
-    """Load the model that a command's options have selected; see `load_model`."""
+def load_chosen_model(choice: ModelChoice, needs_scaling: bool = True) -> SavedModel:
+    """Load the model that a command's options have selected; see `load_model`.
+
+    Without `needs_scaling`, no warning says that the model lacks a device's own scaling.
+    """
     folder = choice.folder
     if not choice.is_run:
         config, facts = read_model_folder(folder)
-        warn_of_missing_scaling(folder, config)
+        if needs_scaling:
+            warn_of_missing_scaling(folder, config)
         return SavedModel(folder, config, make_task(config, facts), facts, device=choice.device)
     config = load_config(folder / "config.yaml")
     if not (folder / choice.file).is_file():
@@ -247,7 +256,8 @@ def load_chosen_model(choice: ModelChoice) -> SavedModel:
         facts = _recompute_facts(config, folder)
     except (OSError, PayloadError) as error:
         raise ConfigError("RUN", f"{folder / FACTS_FILE}: {error}") from error
-    warn_of_missing_scaling(folder, config)
+    if needs_scaling:
+        warn_of_missing_scaling(folder, config)
     return SavedModel(folder, config, make_task(config, facts), facts, choice.file, choice.device)
 
 
