@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from hierfl.config import Config
+from hierfl.config.paths import BEST_MODEL_FILE
 from hierfl.errors import ConfigError, HierflError, format_pip_command
 from hierfl.learning.data.preprocessing import fill_with_mean
 from hierfl.learning.data.samples import Batch
@@ -35,7 +36,6 @@ from hierfl.learning.training.tasks import add_placeholder_targets
 from hierfl.runs.coverage import COVERAGE_KEY
 from hierfl.runs.metric_keys import get_column_name
 from hierfl.runs.privacy_records import read_model_records, serialize_records
-from hierfl.runs.repeated import BEST_MODEL_FILE
 from hierfl.runs.results import read_summary
 
 log = logging.getLogger(__name__)

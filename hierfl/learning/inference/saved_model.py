@@ -217,7 +217,8 @@ def load_model(folder: Path | str, best: bool | None = None, name: str | None = 
         folder: a run folder, or a model folder; of runs that follow each other, the last is taken
             whose model was not worse than the one before.
         best: True takes the best model of a run with `evaluate.keep_best`, and False the last one.
-            None takes the last one too, and logs a warning if a better one exists.
+            None takes the best one with `evaluate.prefer_best`; otherwise the last one, with a
+            warning if a better one exists.
         name: a device that ran on this machine. Its model is loaded, with its own scaling,
             parameters and threshold. Devices keep the best model, which is then the default.
 
@@ -225,7 +226,7 @@ def load_model(folder: Path | str, best: bool | None = None, name: str | None = 
         ConfigError: if the folder has no model.
     """
     if name is None:
-        choice = choose_model(Path(folder), bool(best))
+        choice = choose_model(Path(folder), best)
     else:
         choice = choose_device_model(Path(folder), name, best)
     model = load_chosen_model(choice)
