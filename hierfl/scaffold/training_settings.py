@@ -12,7 +12,8 @@ EDGE_STEPS = 10
 MIN_ROUNDS = 20
 MAX_ROUNDS = 200
 
-MAX_EVALUATIONS = 50
+EVALUATION_INTERVAL = 5
+"""The rounds between evaluations of longer runs. Of many noisy early models, one wins by luck."""
 
 MAX_WORK = 10_000_000
 """Limits steps * devices * (values per sample + `STEP_OVERHEAD`), to under a minute of one core."""
@@ -52,8 +53,8 @@ def choose_training_sections(
     if model == "wide-deep":
         decay = TOTAL_WEIGHT_DECAY / (rounds * EDGE_STEPS)
         sections["algorithm"]["weight_decay"] = round(min(decay, 2.0), 1)
-    if rounds > MAX_EVALUATIONS:
-        sections["evaluate"]["every"] = math.ceil(rounds / MAX_EVALUATIONS)
+    if rounds > MIN_ROUNDS:
+        sections["evaluate"]["every"] = EVALUATION_INTERVAL
     for name, keys in proposed.items():
         sections[name] = {**sections.get(name, {}), **keys}
     return sections
