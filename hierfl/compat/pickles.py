@@ -73,7 +73,7 @@ def _upgrade_waveform_model(model: Any) -> None:
 
 UPGRADES: Mapping[str, Mapping[str, Upgrade]] = {
     "hierfl.config.types": {"ConfigSection": _upgrade_config_section},
-    "hierfl.datastats.facts": {"Facts": _add_dataclass_fields},
+    "hierfl.datastats.facts": dict.fromkeys(("Facts", "FeatureMoments"), _add_dataclass_fields),
     "hierfl.learning.data.preprocessing": {
         "StandardizingModel": partial(_add_attributes, _is_table=False, _allows_nan=False)
     },
