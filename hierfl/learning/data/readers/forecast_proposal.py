@@ -31,7 +31,7 @@ USUAL_WINDOW = 32
 MAX_WINDOW = 200
 
 MIN_WINDOW = 8
-"""If gaps allow only shorter windows, windows of this length are padded."""
+"""Gaps do not shorten a window below this; it is padded, or spans them."""
 
 MIN_USED_SHARE = 0.8
 """The share of the possible samples that the length of the window must leave."""
@@ -96,8 +96,13 @@ def propose_forecast(
     window = _fit_window(wanted, rows, [stretch.rows for stretch in timing.stretches])
     gapless_window = _fit_window(wanted, rows, timing.series_rows)
     notes = ["`window` rows forecast the target `horizon` rows after the last of them."]
-    if 0 < window < min(MIN_WINDOW, gapless_window):
-        window = min(MIN_WINDOW, gapless_window)
+    if window < MIN_WINDOW <= gapless_window and rows == 1 and "series" not in settings:
+        # Further ahead, the lost rows would add up to a wrong time of the forecast.
+        window = gapless_window
+        settings["series"] = []
+        notes.append("Rows are often lost, so `series: []` forecasts the next row that arrives.")
+    elif 0 < window < gapless_window:
+        window = max(window, min(MIN_WINDOW, gapless_window))
         settings["padding"] = "first"
         notes.append("Rows are often lost, so `padding` completes the windows after each gap.")
     if not window and timing.stretches:

@@ -87,6 +87,12 @@ LOGS = {
         "1",
         {"dates": "month-first"},
     ),
+    "next-row-that-arrives": (
+        "time,y",
+        make_lines([time for time in HOURS if time.hour % 8]),
+        "1",
+        {"series": []},
+    ),
     "lost-rows": (
         "time,y",
         make_lines([time for time in HOURS if time.hour % 8]),
