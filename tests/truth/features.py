@@ -91,7 +91,12 @@ FEATURES = {
         }
     ),
     "window": Feature(
-        {"off": {}, "on": {"data.window": 3}, "recordings": {"data.window": 3, "data.stride": 1}}
+        {
+            "off": {},
+            "on": {"data.window": 3},
+            "recordings": {"data.window": 3, "data.stride": 1},
+            "padded": {"data.window": 3, "data.horizon": 0},
+        }
     ),
     # With any but the first, all nodes load the files of one log.
     "partition": Feature(
@@ -167,7 +172,7 @@ _REFUSALS = {
     **{
         f"{choice} window={window}": "window"
         for choice in ("encoder=on", "reader=npz", "reader=images", "reader=sound")
-        for window in ("on", "recordings")
+        for window in ("on", "recordings", "padded")
     },
     **{
         f"reader={reader} container={container}": "rotated"

@@ -110,9 +110,12 @@ class Problem:
         )
         self.has_sounds = case["reader"] == "sound"
         self.has_recordings = case["window"] == "recordings" and self.task == "classification"
+        self.is_padded = case["window"] == "padded"
         # Any other window forecasts the target of the row after it.
         self.horizon = int(
-            self.window > 1 and self.task != "reconstruction" and not self.has_recordings
+            self.window > 1
+            and self.task != "reconstruction"
+            and not (self.has_recordings or self.is_padded)
         )
         self.cloud_has_data = case["evaluate_at"] == "cloud" or (
             case["evaluate_at"] == "unset" and case["privacy"] != "off"
@@ -158,6 +161,8 @@ class Problem:
         reader = self.case["reader"]
         if reader == "csv" and self.task == "classification" and self.window > 1:
             options["csv"]["features"] = self._list_table_columns()
+        if self.is_padded:
+            options["csv"]["padding"] = "first"
         if self.case["container"] == "long":
             options["csv"]["long"] = containers.LONG_KEYS
         return {reader: options[reader]}
@@ -207,12 +212,12 @@ class Problem:
 
     def list_sample_rows(self) -> np.ndarray:
         """Return the rows at which the input of a sample ends, if no reading is missing."""
-        rows = np.arange(self.window - 1, ROWS - self.horizon)
+        rows = np.arange(0 if self.is_padded else self.window - 1, ROWS - self.horizon)
         return rows[rows % RUN_ROWS >= self.window - 1] if self.has_recordings else rows
 
     def stack_windows(self, table: np.ndarray) -> np.ndarray:
         """Return the inputs [k, window, f] that end at `list_sample_rows`, of a table [n, f]."""
-        return table[self.list_sample_rows()[:, None] + np.arange(1 - self.window, 1)]
+        return table[(self.list_sample_rows()[:, None] + np.arange(1 - self.window, 1)).clip(0)]
 
     def write_node_files(self, folder: Path, rows: int = ROWS) -> None:
         """Write the first rows of each node's log into a folder with the node's name."""

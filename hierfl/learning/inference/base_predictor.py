@@ -132,12 +132,13 @@ class BasePredictor(ABC):
             )
         chosen = np.arange(len(rows))
         if not self.needs_earlier_rows or len(rows) < (1 if self._needs_times else 2):
-            return self.score_rows(rows, chosen, np.full(len(rows), -1))
+            previous_rows = chosen if self.csv_settings.padding else np.full(len(rows), -1)
+            return self.score_rows(rows, chosen, previous_rows)
         if is_row:
             columns = {name: [cell] for name, cell in columns.items()}
         series = self._index_series(columns, len(rows))
         self.fill_missing_cells(rows, series)
-        previous_rows = series.find_previous_rows()
+        previous_rows = self.link_rows(rows, series)
         self.checker.check_time_steps(series.iter_time_steps())
         scores = self.score_rows(rows, chosen, previous_rows, times=series.times)
         return scores | self.compute_forecast_times(series, previous_rows)
@@ -146,6 +147,8 @@ class BasePredictor(ABC):
         """Return the column `forecast_time` for all rows of `series`; {} without `data.horizon`."""
         if not self._horizon:
             return {}
+        # The step from a padded row to itself is no time step.
+        previous_rows = np.where(previous_rows == np.arange(len(previous_rows)), -1, previous_rows)
         times = list_forecast_times(
             series.timestamps, series.times, previous_rows, self._horizon, self.facts.time_step_s
         )
@@ -231,7 +234,6 @@ class BasePredictor(ABC):
         self.checker.check_rows(source, numeric, rows[chosen])
         columns, rows = self.embed_text_columns(rows)
         columns, rows = append_indicators(columns, rows, self._indicated_columns)
-        previous_rows = self.pad_series(previous_rows)
         window_rows = [chosen]
         for place, words in columns.encoders.items():
             for new in words.names[self._reported_category_counts[place] :]:
@@ -268,11 +270,21 @@ class BasePredictor(ABC):
             name: _fill_incomplete_rows(values, is_complete) for name, values in row_scores.items()
         }
 
-    def pad_series(self, previous_rows: Array) -> Array:
-        """Return each row's predecessor, [n]; with `csv.padding`, a first row is its own."""
+    def link_rows(self, rows: Array, series: TimeSeriesIndex) -> Array:
+        """Return the index of the predecessor of each of the rows [n, f]; -1 if there is none.
+
+        With `csv.padding`, a row is its own predecessor instead. As in training, this also holds
+        after a row that lacks a needed number.
+        """
+        previous_rows = series.find_previous_rows()
         if self.csv_settings.padding is None:
             return previous_rows
-        return np.where(previous_rows < 0, np.arange(len(previous_rows)), previous_rows)
+        begins = previous_rows < 0
+        if not self.csv_settings.fills_with_mean:
+            is_missing = np.isnan(rows)
+            is_missing[:, [*self.columns.encoders]] = False
+            begins |= is_missing.any(1)[previous_rows]
+        return np.where(begins, np.arange(len(rows)), previous_rows)
 
     def of_columns(
         self, numbers: Sequence[Array], words: Sequence[Sequence[str | None]]

@@ -182,7 +182,7 @@ class CsvScorer:
             for block in blocks:
                 self._series.add_rows(block.path, *block.texts)
             self._model.fill_missing_cells(rows, self._series)
-            previous_rows = self._series.find_previous_rows()
+            previous_rows = self._model.link_rows(rows, self._series)
             self._model.checker.check_time_steps(self._series.iter_time_steps())
             if self._model.window > 1 and self._series.skipped_check not in self._reported_checks:
                 self._reported_checks.add(self._series.skipped_check)
@@ -220,7 +220,7 @@ class CsvScorer:
         scores = self._model.score_rows(
             rows, chosen, previous_rows, str(block.path), self._series.times
         )
-        self._unanswered.add_rows(rows, chosen, self._model.pad_series(previous_rows))
+        self._unanswered.add_rows(rows, chosen, previous_rows)
         if self._has_times is None:  # all files get the columns of the first
             self._has_times = any(block.texts[0]) and "time" not in scores
         if self._model.threshold is not None:

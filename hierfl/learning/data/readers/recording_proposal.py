@@ -179,7 +179,7 @@ def propose_recordings(
     if proposal.target is not None:
         if proposal.task == "classification":
             return _propose_lasting_label(proposal, tables, sampling) or proposal
-        if found.horizon is not None or sampling.is_unordered or proposal.task != "regression":
+        if sampling.is_unordered or proposal.task != "regression":
             return proposal
         windowed = _propose_signal_regression(proposal, tables, sampling)
         return windowed or propose_trend_windows(proposal, tables)
@@ -367,7 +367,7 @@ def _add_windows(
     settings = dict(proposal.settings)
     window, stride = _choose_window(runs)
     notes = [f"A sample is {format_count(window, 'row')} of one recording."]
-    sections = dict(proposal.sections)
+    sections = {**proposal.sections, "algorithm": {"weight_decay": 1.0}}
     totals = [*map(sum, runs.values())]
     if max(totals) > MAX_UNBALANCED_RATIO * min(totals):
         sections["loss"] = {"balance": True}

@@ -88,6 +88,8 @@ def propose_trend_windows(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
         settings={**proposal.settings, "padding": "first"},
         data={**proposal.data, "window": window, "horizon": 0},
         model="trend",
+        # Without decay, the network learns to recognize the few machines that it has seen.
+        sections={**proposal.sections, "algorithm": {"weight_decay": 1.5}},
         notes=[*proposal.notes, note],
     )
 

@@ -136,7 +136,7 @@ def test_padded_windows_end_at_each_row_and_lack_the_target(tmp_path):
     assert (inputs.flatten(1).tolist(), targets.tolist()) == (windows, [0, 0, 1, 1, 1])
     loaded = load(tmp_path, PADDED, window=3, horizon=0)
     assert [rows for rows, _ in list_windows(loaded, loaded.train)] == windows
-    with pytest.raises(ConfigError, match="horizon: 0"):
+    with pytest.raises(ConfigError, match="padding: needs"):
         load(tmp_path, PADDED, "regression", window=3)
     with pytest.raises(ConfigError, match="given its answer"):
         load(tmp_path, {**PADDED, "features": ["x", "y"]}, "regression", window=3, horizon=0)
@@ -153,6 +153,12 @@ def test_a_followed_machine_keeps_its_rows_while_it_is_silent(tmp_path, monkeypa
     assert next(scores)[1]["first"][:6].tolist() == [0, 0, 2, 2, 2, 3]
     write_table(file, unit=[*units, 1], x=range(303))
     assert next(scores)[1]["first"].tolist() == [0]
+
+
+def test_padding_starts_again_after_a_dropped_row():
+    model = FirstValuePredictor(Facts(1, shape=(3, 1), columns=("x",)), Csv(**PADDED))
+    np.testing.assert_equal(model.scores({"x": [1, 2, None, 4, 5]})["first"], [1, 1, np.nan, 4, 4])
+    assert model.scores({"x": 7})["first"].tolist() == [7]
 
 
 def test_the_reported_error_is_that_of_all_rows_of_the_held_out_machine(hierfl, tmp_path):
