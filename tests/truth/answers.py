@@ -19,6 +19,8 @@ from tests.truth.problems import COLUMNS, NEW, Problem
 
 _COMMAND_LINE = get_command(app)
 
+INDICATOR = f"{COLUMNS[1]}=<missing>"
+
 ANSWER_COLUMNS = {"classification": "class", "regression": "prediction", "reconstruction": "mse"}
 
 
@@ -122,7 +124,9 @@ class ExportedModel:
         if self._problem.has_encoder:  # the graph takes what the encoder's function prepares
             given = [self._problem.get_encoder_inputs(NEW)]
             if not self._problem.has_pictures:
-                given.append(inputs[:, [name in COLUMNS for name in self._facts.columns]])
+                given.append(
+                    inputs[:, [name in (*COLUMNS, INDICATOR) for name in self._facts.columns]]
+                )
         types = {"tensor(float)": "float32", "tensor(double)": "float64", "tensor(uint8)": "uint8"}
         feed = {
             port.name: values.astype(types[port.type])
@@ -133,6 +137,8 @@ class ExportedModel:
     def _arrange_inputs(self) -> np.ndarray:
         """Return the new samples in the model's order of columns and shape, not standardized."""
         features = self._problem.get_row_features(NEW)
+        if INDICATOR in self._facts.columns:  # the new samples are complete
+            features[INDICATOR] = np.zeros_like(features[COLUMNS[1]])
         positions = iter(name for name in features if name.isdigit())
         names = [name if name in features else next(positions) for name in self._facts.columns]
         table = np.stack([features[name] for name in names or features], 1)

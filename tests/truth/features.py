@@ -64,6 +64,8 @@ CONTAINER_PATTERNS = {
 }
 """The pattern of the files in each container of tables; `containers.py` writes them."""
 
+MISSING_RULES = ("drop", "previous", "linear", "mean", "previous-or-mean")
+
 PARTITION_OPTIONS = {
     "classes": {"classes": 2},
     "unbalanced": {"sigma": 0.5},
@@ -108,7 +110,7 @@ FEATURES = {
             },
         }
     ),
-    "missing": make_choice("data.dataset.{reader}.missing", "unset", "drop", "previous", "linear"),
+    "missing": make_choice("data.dataset.{reader}.missing", "unset", *MISSING_RULES),
     "standardize": make_choice("data.standardize", "unset", "device", "none"),
     "balance": make_switch({"loss.balance": True}),
     "personal": make_switch({"personal": ["3.*"]}),
@@ -182,7 +184,7 @@ _REFUSALS = {
     **{
         f"reader={reader} missing={missing}": "missing"
         for reader in ("npz", "images", "sound")
-        for missing in ("drop", "previous", "linear")
+        for missing in MISSING_RULES
     },
 }
 

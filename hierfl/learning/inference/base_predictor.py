@@ -33,9 +33,10 @@ from hierfl.learning.tabular.csv_file import (
     warn_once_per_folder,
 )
 from hierfl.learning.tabular.dialect import find_column_positions
-from hierfl.learning.tabular.missing_indicators import append_indicators
+from hierfl.learning.tabular.missing_indicators import append_indicators, find_incomplete_columns
 from hierfl.learning.tabular.series import TimeSeriesIndex, fill_series
 from hierfl.learning.tabular.time_cycles import append_cycles
+from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +68,7 @@ class BasePredictor(ABC):
         self.checker = InputChecker(facts)
         self.columns = TableColumns.from_facts(facts)
         self._indicated_columns = facts.indicated_columns
+        self._known_incomplete = {*self._indicated_columns, *(self.csv_settings.optional or ())}
         self._reported_category_counts = {
             place: len(words.names) for place, words in self.columns.encoders.items()
         }
@@ -232,6 +234,7 @@ class BasePredictor(ABC):
             i: name for i, name in enumerate(self.columns.names) if i not in self.columns.encoders
         }
         self.checker.check_rows(source, numeric, rows[chosen])
+        self._warn_of_new_gaps(source, rows[chosen])
         columns, rows = self.embed_text_columns(rows)
         columns, rows = append_indicators(columns, rows, self._indicated_columns)
         window_rows = [chosen]
@@ -292,6 +295,19 @@ class BasePredictor(ABC):
         """Deprecated: score the columns `facts.sources`, numbers before words; use `scores`."""
         warn("of_columns(numbers, words)", "scores({name: column})")
         return self.scores(dict(zip(self.facts.sources, [*numbers, *words], strict=True)))
+
+    def _warn_of_new_gaps(self, source: str, rows: Array) -> None:
+        """Name each column once that gets the mean, unless the model expects that."""
+        if not self.csv_settings.fills_with_mean:
+            return
+        incomplete = find_incomplete_columns(self.columns, rows)
+        if names := [name for name in incomplete if name not in self._known_incomplete]:
+            self._known_incomplete.update(names)
+            log.warning(
+                "%s: values of %s are missing and filled in, so those answers are less reliable",
+                source,
+                join_names([*map(repr, names)], 3),
+            )
 
     def embed_text_columns(self, rows: Array) -> tuple[TableColumns, Array]:
         """Return `columns` and rows [n, f], with the vectors of an encoder in place of texts."""

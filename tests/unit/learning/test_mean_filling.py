@@ -6,9 +6,11 @@ import torch
 from sklearn.preprocessing import StandardScaler
 
 import hierfl
+from hierfl.config.data_section import Csv
 from hierfl.datastats.facts import Facts, FeatureMoments, merge_facts
 from hierfl.datastats.summed_facts import merge_as_secure_sum
 from hierfl.errors import DataError, PayloadError
+from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.learning.inference.export import export_model
 from hierfl.learning.inference.onnx_model import OnnxPredictor
@@ -102,11 +104,20 @@ def test_files_without_some_columns_are_learnt_and_answered(model):
     assert evaluate_saved_model(model, file, None)["mae"] == pytest.approx(error, 1e-4)
 
 
-def test_a_value_may_be_missing_only_in_new_rows(model):
+def test_a_value_may_be_missing_only_in_new_rows(model, caplog):
+    model = hierfl.load_model(model.folder)  # one that has not warned yet
     expected = predict_by_hand(model, np.array([[np.nan, 4, np.nan]]))
     np.testing.assert_allclose(model.predict({"age": None, "dose": 4}), expected, 1e-5)
+    assert "values of 'age' are missing" in caplog.text
     with pytest.raises(DataError, match="no column 'age'"):
         model.predict({"dose": 4})
+
+
+def test_a_series_keeps_its_rows_before_the_first_value(tmp_path):
+    (tmp_path / "log.csv").write_text("load,y\nnan,fault\n2,0\n,1\n4,fault\n5,0\n6,1\n")
+    data = read_csv(Csv(target="y", missing="previous-or-mean"), tmp_path, "classes")
+    # The first row is not a line of units, although it has only texts above numbers.
+    np.testing.assert_array_equal(data.train[0].flatten(), [np.nan, 2, 2, 4, 5, 6])
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ import torch
 from safetensors.torch import load_file
 
 import hierfl as api
+from hierfl.config import load_config
 from tests.unit.conftest import Run
 
 TOPOLOGY = """
@@ -98,6 +99,29 @@ def test_python_warns_only_if_the_caller_has_not_chosen(trained: Path, caplog) -
     assert not caplog.text
     assert api.load_model(trained).file == "model.safetensors"
     assert "best=True selects it" in caplog.text
+
+
+def test_a_preferred_best_model_is_the_result_everywhere(hierfl: Run, trained: Path) -> None:
+    topology = trained.parent / "t.yaml"
+    _, out, err = hierfl("run", topology, "--out", "run", "--set", "evaluate.prefer_best=true")
+    values = predict_by_hand(load_file("run/best.safetensors"))
+    mse = f"{np.mean((values + 3 * X) ** 2):.4f}"
+    assert f"the best model, which `predict` uses: loss {mse}, mse {mse}" in out + err
+    assert "the best model's mse is no better" in out + err
+    page = Path("run/report.html").read_text()
+    assert "the model after round 1<" in page and f"{mse} with the best model" in page
+    assert api.load_model("run").predict({"x": X}) == pytest.approx(values, abs=1e-6)
+    assert "using the best model" in hierfl("export", "run", "--out", "model.pt").err
+    assert "using the best model" in hierfl("evaluate", "run").err
+    assert "using the last model" in hierfl("evaluate", "run", "--last").err
+    assert load_config(topology, ["start_from=run"]).start_from.name == "best.safetensors"
+
+
+def test_a_preferred_best_model_needs_no_evaluation(hierfl: Run, trained: Path) -> None:
+    shutil.copytree(trained.parent / "data/a", "data/a")
+    Path("t.yaml").write_text(TOPOLOGY.replace("keep_best", "prefer_best: true, keep_best"))
+    assert hierfl("run", "t.yaml", "--out", "run").code == 0
+    assert api.load_model("run").file == "model.safetensors"
 
 
 def test_a_better_model_that_was_not_saved_is_mentioned(hierfl: Run, trained: Path) -> None:
