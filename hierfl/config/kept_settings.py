@@ -74,7 +74,16 @@ def list_unset_settings(config: Config, node: str | None = None) -> dict[str, st
         keys = [*_VOTING_KEYS, "algorithm.decay_rule"]
     elif not config.has_device_models:  # then a device continues no model of its own
         keys.remove("start_matching")
+    if not _may_select_coordinates(config):
+        keys.remove("algorithm.largest_only")
     return {key: UNSET_OPTION for key in keys if is_key_unset(config, key)}
+
+
+def _may_select_coordinates(config: Config) -> bool:
+    """Whether the algorithm or a codec is sparse, or is the user's own."""
+    links = [config.downlink, config.uplink, *(node.uplink for *_, node in config.tree.inner)]
+    names = [config.algorithm.name, *(link.codec for link in links if link and link.codec)]
+    return any(":" in name or name.startswith(("sparse", "topk")) for name in names)
 
 
 def adopt_reader_settings(config: Config, cloud_fingerprint: str) -> Config:

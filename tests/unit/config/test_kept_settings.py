@@ -23,7 +23,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 TOPOLOGY = """
 personal: [head.*]
 loss: {balance: true}
-algorithm: {weight_decay: 0.1}
+algorithm: {name: sparseloco, weight_decay: 0.1}
 data:
   dataset: {csv: {target: plant, missing: previous}}
   root: rows
