@@ -2,8 +2,9 @@
 #
 #   docker build -t hierfl -f deploy/Dockerfile .
 #
-# The same file for amd64 and arm64. Nodes run as user 1000, and write to /state alone. The source
-# comes last, so that a change of it leaves the layer with PyTorch in the cache.
+# The same file for amd64 and arm64. Nodes run as user 1000, and write to /state, Flower apps also
+# to /work and their home. The source comes last, so that a change of it leaves the layer with
+# PyTorch in the cache.
 
 ARG BASE=docker.io/library/python:3.11-slim
 
@@ -49,7 +50,7 @@ RUN export UV_SYSTEM_CERTS=1 UV_NO_CACHE=1 VIRTUAL_ENV=/opt/hierfl \
     && { python -m compileall -qq -j 0 -x '/tests/' /opt/hierfl/lib || true; }
 COPY --from=wheel /wheel /wheel
 RUN /usr/local/bin/python -m pip --python /opt/hierfl/bin/python install --no-cache-dir -q --no-deps \
-      /wheel/*.whl && rm -rf /build /wheel
+      /wheel/*.whl && rm -rf /build /wheel && install -d -o hierfl -g hierfl /work
 USER hierfl
 WORKDIR /state
 HEALTHCHECK --interval=30s --timeout=20s --start-period=120s CMD ["python", "-m", "hierfl.deploy.containers.healthcheck"]

@@ -34,6 +34,9 @@ LATER_PROFILE = "later"
 PAGE_NETWORK = "_page"
 """The network through which the host reaches the live page; no node can have this name."""
 
+INTERNET_NETWORKS = {"cloud": DOWNLOAD_NETWORK, "device": "_internet"}
+"""The networks of `--internet` by role; there are two, so that no device reaches the cloud."""
+
 SECURITY_OPTIONS = ["no-new-privileges:true", "label=disable"]
 """The `security_opt` of all containers.
 
@@ -49,6 +52,7 @@ def render_compose_file(
     *,
     stay: bool = False,
     build: Path | None = None,
+    internet: bool = False,
     report: Callable[[str], None] = lambda line: None,
 ) -> str:
     """Return the text of a Docker Compose file that runs a topology's nodes in containers.
@@ -60,6 +64,7 @@ def render_compose_file(
         stay: whether the cloud and its page stay after the run.
         build: a copy of hierfl's repository, from which `up` builds the image; None: the image
             must exist.
+        internet: whether the cloud and the devices can reach the internet.
         report: receives what the user must know about this file, one line each.
 
     Raises:
@@ -85,7 +90,14 @@ def render_compose_file(
     if build is not None:
         _add_image_build(services, build)
         arguments += ["--build", format_path_argument(build)]
+    if internet:
+        for name, role in project.roles.items():
+            if role in INTERNET_NETWORKS:
+                services[name]["networks"].append(INTERNET_NETWORKS[role])
+        arguments.append("--internet")
     remarks = [*_iter_remarks(project)]
+    if config.app is not None:
+        remarks += _iter_app_remarks(project, services[CLOUD]["container_name"], internet)
     for line in (*remarks, *_iter_missing_certificates(project)):
         report(line)
     header = [
@@ -160,12 +172,14 @@ def _add_image_build(services: dict[str, dict[str, Any]], repository: Path) -> N
 def _list_networks(services: dict[str, dict[str, Any]]) -> dict[str, dict[str, bool]]:
     """Return the networks that the services use; those of nodes have no way out."""
     names = [name for service in services.values() for name in service.get("networks", ())]
-    external = (PAGE_NETWORK, DOWNLOAD_NETWORK)
+    external = (PAGE_NETWORK, DOWNLOAD_NETWORK, *INTERNET_NETWORKS.values())
     return {name: {} if name in external else {"internal": True} for name in names}
 
 
 def _iter_volume_names(project: ComposeProject) -> Iterator[str]:
     yield from (f"{name}-state" for name in project.roles)
+    if project.config.app is not None:
+        yield from (f"{name}-{kind}" for name in project.roles for kind in ("work", "home"))
     if project.creates_certs:
         yield from (f"{name}-certs" for name in project.roles)
         yield layout.AUTHORITY_VOLUME
@@ -191,6 +205,14 @@ def _iter_remarks(project: ComposeProject) -> Iterator[str]:
         links = project.list_links(host)
         if len(links) > 1 and any(link != Link() for link in links):
             yield f"`links` is not applied to the devices of {host}: they share one container."
+
+
+def _iter_app_remarks(project: ComposeProject, cloud: str, internet: bool) -> Iterator[str]:
+    """Yield lines on the data and the results of a Flower app; `cloud` is a container's name."""
+    yield from project.app_data.iter_remarks()
+    if not internet:
+        yield "The nodes have no internet; if the app downloads its data, add --internet."
+    yield f"To fetch the files that the ServerApp saves: docker cp {cloud}:{layout.WORK_PATH} ."
 
 
 def _iter_missing_certificates(project: ComposeProject) -> Iterator[str]:

@@ -6,6 +6,9 @@ TOPOLOGY_PATH = "/topology.yaml"
 CODE_PATH = "/code"
 DATA_PATH = "/data"
 
+WORK_PATH = "/work"
+"""The working folder of a Flower app: a volume of each node."""
+
 CERTS_PATH = "/certs"
 """A node's certificates. In the setup container: a folder of these for each container."""
 

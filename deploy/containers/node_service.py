@@ -19,6 +19,7 @@ from hierfl.deploy.containers.compose_yaml import FlowStyleList
 from hierfl.deploy.containers.mounts import format_mount_source, format_read_only_mount
 from hierfl.deploy.containers.packages import IMPORT_FOLDER_NAME
 from hierfl.deploy.containers.project import ComposeProject
+from hierfl.deploy.containers.start import NODE_HOME
 from hierfl.deploy.containers.uplink import ALL_INTERFACES, UPLINK_VARIABLE
 from hierfl.errors import ConfigError
 from hierfl.learning.models.network_files import list_network_files
@@ -62,6 +63,7 @@ class _NodeServiceBuilder:
         self._add_initial_model()
         self._add_data()
         self._add_code()
+        self._add_app_folders()
         self._add_encoder()
         self._add_link()
         if self._role != "device":
@@ -74,7 +76,9 @@ class _NodeServiceBuilder:
         }
         if self._environment:
             service["environment"] = self._environment
-        if self._project.requirements.code.sources:
+        if self._config.app is not None:
+            service["working_dir"] = layout.WORK_PATH
+        elif self._project.requirements.code.sources:
             service["working_dir"] = layout.CODE_PATH
         if self._start_options:
             starter = ["hierfl", "container", "start", *self._start_options, "--"]
@@ -154,13 +158,28 @@ class _NodeServiceBuilder:
         if self._config.app is not None:
             app_path = f"{layout.CODE_PATH}/{code.sources[0].parts[0]}"
             self._settings["app.path"] = format_inline_value(app_path)
-        code_root = Path(os.path.relpath(code.root))
         for source in code.sources:
             target = f"{layout.CODE_PATH}/{escape_compose_value(source.as_posix())}"
-            self._mounts.append(f"{format_mount_source(code_root / source)}:{target}:ro")
+            path = Path(os.path.relpath(code.root / source))
+            self._mounts.append(f"{format_mount_source(path)}:{target}:ro")
         if self._project.has_packages:
             self._mounts.append(f"{layout.PACKAGES_VOLUME}:{layout.PACKAGES_PATH}:ro")
             self._environment["PYTHONPATH"] = f"{layout.PACKAGES_PATH}/{IMPORT_FOLDER_NAME}"
+
+    def _add_app_folders(self) -> None:
+        if self._config.app is None:
+            return
+        self._mounts.append(f"{self._name}-work:{layout.WORK_PATH}")
+        self._mounts.append(f"{self._name}-home:{NODE_HOME}")  # libraries keep downloads there
+        # Relative paths lead to the app's files and to the data, as they do on the host.
+        code = self._project.requirements.code
+        sources = {
+            f"{layout.WORK_PATH}/{source.as_posix()}": Path(os.path.relpath(code.root / source))
+            for source in code.sources
+        }
+        sources |= self._project.app_data.by_node.get(self._name, {})
+        for target, source in sources.items():
+            self._mounts.append(f"{format_mount_source(source)}:{escape_compose_value(target)}:ro")
 
     def _add_encoder(self) -> None:
         if self._role == "edge":

@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
 import sys
 import tempfile
 import tomllib
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib.metadata import distributions
 from pathlib import Path
 
-from packaging.requirements import InvalidRequirement, Requirement
+from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from hierfl.config.requirements import parse_requirements
+from hierfl.deploy.resolver import (
+    CONFLICT_REMEDY,
+    PackageResolver,
+    RequirementConflict,
+    ResolutionError,
+    format_pins,
+)
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.package_paths import SOURCE_DIR
 
@@ -25,14 +33,15 @@ IMPORT_FOLDER_NAME = "site-packages"
 """The name, in the volume, of the folder that nodes have in PYTHONPATH."""
 
 _INSTALLED_FILE_NAME = "installed.txt"
-_OWN_EXTRAS_PATTERN = re.compile(r"hierfl\[(.+)\]")
+_INDEX_REMEDY = "Without a package index, use an image that has them: `hierfl docs containers`."
 
 
 def install_packages(folder: Path, required: Sequence[str], optional: Sequence[str] = ()) -> None:
     """Install requirements into a folder, unless it has the same ones already.
 
-    Packages of the image are kept as they are, whatever version a requirement asks for: replacing
-    its PyTorch would download gigabytes.
+    The requirements are resolved together with hierfl's own, and the image's versions are
+    preferred. The folder gets only the packages that differ; for the nodes, they hide the image's.
+    If that fails, the requirements of packages that the image has are dropped, with a warning.
 
     Args:
         folder: the volume.
@@ -41,57 +50,61 @@ def install_packages(folder: Path, required: Sequence[str], optional: Sequence[s
 
     Raises:
         ConfigError: if a requirement is not valid.
-        RunFailed: if pip fails.
+        RunFailed: if a package that the image lacks cannot be installed.
     """
     in_image = {
         str(canonicalize_name(package.name)): package.version for package in distributions()
     }
-    needed = list_missing_requirements(required, in_image)
-    wanted = list_missing_requirements(optional, in_image)
-    pins = sorted(f"{name}=={version}" for name, version in in_image.items())
-    record = "\n".join([sys.version, *needed, *wanted, "", *pins])
+    needed = _expand_extras(required)
+    wanted = _expand_extras(optional)
+    record = "\n".join([sys.version, *map(str, needed + wanted), "", *format_pins(in_image)])
     record_file = folder / _INSTALLED_FILE_NAME
     if record_file.exists() and record_file.read_text(encoding="utf-8") == record:
         return
     record_file.unlink(missing_ok=True)
-    if _run_pip(folder, [*needed, *wanted], pins):
-        record_file.write_text(record, encoding="utf-8")
-    elif wanted and _run_pip(folder, needed, pins):
-        print(f"warning: the nodes start without {', '.join(wanted)}", file=sys.stderr)
+    try:
+        _replace_packages(folder, needed + wanted, in_image)
+    except ResolutionError as error:
+        _install_fewer_packages(folder, needed, wanted, in_image, error)
     else:
-        raise RunFailed(
-            f"pip could not install {', '.join(needed)}; its reason is above",
-            "Without a package index, use an image that has them: `hierfl docs containers`.",
-        )
+        record_file.write_text(record, encoding="utf-8")
 
 
-def list_missing_requirements(texts: Sequence[str], in_image: dict[str, str]) -> list[str]:
-    """Return the requirements whose packages the image lacks; warn of other versions in it.
-
-    Args:
-        texts: see `install_packages`.
-        in_image: the versions of the image's packages, by their normalized names.
-
-    Raises:
-        ConfigError: if a requirement is not valid, or hierfl has no such extra.
-    """
-    missing = []
-    for text in texts:
-        # pip must not look for hierfl itself: in an index, that name may be another project's.
-        if extras := _OWN_EXTRAS_PATTERN.fullmatch(text):
-            for extra in extras[1].split(","):
-                missing += list_missing_requirements(_read_extra(extra.strip()), in_image)
+def _install_fewer_packages(
+    folder: Path,
+    needed: list[Requirement],
+    wanted: list[Requirement],
+    in_image: dict[str, str],
+    error: ResolutionError,
+) -> None:
+    """Install what the nodes cannot start without, after `error` for all requirements."""
+    remedy = CONFLICT_REMEDY if isinstance(error, RequirementConflict) else _INDEX_REMEDY
+    missing = [one for one in needed if canonicalize_name(one.name) not in in_image]
+    tried = needed + wanted
+    for fewer in (needed, missing):
+        if fewer == tried:
             continue
-        try:
-            requirement = Requirement(text)
-        except InvalidRequirement:
-            raise ConfigError("dependencies", f"{text!r} is not a requirement for pip") from None
-        version = in_image.get(canonicalize_name(requirement.name))
-        if version is None:
-            missing.append(text)
-        elif not requirement.specifier.contains(version, prereleases=True):
-            print(f"warning: {text} is asked for, but the image's {version} stays", file=sys.stderr)
-    return missing
+        tried = fewer
+        with suppress(ResolutionError):
+            _replace_packages(folder, fewer, in_image)
+            names = ", ".join(one.name for one in needed + wanted if one not in fewer)
+            warning = f"warning: the nodes start without the requirements of {names}:"
+            print(warning, error.message, remedy, sep="\n", file=sys.stderr)
+            return
+    raise RunFailed(f"the packages cannot be installed:\n{error.message}", remedy)
+
+
+def _expand_extras(texts: Sequence[str]) -> list[Requirement]:
+    """Parse requirements, and replace `hierfl[EXTRA]` by those of the extra."""
+    requirements = []
+    for requirement in parse_requirements(texts):
+        # In an index, the name hierfl may be another project's.
+        if requirement.name == "hierfl":
+            for extra in sorted(requirement.extras):
+                requirements += _expand_extras(_read_extra(extra))
+        elif requirement.marker is None or requirement.marker.evaluate():
+            requirements.append(requirement)
+    return requirements
 
 
 def _read_extra(extra: str) -> list[str]:
@@ -103,23 +116,50 @@ def _read_extra(extra: str) -> list[str]:
     return extras[extra]
 
 
-def _run_pip(folder: Path, requirements: Sequence[str], pins: Sequence[str]) -> bool:
-    """Replace the packages in a folder; return whether pip has succeeded."""
-    prefix = folder / "prefix"
-    shutil.rmtree(prefix, ignore_errors=True)
-    (folder / IMPORT_FOLDER_NAME).unlink(missing_ok=True)
-    if not requirements:
-        return True
-    print(f"installing {', '.join(requirements)}", flush=True)
-    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt") as constraints:
-        constraints.write("\n".join(pins))
-        constraints.flush()
-        # The image's environment has no pip; the Python that it was made from has.
-        pip = [f"{sys.base_prefix}/bin/python3", "-m", "pip", "--python", sys.executable]
-        # Unlike --target, --prefix takes the image's packages as installed.
-        options = ["--prefix", str(prefix), "--constraint", constraints.name, "--no-cache-dir"]
-        quiet = ["--quiet", "--no-warn-script-location", "--root-user-action=ignore"]
-        result = subprocess.run([*pip, "install", *options, *quiet, *requirements], check=False)
-    for installed in prefix.glob("lib/python*/site-packages"):
-        (folder / IMPORT_FOLDER_NAME).symlink_to(installed.relative_to(folder))
-    return result.returncode == 0
+def _replace_packages(
+    folder: Path, requirements: Sequence[Requirement], in_image: dict[str, str]
+) -> None:
+    """Replace the packages in a folder by those that the image lacks for these requirements.
+
+    Raises:
+        ResolutionError: if they cannot be resolved or installed.
+    """
+    for entry in folder.iterdir():
+        if entry.is_symlink():
+            entry.unlink()
+        elif entry.is_dir():
+            shutil.rmtree(entry)
+    if all(_is_satisfied(requirement, in_image) for requirement in requirements):
+        return
+    resolver = PackageResolver()
+    texts = [f"hierfl @ {SOURCE_DIR.as_uri()}", *map(str, requirements)]
+    # In the volume, so that uv links the files from its cache, and need not copy them.
+    with tempfile.TemporaryDirectory(dir=folder) as cache:
+        install = ["install", "--requirements", "-", "--cache-dir", cache]
+
+        def plan_changes(*options: str) -> list[str]:
+            plan = resolver.run_uv([*install, "--dry-run", *options], texts, folder)
+            return re.findall(r"(?m)^ \+ (?!hierfl[ =])(.+)$", plan)
+
+        changes = plan_changes()
+        if any(change.startswith("torch==") for change in changes) and not resolver.has_own_index:
+            # PyPI's build brings gigabytes of CUDA, so it is only the second choice.
+            with suppress(ResolutionError):
+                changes = plan_changes("--torch-backend=cpu")
+                install.append("--torch-backend=cpu")
+        if changes:
+            print(f"installing {', '.join(changes)}", flush=True)
+            # uv prints addresses without their passwords.
+            by_url = {str(canonicalize_name(one.name)): str(one) for one in requirements if one.url}
+            changes = [by_url.get(change.split()[0], change) for change in changes]
+            # Nodes cannot write to the volume, so each start would compile the modules again.
+            install += ["--no-deps", "--compile-bytecode", "--target", IMPORT_FOLDER_NAME]
+            resolver.run_uv(install, changes, folder)
+
+
+def _is_satisfied(requirement: Requirement, in_image: dict[str, str]) -> bool:
+    """Return whether the version of the image's package alone shows that a requirement holds."""
+    version = in_image.get(canonicalize_name(requirement.name))
+    if version is None or requirement.extras or requirement.url:
+        return False
+    return requirement.specifier.contains(version, prereleases=True)

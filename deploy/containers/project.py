@@ -13,6 +13,7 @@ from hierfl.config import CLOUD, Config, Link, Role
 from hierfl.config.hosts import list_process_nodes, list_process_roles
 from hierfl.config.reach import EdgeReach
 from hierfl.config.requirements import TopologyRequirements, find_requirements
+from hierfl.deploy.containers.app_data import AppDataMounts
 from hierfl.deploy.containers.mounts import format_mount_source, format_topology_path
 from hierfl.deploy.containers.packages import IMAGE_EXTRAS
 from hierfl.learning.models.network_files import find_local_network
@@ -143,6 +144,11 @@ class ComposeProject:
 
     # -- data ------------------------------------------------------------------------------------
 
+    @cached_property
+    def app_data(self) -> AppDataMounts:
+        """The data of a Flower app's nodes."""
+        return AppDataMounts(self.config, self.own_certs)
+
     def find_data_source(self, node: str) -> str | None:
         """Return the folder or volume with a node's data, for a mount; None if it needs none.
 
@@ -150,7 +156,7 @@ class ComposeProject:
         """
         config = self.config
         role = config.tree.roles[node]
-        if role == "edge" or config.app is not None:  # an app loads its own data
+        if role == "edge" or config.app is not None:  # see `app_data`
             return None
         root = config.data_root(node)
         if role == "cloud" and config.data.is_own and not (root and root.is_dir()):

@@ -176,6 +176,10 @@ def _install_package(remote: RemoteShell, paths: HostPaths, package: InstallPack
     wheel = shlex.quote(f"{folder}/{package.name}")
     with_extras = shlex.quote(format_hierfl_requirement(package.extras, f"{folder}/{package.name}"))
     pip = f"{venv}/bin/python -m pip install --quiet --disable-pip-version-check"
+    install = f"{pip} -c {folder}/constraints.txt -r {folder}/requirements.txt {with_extras}"
+    if package.preferences:
+        files["preferences.txt"] = package.preferences
+        install = f"{install} -c {folder}/preferences.txt 2>/dev/null || {install}"
     script = f"""
 mkdir -p {venv}
 exec 9<{venv}
@@ -185,7 +189,7 @@ tar -xpf - -C /
 cd /
 export TMPDIR=/var/tmp  # Debian 13 has /tmp in memory, where PyTorch may not fit
 {venv}/bin/python -m pip --version >/dev/null 2>&1 || python3 -m venv {venv}
-{pip} -c {folder}/constraints.txt -r {folder}/requirements.txt {with_extras}
+{install}
 {pip} --force-reinstall --no-deps {wheel}
 echo {package.compute_fingerprint()} > {paths.package_stamp_file}
 """
@@ -260,7 +264,8 @@ def _build_chown_commands(desired: DesiredHostState, current: HostFacts) -> list
     current.unit_fingerprints = dict.fromkeys(current.unit_fingerprints, "")
     units = map(shlex.quote, current.unit_fingerprints)
     stop = [f": > {started}/{unit}\nsystemctl stop {unit}.service" for unit in units]
-    written = [f"{state}/nodes", f"{state}/runs"]
+    paths = desired.host.paths
+    written = [f"{state}/nodes", f"{state}/runs", paths.work, paths.cache]
     give = [f"if [ -d {one} ]; then chown -R {desired.host.user} {one}; fi" for one in written]
     # The caller changes the state folder's own owner afterwards, so an interruption is noticed.
     return [*stop, *give]
@@ -299,6 +304,10 @@ def _restart_changed_units(
         for unit in desired.units
         if current.unit_fingerprints.get(unit.name) != fingerprints[unit]
     ]
+    if outdated and desired.app_folders:
+        # Not as root, who would follow a link that the app has put in the place of a folder.
+        folders = " ".join(desired.app_folders)
+        remote.run_as_root(f"cd /\nrunuser -u {desired.host.user} -- mkdir -p {folders}")
     for unit in outdated:
         remote.run_as_root(
             "systemctl daemon-reload\n"

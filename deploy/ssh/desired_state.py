@@ -12,6 +12,7 @@ from pathlib import Path, PurePosixPath
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.node_config import AppNodeConfigs, NodeConfig
 from hierfl.config.paths import find_model_description, make_path_relative
 from hierfl.config.requirements import TopologyRequirements
 from hierfl.config.secrets import drop_cloud_secrets, has_secrets
@@ -111,6 +112,7 @@ class DesiredHostState:
         entries: its files and folders, parents first.
         host_only_keys: paths of keys that are not on this machine and must be on the host.
         runs_folder: the cloud's folder of runs if the topology has `repeat`; else "".
+        app_folders: the folders that a Flower app's nodes need, which their user creates.
         installs_package: whether a package is installed into a venv on the host.
         extras: the extras of hierfl that its nodes need.
         encoder: the pretrained network that its nodes need, or None.
@@ -141,8 +143,11 @@ class DesiredHostState:
         self.extras = needs.extras if needs else ()
         self.encoder = needs.encoder if needs else None
         self.kept_folders: tuple[str, ...] = ()
+        self.app_folders = list[str]()
         if not self.units:
             return
+        if config.app is not None:
+            self.app_folders = [paths.data, *(f"{paths.work}/{node}" for node in host.nodes)]
         certificates, self.host_only_keys = _collect_certificate_entries(config, host, self.units)
         files = {**(code or {})}
         if encoder is not None:
@@ -158,8 +163,11 @@ class DesiredHostState:
                     description.read_bytes()
                 )
         known = {} if topologies is None else topologies
-        key = (host.data, paths, CLOUD in host.nodes)
+        node_config = _select_node_config(config, host)
+        key = (host.data, paths, CLOUD in host.nodes, *node_config)
         if key not in known:
+            if config.app is not None:
+                config = replace_config_values(config, {"app.node_config": node_config})
             known[key] = _make_topology_entry(config, host)
         topology = known[key]
         if topology.owner != "root":
@@ -204,6 +212,20 @@ def iter_folder_entries(folder: str, files: Mapping[str, bytes]) -> Iterator[Hos
         yield HostFileEntry(str(PurePosixPath(folder) / parent), 0o755, "root", None)
     for path, content in files.items():
         yield HostFileEntry(f"{folder}/{path}", 0o644, "root", content)
+
+
+def _select_node_config(config: Config, host: InventoryHost) -> NodeConfig:
+    """Return a host's part of `app.node_config`; the rest may have the passwords of other sites.
+
+    Raises:
+        ConfigError: if `app.node_config` is wrong.
+    """
+    if config.app is None:
+        return {}
+    tree = config.tree
+    # A device that joins gets its configuration from its edge.
+    joining = [name for name in tree.later if tree.parent_of(name) in host.nodes]
+    return AppNodeConfigs(config).select_values([*host.nodes, *joining])
 
 
 def _should_copy_model(config: Config, host: InventoryHost) -> bool:

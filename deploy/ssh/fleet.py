@@ -20,7 +20,7 @@ from hierfl.deploy.flower_app.app import read_topology_app
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState, EncoderFiles, TopologyFileCache
 from hierfl.deploy.ssh.inventory import InventoryHost, read_inventory
-from hierfl.deploy.ssh.package import InstallPackage, prepare_install_package
+from hierfl.deploy.ssh.package import InstallPackage, prepare_install_package, read_tested_versions
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.systemctl import (
     ACTION_BY_VERB,
@@ -29,6 +29,7 @@ from hierfl.deploy.ssh.systemctl import (
     report_unit_status,
 )
 from hierfl.deploy.ssh.units import SYSTEMD_UNIT_FOLDER, get_cloud_run_folder, list_host_units
+from hierfl.deploy.ssh.versions import HostVersions
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
 from hierfl.learning.models.network_files import plan_network_copy
 from hierfl.quoting import escape_unprintable
@@ -62,6 +63,7 @@ class HostFleet:
         if config.app is not None:
             read_topology_app(config, runs_here=False)  # raises if Flower would refuse the app
         self._config = config
+        self._versions_file = file.parent / ".hierfl" / f"{file.stem}-versions.json"
         self._code = collect_user_code(config)
         self._code_files = self._code.read_files()
         self._hosts = self._compute_desired_states(
@@ -109,14 +111,16 @@ class HostFleet:
             units: whether to show each file, and the units in full.
 
         Raises:
-            ConfigError: if one of the given files cannot be read.
+            ConfigError: if one of the given files cannot be read, or requirements conflict.
         """
-        self._prepare_package(wheel, constraints)
+        package = self._prepare_package(wheel, constraints)
         what = str(wheel) if wheel else "the running version of hierfl"
         for remote, desired in self._hosts.items():
             print("\n".join(_describe_host(remote, desired, what, units)), end="\n\n")
         if units:
             print("\n".join(_describe_unit_files(self._hosts.values())), end="\n\n")
+        _print_versions(package)
+        self._print_app_folder()
         self._print_unplaced_nodes()
         more = "" if units else " --units shows all files and units."
         print(f"Nothing was changed. Add --apply to carry it out.{more}")
@@ -128,9 +132,16 @@ class HostFleet:
             RunFailed: if it failed on some hosts.
         """
         built = self._prepare_package(wheel, constraints)
+        _print_versions(built)
+        if built is not None and built.versions is not None and built.versions.pins:
+            try:
+                built.versions.write(self._versions_file)
+            except OSError as error:
+                print(f"warning: {self._versions_file} cannot keep the versions: {error.strerror}")
         self._add_encoder_files()
         self._print_unplaced_nodes()
         self._run_on_all_hosts(partial(apply_desired_state, package=built))
+        self._print_app_folder()
 
     def run_verb(self, verb: str) -> None:
         """Run a verb on all hosts: start, stop, status or logs.
@@ -148,6 +159,8 @@ class HostFleet:
             if verb == "status"
             else ACTION_BY_VERB[verb]
         )
+        if verb == "status":
+            self._print_app_folder()
 
     def _fetch_absent_nodes(self) -> dict[str, str]:
         """Ask the cloud's host which nodes are absent from the run; return node -> description."""
@@ -209,14 +222,33 @@ class HostFleet:
         """Check the revocation list; return the package to install, or None if no host needs it."""
         # Checked before it is copied: parents with an unreadable list would admit nobody.
         load_revocation_list(self._config)
-        installs = any(one.installs_package for one in self._hosts.values())
-        if not installs:
+        installing = [one for one in self._hosts.values() if one.installs_package]
+        if not installing:
             return None
-        return prepare_install_package(wheel, constraints, self._code.requirements)
+        extras = tuple(sorted({extra for one in installing for extra in one.extras}))
+        former = HostVersions.read(self._versions_file)
+        return prepare_install_package(wheel, constraints, self._code.requirements, extras, former)
+
+    def _print_app_folder(self) -> None:
+        """Print where a ServerApp saves its files, and a command that fetches them."""
+        for remote, desired in self._hosts.items():
+            host = desired.host
+            if self._config.app is not None and CLOUD in host.nodes:
+                sudo = "" if host.destination.startswith("root@") else "sudo "
+                folder = f"{host.paths.work}/{CLOUD}"
+                print(f"The ServerApp saves its files in {folder} on {host.name}. To fetch them:")
+                # Not scp, which would follow the link to the host's data.
+                print(f"  {remote} {sudo}tar -cf - -C {host.paths.work} {CLOUD} | tar -xf -")
 
     def _print_unplaced_nodes(self) -> None:
         if self._unplaced_nodes:
             print(f"No host runs {', '.join(self._unplaced_nodes)}.")
+
+
+def _print_versions(package: InstallPackage | None) -> None:
+    if package is not None and package.versions is not None:
+        for line in package.versions.describe(package.requirements, read_tested_versions()):
+            print(line, flush=True)
 
 
 def _describe_host(
@@ -245,6 +277,9 @@ def _describe_host(
     if desired.encoder is not None:
         yield f"  the files of the encoder {desired.encoder}"
     yield f"  user {host.user}"
+    if desired.app_folders:
+        data = host.data or host.paths.data
+        yield f"  the app works in {host.paths.work}/NODE, where `data` leads to {data}"
     contents = [entry.content for entry in desired.entries if entry.content is not None]
     yield f"  {format_count(len(contents), 'file')}, {format_bytes(sum(map(len, contents)))}"
     for entry in desired.entries if files else ():

@@ -31,7 +31,7 @@ class HostFacts:
         entries: path -> hash of the content, mode and owner, for the desired entries.
         managed_files: the files in the folders of certificates and of the user's own code.
         stray_unit_files: unit files that should not exist.
-        code_folders: the folders in which the units on the host run.
+        code_folders: the folders of code of the units on the host.
         topology: the text of its topology; "": it has none.
         runs_folder: the run folder of the cloud's unit; "": there is none.
         unit_fingerprints: unit -> the fingerprint with which it was started; "" if the unit was
@@ -103,7 +103,9 @@ echo {paths} | xargs sha256sum 2>/dev/null | sed 's/^/hash /'
 echo {paths} | xargs stat -L -c 'entry %a %U %n' 2>/dev/null || true
 find {host.paths.certs} {host.paths.code} -type f -printf 'held %p\\n' 2>/dev/null || true
 for path in {" ".join(map(get_unit_file_path, UNIT_ROLES))}; do
-  if [ -f $path ]; then sed -n 's/^WorkingDirectory=/code /p' $path; fi
+  if [ -f $path ]; then
+    sed -n 's|^ExecStart=.* \\([^ ]*\\)/topology.yaml .*|code \\1/code|p' $path
+  fi
 done
 if [ -f {host.paths.topology} ]; then sed 's/^/topology /' {host.paths.topology}; fi
 if [ -f {get_unit_file_path("cloud")} ]; then

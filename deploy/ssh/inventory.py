@@ -83,8 +83,23 @@ class HostPaths(ConfigSection):
 
     @property
     def code(self) -> str:
-        """The folder of the user's code: the nodes' working directory, last on the import path."""
+        """The folder of the user's code; the nodes work in it, unless they run a Flower app."""
         return f"{self.config}/code"
+
+    @property
+    def data(self) -> str:
+        """The default folder of the host's data."""
+        return f"{self.state}/data"
+
+    @property
+    def work(self) -> str:
+        """The folder with a writable working folder for each node of a Flower app."""
+        return f"{self.state}/work"
+
+    @property
+    def cache(self) -> str:
+        """The folder into which the libraries of a Flower app download data and models."""
+        return f"{self.state}/.cache"
 
     @property
     def started_units_folder(self) -> str:

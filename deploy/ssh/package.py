@@ -9,12 +9,13 @@ import tomllib
 import zipfile
 from base64 import urlsafe_b64encode
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from packaging.version import Version
 
+from hierfl.deploy.ssh.versions import HostVersions, resolve_host_versions
 from hierfl.errors import ConfigError
 from hierfl.package_paths import BUNDLED_PATHS, PACKAGE_DIR, SOURCE_DIR
 
@@ -49,6 +50,8 @@ class InstallPackage:
         constraints: a constraints file for its dependencies; empty: pip chooses.
         requirements: further pip requirements of the user's own code.
         extras: the extras of hierfl that the host's nodes need.
+        versions: the versions that were chosen for `requirements`, and are in `constraints`.
+        preferences: a constraints file that pip tries first, if no versions could be chosen.
     """
 
     name: str
@@ -56,6 +59,8 @@ class InstallPackage:
     constraints: bytes
     requirements: tuple[str, ...] = ()
     extras: tuple[str, ...] = ()
+    versions: HostVersions | None = None
+    preferences: bytes = b""
 
     def compute_fingerprint(self) -> str:
         """Return the SHA-256, in hex, of the wheel, constraints, requirements and extras."""
@@ -65,27 +70,52 @@ class InstallPackage:
 
 
 def prepare_install_package(
-    wheel: Path | None, constraints: Path | None, requirements: tuple[str, ...] = ()
+    wheel: Path | None,
+    constraints: Path | None,
+    requirements: tuple[str, ...] = (),
+    extras: tuple[str, ...] = (),
+    former: HostVersions | None = None,
 ) -> InstallPackage:
     """Return the given wheel, or one of the running version with its constraints.
 
     Args:
         wheel: a wheel of hierfl; None: a wheel is built from the running version.
         constraints: a constraints file; None: the running version's constraints if `wheel` is None
-            too, else no constraints.
+            too, else no constraints. Those of the running version yield to `requirements`.
         requirements: what the user's own code needs, for pip.
+        extras: the extras of hierfl that any host needs.
+        former: the versions of the last deployment, which are kept unless an argument has changed.
 
     Raises:
-        ConfigError: if a file cannot be read.
+        ConfigError: if a file cannot be read, or the requirements conflict.
     """
     if wheel is None:
         name, content = build_running_wheel()
-        constraints = constraints or SOURCE_DIR / "constraints.txt"
     else:
         name = wheel.name
         content = _read_option_file("--wheel", wheel)
     limits = b"" if constraints is None else _read_option_file("--constraints", constraints)
-    return InstallPackage(name, content, limits, requirements)
+    tested = read_tested_versions() if wheel is None and constraints is None else ""
+    if not requirements:
+        return InstallPackage(name, content, limits or tested.encode())
+    package = InstallPackage(name, content, limits, requirements, extras)
+    versions = former or HostVersions()
+    if versions.fingerprint != package.compute_fingerprint():
+        versions = resolve_host_versions(
+            (name, content), extras, requirements, limits=limits, tested=tested, former=versions
+        )
+        versions.fingerprint = package.compute_fingerprint()
+    return replace(
+        package,
+        constraints=versions.format_constraints().encode() + limits,
+        versions=versions,
+        preferences=b"" if versions.pins else tested.encode(),
+    )
+
+
+def read_tested_versions() -> str:
+    """Return the constraints file with the versions that the running hierfl is tested with."""
+    return (SOURCE_DIR / "constraints.txt").read_text(encoding="utf-8")
 
 
 def _read_option_file(option: str, file: Path) -> bytes:

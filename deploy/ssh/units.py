@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hierfl.config import Config
+from hierfl.config import CLOUD, Config
 from hierfl.config.digest import compute_config_digest
 from hierfl.config.hosts import list_process_nodes
 from hierfl.deploy.ssh.inventory import InventoryHost
@@ -94,6 +94,8 @@ def render_unit_file(role: str, config: Config, host: InventoryHost, python: str
     is_cpu_only = all(
         config.processor_of(node) == "cpu" for unit in units for node in unit.identities
     )
+    if config.app is not None:  # an app chooses its compute device itself
+        is_cpu_only = role == "edge"
     return f"""\
 # Written by `hierfl deploy`, which overwrites changes.
 [Unit]
@@ -105,8 +107,8 @@ StartLimitIntervalSec=0
 [Service]
 Type=exec
 User={host.user}
-WorkingDirectory={paths.code}
-Environment=PYTHONUNBUFFERED=1 HIERFL_DATA={paths.state}/data
+{_format_folder_settings(role, config, host)}
+Environment=PYTHONUNBUFFERED=1 HIERFL_DATA={paths.data}
 ExecStart={python} -P -m hierfl {role} {paths.topology} {options}
 Restart=on-failure
 RestartSec=5
@@ -144,6 +146,26 @@ SystemCallErrorNumber=EPERM
 [Install]
 WantedBy=multi-user.target
 """
+
+
+def _format_folder_settings(role: str, config: Config, host: InventoryHost) -> str:
+    """Return the lines of a unit that set up its working folder.
+
+    Flower apps write into it. Its two links let relative paths lead to the app's files and to the
+    data, as they do in the folder of the topology.
+    """
+    paths = host.paths
+    if config.app is None:
+        return f"WorkingDirectory={paths.code}"
+    app = config.app.path.resolve().name
+    links = {"data": host.data or paths.data, app: f"{paths.code}/{app}"}
+    lines = [
+        f"WorkingDirectory={paths.work}/{CLOUD if role == 'cloud' else '%i'}",
+        f"Environment=XDG_CACHE_HOME={paths.cache}",
+        # With "-", a folder that the user has put there instead is no error.
+        *(f"ExecStartPre=-/bin/ln -sfT {target} ./{name}" for name, target in links.items()),
+    ]
+    return "\n".join(lines)
 
 
 def _format_device_settings(is_cpu_only: bool) -> str:

@@ -128,6 +128,10 @@ def compose(
             metavar="FOLDER", help="Let `up` build the image from this copy of hierfl's repository."
         ),
     ] = None,
+    internet: Annotated[
+        bool,
+        typer.Option("--internet", help="Let the cloud and the devices download, as apps may do."),
+    ] = False,
 ) -> None:
     """Print the compose file that runs a topology in containers, one per node.
 
@@ -141,7 +145,9 @@ def compose(
     from hierfl.redaction import hide_option_secrets
 
     report = partial(print, file=sys.stderr)
-    text = render_compose_file(topology, sets, page, stay=stay, build=build, report=report)
+    text = render_compose_file(
+        topology, sets, page, stay=stay, build=build, internet=internet, report=report
+    )
     if any(hide_option_secrets(option) != option for option in sets):
         _make_output_private()
         report("The compose file holds a secret of --set: let nobody else read it.")

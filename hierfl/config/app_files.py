@@ -50,7 +50,9 @@ def _iter_individual_paths(config: Config, folder: Path) -> Iterator[Path]:
     """Yield the paths of data that the node configs of some devices name, but not those of all."""
     configs = AppNodeConfigs(config)
     devices = config.tree.devices
-    counts = Counter(text for device in devices for text in configs.list_texts(device))
+    counts = Counter(
+        text for device in devices for text in {*configs.select_texts(device).values()}
+    )
     for text, count in counts.items():
         path = Path(os.path.abspath(text))
         if count == len(devices) or folder not in path.parents or not os.path.exists(path):

@@ -64,11 +64,13 @@ class AppNodeConfigs:
             values, {"name": node, "edge": edge, "partition-id": values["partition-id"]}
         )
 
-    def list_texts(self, node: str) -> list[str]:
-        """Return a node's own values that may be paths: the strings that are not empty."""
-        values = self.resolve(node)
-        own = (value for key, value in values.items() if not key.startswith(f"{CLOUD}."))
-        return [*dict.fromkeys(value for value in own if isinstance(value, str) and value)]
+    def select_texts(self, node: str) -> dict[str, str]:
+        """Return the part of a node's config that may name its data: strings that are not empty."""
+        return {
+            key: value
+            for key, value in self.resolve(node).items()
+            if isinstance(value, str) and value and not key.startswith(f"{CLOUD}.")
+        }
 
     def select_values(self, nodes: Iterable[str]) -> NodeConfig:
         """Return `app.node_config` without the keys that apply only to other nodes."""

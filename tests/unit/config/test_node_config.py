@@ -39,7 +39,7 @@ def test_nested_keys_options_and_the_cloud():
     configs = read_configs("{db: {port: 1}, cloud: {test: t}}", "app.node_config.c.db.port=2")
     assert [configs.resolve(name)["db.port"] for name in "ac"] == [1, 2]
     assert configs.resolve("cloud") == {"test": "t"}
-    assert configs.list_texts("a") == []
+    assert configs.select_texts("a") == {}
 
 
 @pytest.mark.parametrize("node_config", ["{east: {x: 1}, cc: {x: 2}}", "{x: {east: 1, cc: 2}}"])

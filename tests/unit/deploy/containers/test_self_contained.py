@@ -12,7 +12,7 @@ from hierfl.deploy.containers import certificates, packages
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.containers.start import read_mounted_keys
 from hierfl.deploy.containers.uplink import build_uplink_commands
-from hierfl.errors import ConfigError, RunFailed
+from hierfl.errors import ConfigError
 from hierfl.tls.identity import NodeIdentity
 
 ROOT = Path(__file__).parents[4]
@@ -182,30 +182,9 @@ def test_extras_and_the_encoder_are_installed_before_the_nodes_start():
     assert "data.encoder=/encoder" in device["command"]
 
 
-def test_packages_of_the_image_are_never_replaced(capsys):
-    wanted = ["hierfl[plots, digits]", "Torch==1.0", "pandas>=2"]
-    missing = packages.list_missing_requirements(wanted, {"torch": "2.9", "scikit-learn": "9"})
-    assert [text.partition(">")[0] for text in missing] == ["matplotlib", "pandas"]
-    assert "Torch==1.0 is asked for, but the image's 2.9 stays" in capsys.readouterr().err
+def test_the_image_has_the_extras_that_are_not_installed_again():
     dockerfile = (ROOT / "deploy/Dockerfile").read_text()
     assert all(f"['{extra}']" in dockerfile for extra in packages.IMAGE_EXTRAS)
-
-
-def test_pip_runs_again_only_for_other_requirements_and_may_fail_for_optional_ones(monkeypatch):
-    calls = []
-
-    def run_pip(folder, requirements, pins):
-        calls.append(requirements)
-        return "unknown" not in requirements
-
-    monkeypatch.setattr(packages, "_run_pip", run_pip)
-    monkeypatch.setattr(packages, "distributions", list)
-    packages.install_packages(Path(), ["one"])
-    packages.install_packages(Path(), ["one"])
-    packages.install_packages(Path(), ["one"], ["unknown"])
-    assert calls == [["one"], ["one", "unknown"], ["one"]]
-    with pytest.raises(RunFailed, match="pip could not install unknown"):
-        packages.install_packages(Path(), ["unknown"])
 
 
 def test_the_image_is_built_only_from_a_repository():
