@@ -1,0 +1,80 @@
+"""The folders, data and devices that a Flower app gets from `deploy` and from `compose`."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from hierfl.config import load_config
+from hierfl.config.user_modules import collect_user_code
+from hierfl.deploy.containers.compose import render_compose_file
+from hierfl.deploy.ssh.apply import apply_desired_state
+from hierfl.deploy.ssh.desired_state import DesiredHostState
+from hierfl.deploy.ssh.ssh import RemoteShell
+from tests.unit.deploy.ssh.test_apply import host  # noqa: F401
+
+APP = Path(__file__).parents[3] / "examples/deployed-app/app"
+TOPOLOGY = Path("tree.yaml")
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("data/a", "data/b", "data/test", "certs"):
+        Path(name).mkdir(parents=True)
+    node_config = {"scans": "data/{name}", "b": {"token": "b/secret"}, "cloud": {"x": "data/test"}}
+    tree = {
+        "app": {"path": str(APP), "node_config": node_config},
+        "edges": [{"name": "east", "devices": ["a", "b"]}],
+    }
+    TOPOLOGY.write_text(yaml.dump(tree))
+
+
+def test_a_container_gets_its_own_data_and_a_volume_to_work_in():
+    text = render_compose_file(TOPOLOGY, [])
+    tree = yaml.safe_load(text)
+    for name, folders in {"a": ["a"], "b": ["b"], "cloud": ["test"], "east": []}.items():
+        service = tree["services"][name]
+        data = [mount for mount in service["volumes"] if mount.startswith("./data")]
+        assert data == [f"./data/{folder}:/work/data/{folder}:ro" for folder in folders]
+        assert f"{name}-work:{service['working_dir']}" in service["volumes"]
+        assert f"{name}-work" in tree["volumes"]
+    assert "Nothing is mounted for token of b" in text and "secret" not in text
+
+
+@pytest.mark.parametrize("value", [".", "..", "/", "/tmp", "/etc/passwd", "certs", "x" * 999])
+def test_keys_and_folders_of_the_system_are_not_data(value):
+    usual = yaml.safe_load(render_compose_file(TOPOLOGY, []))["services"]
+    found = yaml.safe_load(render_compose_file(TOPOLOGY, [f"app.node_config.y={value}"]))
+    assert found["services"]["a"]["volumes"] == usual["a"]["volumes"]
+
+
+def test_with_internet_a_device_still_shares_no_network_with_the_cloud():
+    tree = yaml.safe_load(render_compose_file(TOPOLOGY, [], internet=True))
+    networks = {name: {*service["networks"]} for name, service in tree["services"].items()}
+    external = {name for name, keys in tree["networks"].items() if not keys.get("internal")}
+    assert {name for name in networks if networks[name] & external} == {"setup", "cloud", "a", "b"}
+    assert not networks["a"] & networks["cloud"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users")
+def test_a_unit_works_in_a_writable_folder_that_leads_to_its_data(host, tmp_path):  # noqa: F811
+    config = load_config(TOPOLOGY)
+    keys = {"nodes": ("cloud", "east", "a"), "user": "root", "data": str(tmp_path / "data")}
+    machine = host.model_copy(update=keys)
+    desired = DesiredHostState(config, machine, collect_user_code(config).read_files())
+    apply_desired_state(RemoteShell(machine, None), desired, print)
+    for role in ("cloud", "device@"):
+        unit = Path(f"hierfl-{role}.service").read_text().replace("%i", "a")
+        settings = dict(re.findall(r"(?m)^(\w+)=(.*)$", unit))
+        work = Path(settings["WorkingDirectory"])
+        assert work.is_relative_to(settings["ReadWritePaths"])
+        assert settings["DevicePolicy"] == "auto"
+        for command in 2 * re.findall("ExecStartPre=-(.*)", unit):
+            subprocess.run(command.split(), cwd=work, check=True)
+        assert (work / "data/a").samefile("data/a") and (work / "app/pyproject.toml").is_file()
+    assert "DevicePolicy=closed" in Path("hierfl-edge@.service").read_text()
+    assert "secret" not in Path(machine.paths.topology).read_text()
