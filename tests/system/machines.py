@@ -124,6 +124,11 @@ class Lab(ExitStack):
             cwd=cwd,
         )
 
+    def run_in_shell(self, text: str, cwd: Path) -> None:
+        """Run a shell command in the lab, which must succeed."""
+        shell = ["ip", "netns", "exec", self._netns, "sh", "-c", text]
+        subprocess.run(shell, cwd=cwd, stdin=subprocess.DEVNULL, timeout=PATIENCE_S, check=True)
+
     def _machine(self, name: str, address: str) -> Machine:
         netns, near = f"hfl{os.getpid()}-{name}", f"to-{name}"
         self._add_netns(netns)

@@ -1,0 +1,1 @@
+"""Post offices learn to read digits, each from its own scans."""
