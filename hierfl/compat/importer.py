@@ -29,6 +29,7 @@ MODULES_WITH_MEMBER_ALIASES = (
 
 ADAPTERS_BY_MODULE = {
     "hierfl.algorithms": "algorithms",
+    "hierfl.learning.inference.base_predictor": "predictor",
 }
 """The module of `adapters` that is imported after a present module, and extends it."""
 

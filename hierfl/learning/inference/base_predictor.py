@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from hierfl.compat.warning import warn
 from hierfl.config.data_section import Csv
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.mismatches import name_numeric_inputs
@@ -288,13 +287,6 @@ class BasePredictor(ABC):
             is_missing[:, [*self.columns.encoders]] = False
             begins |= is_missing.any(1)[previous_rows]
         return np.where(begins, np.arange(len(rows)), previous_rows)
-
-    def of_columns(
-        self, numbers: Sequence[Array], words: Sequence[Sequence[str | None]]
-    ) -> SampleScores:
-        """Deprecated: score the columns `facts.sources`, numbers before words; use `scores`."""
-        warn("of_columns(numbers, words)", "scores({name: column})")
-        return self.scores(dict(zip(self.facts.sources, [*numbers, *words], strict=True)))
 
     def _warn_of_new_gaps(self, source: str, rows: Array) -> None:
         """Name each column once that gets the mean, unless the model expects that."""
