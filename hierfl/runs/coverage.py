@@ -90,7 +90,7 @@ class Coverage:
 def is_same_group(first: Coverage | None, second: Coverage | None) -> bool:
     """Return whether two evaluations cover the same devices and samples.
 
-    Earlier releases recorded no coverage (None); their evaluations count as comparable.
+    An evaluation without a recorded coverage (None) counts as comparable.
     """
     if first is None or second is None:
         return True

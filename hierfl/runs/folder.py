@@ -342,7 +342,7 @@ def _write_config(config: Config, file: Path, source: Path | None) -> None:
     if not file.exists():
         _store_config(config, file)
         return
-    protect_topology_file(config, file)  # earlier releases let all users read it
+    protect_topology_file(config, file)  # an existing file may be readable by all users
     if source is not None and source.exists() and file.samefile(source):
         return
     if changed := _describe_config_changes(config, file):

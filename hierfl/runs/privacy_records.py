@@ -63,7 +63,7 @@ def sum_records(records: Iterable[PrivacyRecord]) -> PrivacyHistory:
 
 
 def format_privacy_budget(budget: Mapping[str, float]) -> str:
-    """Return the `privacy` of a run's summary as text; earlier releases stored no total."""
+    """Return the `privacy` of a run's summary as text; its total is optional."""
     text = f"epsilon {budget['epsilon']:.4g} in this run"
     if (total := budget.get("total_epsilon")) is not None:
         text += f", at most {total:.4g} in all runs together"
@@ -167,7 +167,7 @@ def _read_source_records(source: Path, visited: set[Path]) -> PrivacyRecords:
 
 
 def _reconstruct_records(run: Path, visited: set[Path]) -> PrivacyRecords:
-    """Return the records of a run without a file: one without noise, or of an earlier release."""
+    """Return the records of a run that has no such file, with or without noise."""
     config = load_config(run / "config.yaml")
     records = {} if config.start_from is None else _read_source_records(config.start_from, visited)
     if config.privacy is not None and config.is_noisy and config.privacy.noise_multiplier:

@@ -18,7 +18,7 @@ StoredCount = Annotated[int, Field(ge=0, lt=1 << 63)]
 StoredNumber = Annotated[float, Field(allow_inf_nan=False)]
 BytesByLink = dict[str, StoredCount]
 StoredMetrics = dict[str, StoredNumber | None] | StoredNumber | None
-"""The type of the key `metrics`; in records of earlier releases, a metric may have this name."""
+"""The type of the key `metrics`; in a stored record, a metric may have this name."""
 REQUIRED_LINKS = frozenset(("device_up", "device_down", "edge_up", "edge_down"))
 
 

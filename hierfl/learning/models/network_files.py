@@ -62,7 +62,7 @@ def fetch_network_folder(name: str) -> Path:
     try:
         return download_network(name)
     except ConfigError:
-        # Earlier releases and other libraries do not note whether their download is complete.
+        # Other programs that fill the cache do not note whether their download is complete.
         if folder := _find_latest_revision(name):
             log.warning("%s: the hub does not answer, so %s is used", ENCODER_KEY, folder)
             return folder
