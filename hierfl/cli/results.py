@@ -233,6 +233,10 @@ def evaluate(
     best: BestOption = False,
     last: LastOption = False,
     name: DeviceNameOption = None,
+    label: Annotated[
+        str | None,
+        typer.Option(metavar="COLUMN", help="The column that marks anomalies, to test the alarms."),
+    ] = None,
 ) -> None:
     """Evaluate the model of a run on data, and write its output for each sample.
 
@@ -241,12 +245,14 @@ def evaluate(
     Example: hierfl evaluate runs/garden --data new.csv --out scores.csv
     """
     configure_torch()
+    from hierfl.learning.inference.evaluate_alarms import evaluate_alarms
     from hierfl.learning.inference.evaluate_files import evaluate_saved_model
     from hierfl.learning.inference.saved_model import load_chosen_model
 
     choice = choose_model_by_options(run, best, last, default_is_best=False, name=name)
     saved = load_chosen_model(choice)
     metrics = evaluate_saved_model(saved, data, out)
+    metrics = {**metrics, **evaluate_alarms(saved, data, label)} | metrics  # a task's own stay
     for metric, value in metrics.items():
         print(f"{escape_unprintable(metric)} {value:.6g}")
     if out is not None:

@@ -16,9 +16,11 @@ from hierfl.config.data_section import Csv, Dataset
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.files import find_matching_files
+from hierfl.learning.inference.alarms import add_alarms
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.inference.table_input import TableInput
 from hierfl.learning.inference.unanswered_rows import UnansweredRows
+from hierfl.learning.tabular.anomaly_labels import locate_anomaly_label, parse_anomaly_labels
 from hierfl.learning.tabular.columns import Array, TableColumns
 from hierfl.learning.tabular.csv_file import (
     ColumnGroups,
@@ -111,9 +113,11 @@ class CsvScorer:
         model: the model.
         settings: the settings of the run's CSV reader. New files may have another dialect; the
             settings supply what a file leaves open, such as the column names after `tail`.
+        adds_labels: whether the scores get `label`; see `parse_anomaly_labels`.
     """
 
-    def __init__(self, model: BasePredictor, settings: Csv) -> None:
+    def __init__(self, model: BasePredictor, settings: Csv, adds_labels: bool = False) -> None:
+        self._adds_labels = adds_labels
         self._model = model
         self._decimal = settings.decimal
         self._settings = settings.model_copy(
@@ -168,7 +172,9 @@ class CsvScorer:
                 f"{count:,} rows have no reading of any input (an outage), so answers there are "
                 "from earlier readings",
             )
-        return self._model.columns, self._series.select_columns(file, file.names, file.sample_cells)
+        texts = self._series.select_columns(file, file.names, file.sample_cells)
+        label = locate_anomaly_label(self._settings, file.names) if self._adds_labels else []
+        return self._model.columns, [*texts, label]
 
     def _score_blocks(self, blocks: Iterable[CsvRowBlock]) -> FileScores:
         """Yield the scores of some rows; an input can begin in earlier ones, and in other files."""
@@ -180,7 +186,7 @@ class CsvScorer:
                 self._forget_replaced_recordings(blocks)
             rows = np.concatenate([self._earlier_rows, *(block.rows for block in blocks)])
             for block in blocks:
-                self._series.add_rows(block.path, *block.texts)
+                self._series.add_rows(block.path, *block.texts[:-1])
             self._model.fill_missing_cells(rows, self._series)
             previous_rows = self._model.link_rows(rows, self._series)
             self._model.checker.check_time_steps(self._series.iter_time_steps())
@@ -223,8 +229,9 @@ class CsvScorer:
         self._unanswered.add_rows(rows, chosen, previous_rows)
         if self._has_times is None:  # all files get the columns of the first
             self._has_times = any(block.texts[0]) and "time" not in scores
-        if self._model.threshold is not None:
-            scores["threshold"] = np.full(len(block.rows), self._model.threshold)
+        scores = add_alarms(scores, self._model.threshold)
+        if self._adds_labels:
+            scores["label"] = parse_anomaly_labels(block.texts[-1], self._settings)
         if self._has_times:
             scores["time"] = np.array([*map(format_time_cell, block.texts[0])], object)
         return str(block.path), scores

@@ -1,0 +1,232 @@
+"""Alarms are as frequent as the user has set, find faults, and are measured as by scikit-learn."""
+
+import csv
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import yaml
+from sklearn import metrics
+from sklearn.covariance import EmpiricalCovariance
+
+import hierfl
+from hierfl.errors import ConfigError
+from hierfl.learning.inference.alarms import choose_threshold, compute_alarm_metrics
+from hierfl.learning.inference.anomaly_scorer import RECONSTRUCTION_WEIGHT, AnomalyScorer
+from tests.truth.answers import run_command
+
+LEVELS = {"pump-1": 0, "pump-2": 40, "pump-3": 80}
+ROWS = 1000
+MARKED = slice(300, 380)
+
+
+class Plant:
+    """Pumps at different levels, whose sensors all follow one load, with a little noise."""
+
+    def __init__(self, columns=4):
+        self.names = [f"sensor{chr(97 + i // 26)}{chr(97 + i % 26)}" for i in range(columns)]
+        self.generator = np.random.default_rng(columns)
+
+    def draw_rows(self, count, device="pump-2"):
+        noise = self.generator.normal(0, 0.2, (count, len(self.names)))
+        return LEVELS[device] + self.generator.normal(size=(count, 1)) + noise
+
+    def write_rows(self, file, rows, **labels):
+        Path(file).parent.mkdir(parents=True, exist_ok=True)
+        lines = zip(*rows.round(4).T, *labels.values(), strict=True)
+        with Path(file).open("w", newline="") as stream:
+            csv.writer(stream).writerows([[*self.names, *labels], *lines])
+
+    def init(self, label="anomaly", values=(0, 1), options=()):
+        """Write logs with a marked fault, and return the CSV settings that `init` chooses."""
+        for device in LEVELS:
+            rows = self.draw_rows(ROWS, device)
+            rows[MARKED, 0] += 9
+            labels = np.full(ROWS, values[0], object)
+            labels[MARKED] = values[1]
+            self.write_rows(f"data/{device}/log.csv", rows, **{label: labels})
+        run_command("init", "p", "--data", "data", "--task=reconstruction", "--edges=1", *options)
+        return yaml.safe_load(Path("p/topology.yaml").read_text())["data"]["dataset"]["csv"]
+
+    def score(self, model, rows):
+        return model.scores(dict(zip(self.names, rows.T, strict=True)))
+
+
+def train(*settings, out="run"):
+    usual = ["runtime=memory", "algorithm.rounds=3", "algorithm.edge_steps=5", "adapt=null"]
+    options = [f"--set={one}" for one in (*usual, "evaluate.false_alarms=0.05", *settings)]
+    run_command("run", "p/topology.yaml", "--out", out, *options)
+
+
+def predict(capsys, *arguments):
+    capsys.readouterr()
+    run_command("predict", *arguments, "--json")
+    rows = [*map(json.loads, capsys.readouterr().out.splitlines())]
+    return {name: np.array([row[name] for row in rows]) for name in rows[0]}
+
+
+@pytest.fixture(autouse=True)
+def enter_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(("count", "share"), [(99, 0.01), (250, 0.01), (30, 0.1), (30, 0.01)])
+def test_the_threshold_gives_the_share_on_average(count, share):
+    generator = np.random.default_rng(0)
+    thresholds = [choose_threshold(generator.exponential(size=count), share) for _ in range(1000)]
+    tolerance = 0.1 if (count + 1) * share >= 1 else 0.5  # an extrapolation is rough
+    assert np.exp(-np.array(thresholds)).mean() == pytest.approx(share, rel=tolerance)
+
+
+def test_the_distance_is_that_of_mahalanobis():
+    rows = Plant().draw_rows(3000)
+    inputs = torch.tensor(rows).float()
+    scores = AnomalyScorer.fit(inputs, 1).score_batch(torch.nn.Identity(), inputs)["mse"].numpy()
+    expected = EmpiricalCovariance().fit(rows).mahalanobis(rows) / 4
+    assert scores / (1 - RECONSTRUCTION_WEIGHT) == pytest.approx(expected, rel=0.03)
+
+
+def test_tied_scores_count_half_in_the_auc():
+    generator = np.random.default_rng(0)
+    truth = generator.random(200) < 0.3
+    scores = generator.integers(3, size=200) + truth
+    found = compute_alarm_metrics(scores, truth, None)
+    assert found == {"auc": pytest.approx(metrics.roc_auc_score(truth, scores))}
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+NOISE = "privacy={kind: sign-dp, epsilon: 1000, delta: 1.0e-4, sample_rate: 0.1, clip: 0.3}"
+
+
+@pytest.mark.parametrize(
+    ("columns", "settings"),
+    [
+        (1, []),
+        (8, []),
+        slow(2, []),
+        slow(40, []),
+        slow(8, ["algorithm.rounds=80"]),
+        slow(4, ["data.window=3"]),
+        slow(4, ["data.standardize=federation"]),
+        slow(4, ["personal=['1.*']"]),
+        slow(4, ["adapt=true"]),
+        slow(4, ["start_from=first"]),
+        slow(4, ["runtime=process"]),
+        slow(4, ["privacy={kind: secure-sum}", "weights=equal", "evaluate={false_alarms: 0.05}"]),
+        slow(
+            4,
+            [
+                NOISE,
+                "algorithm.name=hier-signsgd",
+                "data.standardize=none",
+                "data.dataset.csv.missing=drop",
+                "evaluate={false_alarms: 0.05}",
+            ],
+        ),
+    ],
+)
+def test_each_device_finds_its_faults_with_the_chosen_false_alarms(columns, settings):
+    plant = Plant(columns)
+    plant.init()
+    if "start_from=first" in settings:
+        train(out="first")
+    train(*settings)
+    shares = []
+    for device, level in LEVELS.items():
+        model = hierfl.load_model("run", name=device)
+        rows = plant.draw_rows(1500, device)
+        shares.append(plant.score(model, rows)["alarm"][2:].mean())
+        rows = rows[:200]
+        assert plant.score(model, rows + 9)["alarm"][2:].mean() > 0.95  # along what is learnt
+        # The marked fault has not been learnt as normal.
+        marked = plant.score(model, rows + 9 * np.eye(columns)[0])
+        assert marked["alarm"][2:].mean() > 0.95
+        assert (marked["column"][2:] == plant.names[0]).mean() > 0.9
+        if columns > 1:
+            rows[:, -1] = 2 * level - rows[:, -1]  # usual values in a wrong relation
+            assert plant.score(model, rows)["alarm"][2:].mean() > 0.45
+    assert np.mean(shares) == pytest.approx(0.05, abs=0.025)  # three standard errors
+
+
+@pytest.mark.parametrize("settings", [[], slow(["data.window=3"])])
+def test_evaluate_agrees_with_scikit_learn_on_the_output_of_predict(settings, capsys):
+    plant = Plant()
+    plant.init("machine_status", ("NORMAL", "BROKEN"))
+    train(*settings)
+    truth = np.arange(300) % 100 > 70
+    rows = plant.draw_rows(300) + 0.5 * np.outer(truth, [1, 0, 0, 0])
+    plant.write_rows("new.csv", rows, machine_status=np.where(truth, "leak", "ok"), bad=truth)
+    output = predict(capsys, "run", "new.csv", "--name=pump-2")
+    answered = [value is not None for value in output["mse"]]
+    assert answered == [value is not None for value in output["alarm"]]
+    truth = truth[answered]
+    alarms = output["alarm"][answered].astype(int)
+    expected = {
+        "precision": metrics.precision_score(truth, alarms),
+        "recall": metrics.recall_score(truth, alarms),
+        "f1": metrics.f1_score(truth, alarms),
+        "auc": metrics.roc_auc_score(truth, output["mse"][answered]),
+        "false_alarms": alarms[~truth].mean(),
+    }
+    for options in ([], ["--label=bad"]):
+        run_command("evaluate", "run", "--data=new.csv", "--name=pump-2", *options)
+        found = dict(map(str.split, capsys.readouterr().out.splitlines()))
+        assert {name: float(found[name]) for name in expected} == pytest.approx(expected, rel=1e-5)
+    with pytest.raises(ConfigError, match="'absent'"):
+        run_command("evaluate", "run", "--data=new.csv", "--name=pump-2", "--label=absent")
+
+
+def test_doubtful_thresholds_come_with_a_warning(caplog):
+    plant = Plant()
+    plant.init()
+    train("evaluate.false_alarms=0.001")
+    rows = plant.draw_rows(500)
+    assert plant.score(hierfl.load_model("run"), rows)["alarm"].mean() < 0.02
+    assert "one threshold for all devices" in caplog.text
+    shutil.rmtree("data")
+    assert "alarm" not in plant.score(hierfl.load_model("run"), rows)
+    assert "raises no alarms" in caplog.text
+    caplog.clear()
+    model = hierfl.load_model("run", name="pump-2")
+    assert plant.score(model, rows)["alarm"].mean() < 0.02
+    assert "needs 999 held-out samples" in caplog.text
+    assert plant.score(model, rows * 1e36)["alarm"].all()
+
+
+@pytest.mark.slow
+def test_an_exported_folder_raises_the_same_alarms(capsys):
+    plant = Plant()
+    plant.init()
+    train()
+    plant.write_rows("new.csv", plant.draw_rows(200))
+    run_command("export", "run", "--name=pump-2", "--out=copy")  # with ONNX, if that is installed
+    expected = predict(capsys, "run", "new.csv", "--name=pump-2")
+    found = predict(capsys, "copy", "new.csv")
+    assert found["mse"] == pytest.approx(expected["mse"], rel=1e-3)
+    assert all((found[name] == expected[name]).all() for name in ("alarm", "column"))
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "options", "role"),
+    [
+        ("isAnomaly", (False, True), [], "label"),
+        ("anomaly", (0.0, 0.0), [], "label"),
+        ("Normal/Attack", ("Normal", "Attack"), [], "label"),
+        ("label", (0, 3), [], "label"),
+        ("Störung", (0, 1), ["--target=Störung"], "label"),
+        ("Störung", (0, 1), [], "input, question"),
+        ("outlier", (1, -1), [], "question"),
+        ("fault_current", (0.5, 2.5), [], "input"),
+    ],
+)
+def test_init_keeps_labels_out_of_the_inputs(name, values, options, role, capsys):
+    settings = Plant(2).init(name, values, options)
+    assert (settings.get("anomaly_label") == name) == ("label" in role)
+    assert (name in settings.get("features", [name])) == ("input" in role)
+    assert ("to decide" in capsys.readouterr().out) == ("question" in role)
