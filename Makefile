@@ -123,7 +123,8 @@ test-macos: $(STAMP)
 test-containers: $(STAMP)
 	$(BIN)/python -m pip install -qq podman-compose -c constraints.txt
 	$(BIN)/hierfl data get fashion-mnist
-	$(BIN)/python -m pytest -m containers tests/system/test_containers.py tests/system/test_arm64.py
+	$(BIN)/python -m pytest -m containers tests/system/test_containers.py tests/system/test_arm64.py \
+		tests/system/test_deployed_app.py
 
 # Jobs on a Slurm that is there for tests; CONTRIBUTING.md says what it needs.
 test-slurm: $(STAMP)

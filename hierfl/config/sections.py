@@ -581,7 +581,8 @@ class App(ConfigSection):
         path: the folder with the app's pyproject.toml.
         run_config: overrides keys of the app's [tool.flwr.app.config].
         node_config: is added to `context.node_config`, which also has `partition-id` and
-            `num-partitions`.
+            `num-partitions`. `{name}`, `{edge}` and `{partition-id}` are replaced, and keys below
+            the name of a device or an edge apply only there.
         edge_strategy: the strategy of the edges, `module:attr`; null: FedAvg.
         edge_rounds: the rounds of an edge for each round of the cloud.
     """
