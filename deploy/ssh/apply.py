@@ -250,6 +250,23 @@ def _sync_files(
     return bool(script)
 
 
+def _create_app_folders(remote: RemoteShell, desired: DesiredHostState) -> None:
+    """Create the working folders of a Flower app's nodes, and the default folder of data."""
+    user = desired.host.user
+    paths = desired.host.paths
+    # Not as root, who would follow a link that the app has put in the place of a folder. A folder
+    # that someone else has made would fail the run only at its end, when the model is saved.
+    script = f"""
+cd /
+for folder in {" ".join(desired.app_folders)}; do
+  runuser -u {user} -- sh -c "mkdir -p {paths.data} $folder && test -w $folder" && continue
+  echo "{user} cannot write to $folder; on this host, run: chown -R {user} {paths.work}" >&2
+  exit 1
+done
+"""
+    remote.run_as_root(script)
+
+
 def _build_chown_commands(desired: DesiredHostState, current: HostFacts) -> list[str]:
     """Return the commands that transfer the nodes' files to a changed `user`.
 
@@ -305,9 +322,7 @@ def _restart_changed_units(
         if current.unit_fingerprints.get(unit.name) != fingerprints[unit]
     ]
     if outdated and desired.app_folders:
-        # Not as root, who would follow a link that the app has put in the place of a folder.
-        folders = " ".join(desired.app_folders)
-        remote.run_as_root(f"cd /\nrunuser -u {desired.host.user} -- mkdir -p {folders}")
+        _create_app_folders(remote, desired)
     for unit in outdated:
         remote.run_as_root(
             "systemctl daemon-reload\n"

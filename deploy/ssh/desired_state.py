@@ -112,7 +112,7 @@ class DesiredHostState:
         entries: its files and folders, parents first.
         host_only_keys: paths of keys that are not on this machine and must be on the host.
         runs_folder: the cloud's folder of runs if the topology has `repeat`; else "".
-        app_folders: the folders that a Flower app's nodes need, which their user creates.
+        app_folders: the working folders of a Flower app's nodes, which their user creates.
         installs_package: whether a package is installed into a venv on the host.
         extras: the extras of hierfl that its nodes need.
         encoder: the pretrained network that its nodes need, or None.
@@ -147,7 +147,7 @@ class DesiredHostState:
         if not self.units:
             return
         if config.app is not None:
-            self.app_folders = [paths.data, *(f"{paths.work}/{node}" for node in host.nodes)]
+            self.app_folders = [f"{paths.work}/{node}" for node in host.nodes]
         certificates, self.host_only_keys = _collect_certificate_entries(config, host, self.units)
         files = {**(code or {})}
         if encoder is not None:

@@ -51,7 +51,7 @@ class InstallPackage:
         requirements: further pip requirements of the user's own code.
         extras: the extras of hierfl that the host's nodes need.
         versions: the versions that were chosen for `requirements`, and are in `constraints`.
-        preferences: a constraints file that pip tries first, if no versions could be chosen.
+        preferences: a constraints file that pip tries first, for platforms without chosen versions.
     """
 
     name: str
@@ -100,16 +100,22 @@ def prepare_install_package(
         return InstallPackage(name, content, limits or tested.encode())
     package = InstallPackage(name, content, limits, requirements, extras)
     versions = former or HostVersions()
-    if versions.fingerprint != package.compute_fingerprint():
+    fingerprint = package.compute_fingerprint()
+    if versions.fingerprint != fingerprint:
         versions = resolve_host_versions(
-            (name, content), extras, requirements, limits=limits, tested=tested, former=versions
+            (name, content),
+            extras,
+            requirements,
+            limits=limits,
+            tested=tested,
+            former=versions,
+            fingerprint=fingerprint,
         )
-        versions.fingerprint = package.compute_fingerprint()
     return replace(
         package,
         constraints=versions.format_constraints().encode() + limits,
         versions=versions,
-        preferences=b"" if versions.pins else tested.encode(),
+        preferences=versions.format_preferences(tested).encode(),
     )
 
 

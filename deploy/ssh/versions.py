@@ -77,6 +77,13 @@ class HostVersions:
             lines += [f"{pin}; {marker}\n" for pin in format_pins(versions)]
         return "".join(lines)
 
+    def format_preferences(self, tested: str) -> str:
+        """Return a constraints file with the `tested` versions for the platforms that have none."""
+        if not self.pins:
+            return tested
+        pins = {platform: parse_pins(tested, platform.split()[0]) for platform in self.failures}
+        return HostVersions(pins=pins).format_constraints()
+
     def describe(self, requirements: Sequence[str], tested: str) -> Iterator[str]:
         """Yield lines with the requirements' versions, and those that differ from `tested`."""
         named = {canonicalize_name(one.name) for one in parse_requirements(requirements)}
@@ -107,6 +114,7 @@ def resolve_host_versions(
     limits: bytes,
     tested: str,
     former: HostVersions,
+    fingerprint: str,
 ) -> HostVersions:
     """Resolve the user's requirements together with those that hierfl's wheel declares.
 
@@ -117,13 +125,14 @@ def resolve_host_versions(
         limits: a constraints file that must hold.
         tested: a constraints file whose versions are preferred.
         former: the versions of the last deployment, which are preferred for all other packages.
+        fingerprint: that of the result, unless another attempt may find more versions.
 
     Raises:
         ConfigError: if a requirement is malformed, or they conflict on all platforms.
     """
     parse_requirements(requirements)
     resolver = PackageResolver()
-    found = HostVersions()
+    found = HostVersions(fingerprint)
     chosen: dict[str, dict[str, str]] = {machine: {} for machine in ARCHITECTURES}
     is_conflict = True
     with tempfile.TemporaryDirectory() as name:
@@ -147,6 +156,7 @@ def resolve_host_versions(
                 found.failures[platform] = error.message
             except ResolutionError as error:  # the hosts may have an index that this machine lacks
                 found.failures[platform] = error.message
+                found.fingerprint = ""
                 is_conflict = False
                 if not found.pins:
                     break
