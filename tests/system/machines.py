@@ -11,10 +11,11 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
+
+import numpy as np
 
 from tests.system.harness import ENVIRONMENT, LIMIT_S, command
 
@@ -168,7 +169,7 @@ class Machine:
         self._cgroup.mkdir()
         seen = [
             f"{sys.base_prefix}:/srv/python",
-            f"{sysconfig.get_path('purelib')}:/srv/packages",
+            f"{Path(np.__file__).parents[1]}:/srv/packages",
             f"{ROOT}:/srv/hierfl",
         ]
         namespaces = ["unshare", "-m", "-p", "-f", "-i", "-u", "-C", "--kill-child"]
