@@ -113,7 +113,7 @@ class FeatureMoments:
 
     def count_known(self) -> npt.NDArray[np.int64]:
         """Return the number of values of each feature that are not missing, [f]."""
-        return np.full(len(self.mean), self.count) - np.array(self.missing or 0)
+        return np.full(len(self.mean), self.count - np.array(self.missing or 0), np.int64)
 
     def __add__(self, other: FeatureMoments) -> FeatureMoments:
         """Merge two sets of moments (Chan, Golub and LeVeque 1979, Updating Formulae, eq. 2.1).
