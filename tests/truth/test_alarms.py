@@ -110,7 +110,7 @@ NOISE = "privacy={kind: sign-dp, epsilon: 1000, delta: 1.0e-4, sample_rate: 0.1,
         (1, []),
         (8, []),
         slow(2, []),
-        slow(40, []),
+        slow(40, ["algorithm.rounds=40"]),  # an untrained model adds noise to the score
         slow(8, ["algorithm.rounds=80"]),
         slow(4, ["data.window=3"]),
         slow(4, ["data.standardize=federation"]),

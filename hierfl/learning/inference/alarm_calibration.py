@@ -144,7 +144,7 @@ def _draw_batches(parts: Sequence[SampleSet], limit: int) -> Iterator[Batch]:
     generator = torch.Generator().manual_seed(0)
     for part in parts:
         chosen = torch.randperm(len(part), generator=generator)[: math.ceil(share * len(part))]
-        yield from map(part.get_batch, chosen.sort().values.split(BATCH_SIZE))
+        yield from map(part.get_batch, torch.split(chosen.sort().values, BATCH_SIZE))
 
 
 def _compute_errors(score: ScoreFunction, model: FlatModel, batches: Iterator[Batch]) -> Array:

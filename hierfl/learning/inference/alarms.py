@@ -45,10 +45,10 @@ def add_alarms(scores: SampleScores, threshold: float | None) -> SampleScores:
     if threshold is None or "mse" not in scores:
         return scores
     errors = scores["mse"]
-    alarms = (errors > threshold).astype(np.int64)
+    alarms: Array = (errors > threshold).astype(np.int64)
     if (is_unanswered := np.isnan(errors)).any():
         alarms = alarms.astype(object)
-        alarms[is_unanswered] = None
+        alarms[is_unanswered] = np.array(None)
     # A user's task may have an alarm of its own.
     alarms = scores.get("alarm", alarms)
     return {**scores, "threshold": np.full(len(errors), threshold), "alarm": alarms}
