@@ -7,6 +7,7 @@ import pytest
 from hierfl.config import load_config, read_config
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.config.user_modules import collect_user_code
+from hierfl.deploy.flower import up
 from hierfl.errors import ConfigError
 
 TREE = "edges: [{name: east, devices: [a, a.b]}, {name: west, devices: [c]}]\n"
@@ -59,3 +60,12 @@ def test_keys_runs_and_data_in_the_app_s_folder_are_not_code(tmp_path, monkeypat
     Path("t.yaml").write_text(f"{TREE}app: {{path: ., node_config: {values}}}")
     files = collect_user_code(load_config(Path("t.yaml"))).read_files()
     assert files.keys() == {f"{tmp_path.name}/{name}" for name in kept}
+
+
+def test_supernodes_on_flower_s_engine_get_their_own_values(tmp_path, monkeypatch):
+    started = []
+    monkeypatch.setattr(up, "run_flower_engine", lambda home, links, nodes: started.extend(nodes))
+    app = "app: {path: app, node_config: {x: 'data/{name}', c: {x: 3}}}"
+    up.run_local_engine(read_config(TREE + app), tmp_path)
+    values = {node.name: node.config["x"] for node in started if node.role == "device"}
+    assert values == {"a": "data/a", "a.b": "data/a.b", "c": 3}
