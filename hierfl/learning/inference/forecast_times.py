@@ -53,7 +53,7 @@ def list_forecast_times(
     step_s = _choose_step(times, previous_rows, trained_step_s)
     if step_s is None:
         return texts
-    known = np.flatnonzero(np.isfinite(times))
+    known = np.flatnonzero(np.isfinite(times)).tolist()
     zones = [_find_zone(cells[row]) for row in known]
     local_times = times[known] + [offset_s for _, offset_s in zones]
     leads = _measure_leads(local_times, step_s, horizon)
