@@ -285,7 +285,7 @@ class BasePredictor(ABC):
         if not self.csv_settings.fills_with_mean:
             is_missing = np.isnan(rows)
             is_missing[:, [*self.columns.encoders]] = False
-            begins |= is_missing.any(1)[previous_rows]
+            begins |= is_missing[previous_rows].any(1)
         return np.where(begins, np.arange(len(rows)), previous_rows)
 
     def _warn_of_new_gaps(self, source: str, rows: Array) -> None:

@@ -29,7 +29,7 @@ def convert_trend_inputs(
 ) -> None:
     """Replace a `TrendNet`'s tensors, given the attributes of its columns' `ValueMap`, [f] each."""
     for layer in _HEAD_LAYERS:
-        weight = tensors[f"{layer}.weight"].double().unflatten(1, (3, -1))
+        weight = torch.unflatten(tensors[f"{layer}.weight"].double(), 1, (3, -1))
         weight = weight[:, :, sources] * (sources != ABSENT_COLUMN)
         shift = weight[:, :2].sum(1) @ offset  # of the last value and the mean
         _replace_layer(tensors, layer, (weight * factor).flatten(1), shift)
@@ -51,7 +51,7 @@ def convert_signal_inputs(
     count = (SIGNAL_MOMENTS + 2 + len(LAGS)) * len(log_floor)
     for layer in _HEAD_LAYERS:
         former = tensors[f"{layer}.weight"].double()
-        weight = former[:, :count].unflatten(1, (-1, len(log_floor)))
+        weight = torch.unflatten(former[:, :count], 1, (-1, len(log_floor)))
         levels = weight[:, SIGNAL_MOMENTS]
         contrasts = weight[:, SIGNAL_MOMENTS + 1]
         # A contrast depends on which columns there are, so its weights move to the levels.

@@ -115,7 +115,7 @@ def _starts_alike(series: Sequence[ColumnValues], name: str) -> bool:
     """Return whether a counter begins at 0 or at its first step in most of several series."""
     starts = [0 <= one[name][0] <= one[name][1] / 2 for one in series if len(one[name]) > 1]
     firsts = {one[name][0] for one in series}
-    return 2 * sum(starts) > len(series) > len(firsts)
+    return bool(2 * sum(starts) > len(series) > len(firsts))
 
 
 def _group_rows(keys: Array) -> list[Array]:
