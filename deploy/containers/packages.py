@@ -33,6 +33,7 @@ IMPORT_FOLDER_NAME = "site-packages"
 """The name, in the volume, of the folder that nodes have in PYTHONPATH."""
 
 _INSTALLED_FILE_NAME = "installed.txt"
+_TORCH_PIN_PATTERN = re.compile("torch(vision|audio)?==")
 _INDEX_REMEDY = "Without a package index, use an image that has them: `hierfl docs containers`."
 
 
@@ -142,7 +143,7 @@ def _replace_packages(
             return re.findall(r"(?m)^ \+ (?!hierfl[ =])(.+)$", plan)
 
         changes = plan_changes()
-        if any(change.startswith("torch==") for change in changes) and not resolver.has_own_index:
+        if any(map(_TORCH_PIN_PATTERN.match, changes)) and not resolver.has_own_index:
             # PyPI's build brings gigabytes of CUDA, so it is only the second choice.
             with suppress(ResolutionError):
                 changes = plan_changes("--torch-backend=cpu")

@@ -45,11 +45,19 @@ WILDCARD_HOSTS = ("0.0.0.0", "::")
 class HostFleet:
     """The machines in a hosts.yaml, on which `hierfl deploy` acts in parallel over ssh.
 
+    Args:
+        config: the configuration.
+        file: hosts.yaml.
+        password: the password for sudo on the hosts.
+        topology: the file of `config`.
+
     Raises:
         ConfigError: if hosts.yaml is wrong, or a certificate is missing or not valid.
     """
 
-    def __init__(self, config: Config, file: Path, password: str = "") -> None:
+    def __init__(
+        self, config: Config, file: Path, password: str = "", topology: Path | None = None
+    ) -> None:
         refuse_plain_text_exposure(config)
         hosts = read_inventory(file, config)
         machines = {
@@ -65,7 +73,14 @@ class HostFleet:
         self._config = config
         self._versions_file = file.parent / ".hierfl" / f"{file.stem}-versions.json"
         self._code = collect_user_code(config)
-        self._code_files = self._code.read_files()
+        # These may lie in an app's folder, and have the secrets of all machines.
+        local = [file, topology, hosts.ssh_config, *(host.identity for host in hosts.hosts)]
+        private = {path.resolve() for path in local if path is not None}
+        self._code_files = {
+            path: content
+            for path, content in self._code.read_files().items()
+            if (self._code.root / path).resolve() not in private
+        }
         self._hosts = self._compute_desired_states(
             {RemoteShell(host, hosts.ssh_config, password): host for host in hosts.hosts}
         )

@@ -232,7 +232,7 @@ def deploy(
     password = (
         typer.prompt(question, hide_input=True, err=True) if ask_sudo and contacts_hosts else ""
     )
-    fleet = HostFleet(config, hosts, password)
+    fleet = HostFleet(config, hosts, password, Path(topology))
     if verb:
         fleet.run_verb(verb[0])
     elif apply:

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from hierfl.config.user_modules import collect_user_code
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
+from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.ssh import RemoteShell
 from tests.unit.deploy.ssh.test_apply import host  # noqa: F401
 
@@ -58,6 +60,17 @@ def test_with_internet_a_device_still_shares_no_network_with_the_cloud():
     external = {name for name, keys in tree["networks"].items() if not keys.get("internal")}
     assert {name for name in networks if networks[name] & external} == {"setup", "cloud", "a", "b"}
     assert not networks["a"] & networks["cloud"]
+
+
+def test_a_topology_in_the_app_s_folder_is_not_copied_with_it(capsys):
+    shutil.copytree(APP, ".", dirs_exist_ok=True)
+    Path("hosts.yaml").write_text("hosts: [{name: hub, nodes: [cloud], python: /opt/python}]")
+    addresses = ["cloud.address=127.0.0.1:4700", "edges.east.address=127.0.0.1:4701"]
+    config = load_config(TOPOLOGY, ["app.path=.", *addresses])
+    HostFleet(config, Path("hosts.yaml"), topology=TOPOLOGY).print_desired_state(None, None, True)
+    shown = capsys.readouterr().out
+    assert "model.py" in shown and "tree.yaml" not in shown and "hosts.yaml" not in shown
+    assert "saves its files in /var/lib/hierfl/work/cloud on hub" in shown
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users")

@@ -11,8 +11,12 @@ import pytest
 
 from hierfl.deploy.containers import packages
 from hierfl.deploy.ssh import package, versions
+from hierfl.deploy.ssh.apply import apply_desired_state
+from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.package import prepare_install_package
+from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError, RunFailed
+from tests.unit.deploy.ssh.test_apply import CONFIG, host  # noqa: F401
 
 TESTED = 'files==2\nnet==2; platform_machine != "aarch64"\nnet==1; platform_machine == "aarch64"\n'
 
@@ -92,6 +96,34 @@ def test_what_this_machine_cannot_find_is_left_to_the_hosts():
     publish("gpio", "1", tag="py3-none-manylinux_2_17_aarch64")
     text = " ".join(prepare_install_package(None, None, ("gpio",)).versions.describe([], TESTED))
     assert "Versions for aarch64" in text and "no versions were found for x86_64" in text
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users")
+@pytest.mark.parametrize(("need", "expected"), [("files", "2"), ("files<2", "1")])
+def test_a_host_with_a_private_package_prefers_the_pins(host, need, expected):  # noqa: F811
+    private = prepare_install_package(None, None, ("private",))
+    publish("private", "1", need)
+    apply_desired_state(RemoteShell(host, None), DesiredHostState(CONFIG, host), print, private)
+    (site,) = Path(host.paths.venv).glob("lib/python*/site-packages")
+    assert list_installed(site)["files"] == expected
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_containers_prefer_pytorch_for_the_cpu(volume, monkeypatch, is_reachable):
+    calls = []
+
+    def run_uv(self, arguments, requirements, folder):
+        is_cpu = "--torch-backend=cpu" in arguments
+        if is_cpu and not is_reachable:
+            raise packages.ResolutionError("no answer")
+        calls.append((is_cpu, requirements))
+        return " + torch==1+cpu" if is_cpu else " + torch==1"
+
+    monkeypatch.setattr(packages.PackageResolver, "run_uv", run_uv)
+    monkeypatch.setattr(packages.PackageResolver, "has_own_index", False)
+    packages.install_packages(volume, ["torch==1"])
+    assert calls[-1] == (is_reachable, ["torch==1+cpu" if is_reachable else "torch==1"])
 
 
 @pytest.fixture
