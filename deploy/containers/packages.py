@@ -88,7 +88,8 @@ def _install_fewer_packages(
         tried = fewer
         with suppress(ResolutionError):
             _replace_packages(folder, fewer, in_image)
-            names = ", ".join(one.name for one in needed + wanted if one not in fewer)
+            dropped = (one for one in needed + wanted if one not in fewer)
+            names = ", ".join(one.name for one in dropped if not _is_satisfied(one, in_image))
             warning = f"warning: the nodes start without the requirements of {names}:"
             print(warning, error.message, remedy, sep="\n", file=sys.stderr)
             return

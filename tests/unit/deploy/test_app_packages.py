@@ -135,6 +135,8 @@ def volume(tmp_path, monkeypatch):
     monkeypatch.setattr(packages, "SOURCE_DIR", tmp_path / "source")
     for release in ("1", "2", version("packaging")):
         publish("packaging", release)
+    settings = {"no-index": "1", "find-links": str(tmp_path / "index")}
+    monkeypatch.setattr("hierfl.deploy.resolver._read_pip_settings", settings.copy)  # for speed
     Path("volume").mkdir()
     return tmp_path / "volume"
 
