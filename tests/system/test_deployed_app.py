@@ -1,4 +1,4 @@
-"""examples/deployed-app as services and in containers, with its real packages.
+"""examples/deployed-app as services and in containers, with its real packages and a lost edge.
 
 Each test installs another PyTorch: up to 4 GB of downloads, and for the machines 8 GB of memory.
 """
@@ -39,8 +39,11 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(3600)]
 WHEELS = Path("/var/tmp/hierfl-test-wheels")
 """The lab's package index. It stays for the next test; the machines have a /tmp of their own."""
 
-ROUNDS = 200
+ROUNDS = 400
 """Enough for most of them to follow the loss of an edge."""
+
+LAST_OFFICES = ["harbour"]
+"""The devices that take part after the edge west is lost."""
 
 
 def copy_example(folder):
@@ -54,16 +57,19 @@ def copy_example(folder):
 
 
 def check_results(model_file, run, data):
-    """The saved model reads both offices' held-out scans, as well as the last round reports."""
+    """The saved model reads the held-out scans as well as the last round reports."""
     model = torch.nn.Sequential(torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))
     model.load_state_dict(torch.load(model_file))
     hits = []
-    for file in data.glob("*/scans.jsonl"):
+    for office in LAST_OFFICES:
+        file = data / office / "scans.jsonl"
         scans = [json.loads(line) for line in file.read_text().splitlines()]
         for scan in scans[int(0.8 * len(scans)) :][: int(0.2 * len(scans))]:
             hits.append(model(torch.tensor(scan["pixels"])).argmax().item() == scan["digit"])
     last = metrics(run)[-1]
     assert last["round"] == ROUNDS
+    assert metrics(run)[0]["quorum"].keys() == {"east", "west"}
+    assert last["quorum"].keys() == {"east"}
     assert last["accuracy"] == pytest.approx(sum(hits) / len(hits), abs=1e-3)
     assert last["accuracy"] > 0.8
 
@@ -93,12 +99,17 @@ def test_as_services(tmp_path, monkeypatch):
         del federation.hosts["hub"]["python"]
         for edge, placed_edge in zip(tree["edges"], federation.tree["edges"], strict=True):
             edge["address"] = placed_edge["address"]
-        federation.tree = tree | {"cloud": federation.tree["cloud"], "security": {"certs": "keys"}}
+        cloud = tree.get("cloud", {}) | federation.tree["cloud"]
+        federation.tree = tree | {"cloud": cloud, "security": {"certs": "keys"}}
         federation.write()
         assert lab.hierfl("certs", "topology.yaml", "--out", "keys", cwd=tmp_path).returncode == 0
 
         applied = federation.deploy("--apply")
         assert applied.returncode == 0, applied.stderr
+        hub.wait("sh", "-c", "test -s /var/lib/hierfl/runs/*/metrics.jsonl")
+        attic = lab.machines["attic"]
+        attic.run("rm", "/etc/hierfl/topology.yaml")  # so that the edge cannot come back
+        attic.run("systemctl", "kill", "--signal", "KILL", "hierfl-edge@west")
         hub.wait("sh", "-c", "ls /var/lib/hierfl/runs/*/summary.json")
 
         log = hub.run("journalctl", "--unit", "hierfl-cloud").stdout
@@ -118,7 +129,9 @@ def test_in_containers(project):  # noqa: F811
     with project.remove_afterwards():
         project.type("docker compose up -d")
         assert project.execute("hill", "ls", "data").split() == ["hill"]
-        project.wait_for_exit("cloud", "harbour", "hill")
+        project.wait_for_log("cloud", "ROUND 2/")
+        project.type("docker compose kill west")
+        project.wait_for_exit("cloud", *LAST_OFFICES)
 
         assert "training with PyTorch 2.8.0" in project.read_log("cloud")
         fetch = "docker cp postcodes-cloud:/work ."
