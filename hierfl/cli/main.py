@@ -139,7 +139,7 @@ app.add_typer(machines.testbed, name="testbed", rich_help_panel=MACHINES_PANEL)
 
 def _print_version(requested: bool) -> None:
     if requested:
-        from hierfl import __version__
+        from hierfl.version import __version__
 
         print(f"hierfl {__version__}")
         raise typer.Exit

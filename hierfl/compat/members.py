@@ -141,7 +141,7 @@ def _watch_subclasses(owner: Any) -> None:
     """Call `connect_overrides` with each new subclass of a class."""
     original = vars(owner).get("__init_subclass__")
 
-    def init_subclass(subclass: Any, **keywords: Any) -> None:
+    def init_subclass(subclass: Any, /, **keywords: Any) -> None:
         if original is None:
             super(owner, subclass).__init_subclass__(**keywords)
         else:

@@ -101,10 +101,13 @@ def add_pickle_upgrades(module: ModuleType) -> None:
 
 
 def _extend_setstate(kind: Any, upgrade: Upgrade) -> None:
-    restore = getattr(kind, "__setstate__", lambda instance, state: vars(instance).update(state))
+    restore = getattr(kind, "__setstate__", None)
 
     def set_state(instance: object, state: Any) -> None:
-        restore(instance, state)
+        if restore is None:
+            vars(instance).update(state)
+        else:
+            restore(instance, state)
         upgrade(instance)
 
     kind.__setstate__ = set_state
