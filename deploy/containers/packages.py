@@ -67,8 +67,9 @@ def install_packages(folder: Path, required: Sequence[str], optional: Sequence[s
         _replace_packages(folder, needed + wanted, in_image)
     except ResolutionError as error:
         _install_fewer_packages(folder, needed, wanted, in_image, error)
-    else:
-        record_file.write_text(record, encoding="utf-8")
+        if not isinstance(error, RequirementConflict):
+            return  # the next start may reach the index
+    record_file.write_text(record, encoding="utf-8")
 
 
 def _install_fewer_packages(

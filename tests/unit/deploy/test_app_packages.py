@@ -150,7 +150,10 @@ def test_containers_get_another_version_than_the_image_s_once(volume, capsys):
 
 
 def test_containers_start_unless_a_required_package_is_missing(volume, capsys):
-    packages.install_packages(volume, ["packaging==1"], ["unknown"])
-    assert "without the requirements of packaging, unknown" in capsys.readouterr().err
+    for _ in range(2):
+        packages.install_packages(volume, ["packaging==1"])
+    assert capsys.readouterr().err.count("without the requirements of packaging:") == 1
+    packages.install_packages(volume, [], ["unknown"])
+    assert "without the requirements of unknown:" in capsys.readouterr().err
     with pytest.raises(RunFailed, match="unknown was not found"):
         packages.install_packages(volume, ["unknown"])
