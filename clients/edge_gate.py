@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from flwr.app import Context, Message
@@ -37,6 +38,7 @@ class EdgeGate:
 
     Attributes:
         app: replies to the edge's Flower messages.
+        on_placed: called with the device's edge whenever that may have changed.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class EdgeGate:
         self._vote = vote
         self._compute_lock = compute_lock
         self._is_other_run = False
+        self.on_placed: Callable[[str], None] = lambda edge: None
         self.app = ClientApp()
         self.app.train("base")(self._answer_base)
         self.app.train("redo")(self._answer_redo)
@@ -64,6 +67,7 @@ class EdgeGate:
             with self._compute_lock:
                 device.parent_revision = welcome.revision
                 device.join_run(welcome.run)
+            self.on_placed(device.edge)
 
     def vote(self, request: pb.StepRequest) -> pb.Ballot | pb.OutOfSync:
         """Return the device's ballot, or `OutOfSync` if the device does not follow this edge."""
@@ -83,7 +87,9 @@ class EdgeGate:
             is_newer = placement.serial > device.placement.serial and not self._is_other_run
             if device.find_edge(placement) != self._edge or not (self._is_followed or is_newer):
                 return self._decline(message)
-            return make_reply(message, device.apply_base(parse_round(message), base))
+            reply = device.apply_base(parse_round(message), base)
+        self.on_placed(device.edge)
+        return make_reply(message, reply)
 
     def _answer_redo(self, message: Message, context: Context) -> Message:
         redo = from_record_dict(Redo, message.content)

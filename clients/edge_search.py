@@ -7,71 +7,103 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from queue import Empty, SimpleQueue
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 from hierfl.errors import HierflError, PeerRefused, RunAlreadyFinished
+from hierfl.link.child_driver import classify_error
+from hierfl.link.connector import CallCanceller
 from hierfl.link.options import ChildOptions
+from hierfl.membership.child import ChildMembership, Command, LinkEvent, News
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-SEARCH_POLL_S = 0.5
-"""Seconds between two checks whether another edge must be called."""
 
-
-def call_any_edge(
-    options_by_edge: Mapping[str, ChildOptions],
-    call: Callable[[ChildOptions], T],
-    is_working: Callable[[ChildOptions], bool],
-    after: float,
-) -> T:
-    """Call a device's own edge, then others while none works; return the first result.
-
-    The calls run in threads. Calls that are open when this function returns continue until their
-    edge replies or their patience ends, and their results are dropped.
+class EdgeSearch(Generic[T]):
+    """Makes a blocking call at the edges that a device's `ChildMembership` chooses, in threads.
 
     Args:
         options_by_edge: the options of the link to each edge; the device's own is the first.
-        call: makes the call, and blocks until the edge replies.
+        call: gets an edge's name and options, and blocks until that edge replies.
         is_working: returns within a few seconds whether an edge is able to reply.
         after: the seconds for which only the device's own edge is called.
-
-    Raises:
-        HierflError: the error of the device's own edge, or the news that the run is over.
     """
-    own_edge, *other_edges = options_by_edge
-    outcomes: SimpleQueue[tuple[str, list[T] | Exception]] = SimpleQueue()
-    called: list[str] = []
 
-    def call_edge(edge: str) -> None:
+    def __init__(
+        self,
+        options_by_edge: Mapping[str, ChildOptions],
+        call: Callable[[str, ChildOptions], T],
+        is_working: Callable[[ChildOptions], bool],
+        after: float,
+    ) -> None:
+        self._options_by_edge = options_by_edge
+        self._call = call
+        self._is_working = is_working
+        self._after_s = after
+        self._machine = ChildMembership([*options_by_edge], time.monotonic(), after)
+        self._open_calls: dict[str, CallCanceller] = {}
+        self._outcomes: SimpleQueue[tuple[str, CallCanceller, list[T] | Exception]] = SimpleQueue()
+        self._errors: dict[str, HierflError] = {}
+
+    def run(self) -> T:
+        """Return the first result; the other calls are cancelled.
+
+        Raises:
+            HierflError: the error of the device's own edge, or the news that the run is over.
+        """
         try:
-            outcomes.put((edge, [call(options_by_edge[edge])]))
-        except Exception as error:  # handled in the calling thread
-            outcomes.put((edge, error))
+            self._report(News.TICK)
+            while True:
+                seconds = min(self._machine.next_deadline - time.monotonic(), self._after_s)
+                try:
+                    edge, canceller, outcome = self._outcomes.get(timeout=max(seconds, 0.0))
+                except Empty:
+                    self._probe_edges()
+                    continue
+                if isinstance(outcome, list):
+                    return outcome[0]
+                if self._open_calls.get(edge) is canceller:
+                    self._handle_error(edge, outcome)
+        finally:
+            # An edge would count a device whose call stays open as one that waits there.
+            for canceller in self._open_calls.values():
+                canceller.cancel()
 
-    def start_call(edge: str) -> None:
-        called.append(edge)
-        threading.Thread(target=call_edge, args=(edge,), daemon=True).start()
+    def _probe_edges(self) -> None:
+        """Find out which edges work: an open call does not tell."""
+        working = {edge: self._is_working(self._options_by_edge[edge]) for edge in self._open_calls}
+        # Good news first, since any event can start the next call.
+        for edge in sorted(working, key=working.__getitem__, reverse=True):
+            self._report(News.WELCOMED if working[edge] else News.LOST, edge)
+        self._report(News.TICK)
 
-    start_call(own_edge)
-    search_at = time.monotonic() + after
-    while True:
-        try:
-            edge, outcome = outcomes.get(timeout=SEARCH_POLL_S)
-        except Empty:
-            if not other_edges or time.monotonic() < search_at:
-                continue
-            if any(is_working(options_by_edge[edge]) for edge in called):
-                search_at = time.monotonic() + after
-            else:
-                start_call(other_edges.pop(0))
-            continue
-        if isinstance(outcome, list):
-            return outcome[0]
+    def _handle_error(self, edge: str, error: Exception) -> None:
         # A refusal concerns the device or its data, so its own edge would say the same.
-        is_decisive = edge == own_edge or isinstance(outcome, RunAlreadyFinished | PeerRefused)
-        if is_decisive or not isinstance(outcome, HierflError):
-            raise outcome
-        log.warning("%s: %s", edge, outcome.message)
-        called.remove(edge)
+        if isinstance(error, RunAlreadyFinished | PeerRefused) or not isinstance(
+            error, HierflError
+        ):
+            raise error
+        del self._open_calls[edge]
+        self._errors[edge] = error
+        self._report(classify_error(error), edge)
+        log.warning("%s: %s", edge, error.message)
+
+    def _report(self, news: News, parent: str = "") -> None:
+        for command, edge in self._machine.handle(LinkEvent(news, parent), time.monotonic()):
+            if command is Command.CALL:
+                self._open_calls[edge] = CallCanceller()
+                arguments = (edge, self._open_calls[edge])
+                threading.Thread(target=self._call_edge, args=arguments, daemon=True).start()
+            elif command is Command.HANG_UP:
+                self._open_calls.pop(edge).cancel()
+            else:
+                raise self._errors[edge]
+
+    def _call_edge(self, edge: str, canceller: CallCanceller) -> None:
+        options = self._options_by_edge[edge].copy()
+        options["canceller"] = canceller
+        try:
+            self._outcomes.put((edge, canceller, [self._call(edge, options)]))
+        except Exception as error:  # handled in the thread of `run`
+            self._outcomes.put((edge, canceller, error))

@@ -10,8 +10,8 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,7 @@ from hierfl.checkpoint.store import CheckpointStore
 from hierfl.clients.adaptation import AdaptationWorker
 from hierfl.clients.device import TrainingDevice, make_device_app
 from hierfl.clients.edge_gate import EdgeGate
-from hierfl.clients.edge_search import call_any_edge
+from hierfl.clients.edge_search import EdgeSearch
 from hierfl.clients.masked import enrol_masked, make_vote_handler
 from hierfl.clients.privacy_ledger import PrivacyLedger
 from hierfl.config import Config
@@ -64,12 +64,18 @@ from hierfl.link.failover_client import FailoverClient
 from hierfl.link.options import ChildOptions, make_child_options, make_options_by_edge
 from hierfl.link.pause import read_model_hash
 from hierfl.link.responder import VoteHandler
+from hierfl.membership.deadlines import get_failover_delay_s
 from hierfl.planning.ballot_sums import get_ballot_sum_factory
 from hierfl.planning.plan import make_plan
 from hierfl.process.heap import freeze_heap
 from hierfl.process.parallel import run_parallel
 from hierfl.rounds.enrolment import enrol_with_facts
-from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND, fetch_missed_model, fetch_parent_model
+from hierfl.rounds.missed_model import (
+    NO_IMPROVEMENT_ROUND,
+    fetch_missed_model,
+    fetch_parent_model,
+    has_finished_before,
+)
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.new_rows import save_sample_count
 from hierfl.telemetry.costs import CostReporter
@@ -171,16 +177,23 @@ class DeviceProcess:
             elif self._keeps_model and client.missed_end:
                 folder = self._get_folder(client.name)
                 fetch_parent_model(self._config, self._upstream[client.name], folder)
-            self._devices[client.name].finish_run()
+            if client.name not in self._missed_final_model:
+                self._devices[client.name].finish_run()
 
     def shutdown(self) -> None:
         """Stop reporting resource usage; fetch the final model for devices that have missed it."""
         self._resources.close()
-        fetches = [
-            partial(fetch_missed_model, self._config, self._upstream[name], self._get_folder(name))
-            for name in self._missed_final_model
-        ]
-        run_parallel(fetches)  # in parallel, because each device may have to wait for its edge
+        # In parallel, because each device may have to wait for its edge.
+        run_parallel([partial(self._fetch_missed_model, name) for name in self._missed_final_model])
+
+    def _fetch_missed_model(self, name: str) -> None:
+        """Get the final model from any of a device's edges; only then is its run finished."""
+        first = self._upstream[name]
+        links = self._make_options_by_edge(name).values()
+        others = [link for link in links if link["address"] != first["address"]]
+        fetch_missed_model(self._config, first, self._get_folder(name), others)
+        if name in self._devices:
+            self._devices[name].finish_run()
 
     def _open_ledgers(self) -> None:
         """Read what each device has spent of its privacy; leave out those at their limit.
@@ -216,7 +229,10 @@ class DeviceProcess:
         except RunAlreadyFinished:
             if self._keeps_model:
                 for name, upstream in self._upstream.items():
-                    fetch_parent_model(config, upstream, self._get_folder(name))
+                    if has_finished_before(config, self._state_folder, name):
+                        fetch_parent_model(config, upstream, self._get_folder(name))
+                    else:
+                        self._fetch_missed_model(name)
             raise
         for name, trainer in self._trainers.items():
             load_previous_model(config, trainer, name, self._state_folder)
@@ -262,8 +278,10 @@ class DeviceProcess:
         vote = make_vote_handler(device, self._identities[name])
         model = compute_model_fingerprint(config, trainer.model, trainer.task.facts)
         clients = {}
+        gates = []
         for edge, options in self._make_options_by_edge(name).items():
             gate = EdgeGate(device, edge, vote, self._compute_lock)
+            gates.append(gate)
             options["patience"] = math.inf  # only all edges together have a time limit
             clients[edge] = LinkClient(
                 **options,
@@ -276,13 +294,15 @@ class DeviceProcess:
                 on_welcome=gate.handle_welcome,
                 position=lambda: device.position,
             )
-        return FailoverClient(
+        client = FailoverClient(
             clients,
-            lambda: device.edge,
-            after=math.inf if config.failover is None else config.failover.after,
+            after=get_failover_delay_s(config),
             patience=self._upstream[name]["patience"],
             calls_all=config.mobility is not None,
         )
+        for gate in gates:
+            gate.on_placed = client.follow
+        return client
 
     def _make_options_by_edge(self, name: str) -> dict[str, ChildOptions]:
         return make_options_by_edge(self._config, self._upstream[name], self._identities[name])
@@ -320,7 +340,11 @@ class DeviceProcess:
         device = self._devices[name]
         folder = self._get_folder(name)
         trainer = self._trainers[name]
-        if device.run_id and not save_device_model(device, trainer, folder, client.best):
+        if device.run_id:
+            has_model = save_device_model(device, trainer, folder, client.best)
+        else:  # no edge has admitted the device before the end
+            has_model = has_finished_before(self._config, self._state_folder, name)
+        if not has_model:
             # Left to `shutdown`: waiting for the edge here would block the other devices.
             self._missed_final_model.append(name)
         elif client.missed_end:  # then the device does not know which model was the best
@@ -449,10 +473,11 @@ def _make_trainers(
         return make_shared_data_trainers(config, upstream, shared, first), environment
 
     own_data: dict[str, NodeData] = {}
-    for name, options in upstream.items():
-        data = _load_data_or_skip_run(config, name, options)
-        if data is not None:
-            own_data[name] = check_own_data(name, data)
+    with _announce_loading(config, upstream):
+        for name, options in upstream.items():
+            data = _load_data_or_skip_run(config, name, options)
+            if data is not None:
+                own_data[name] = check_own_data(name, data)
     # In parallel, because an edge replies only after its other devices have enrolled, too.
     replies = run_parallel(
         [
@@ -472,6 +497,16 @@ def _make_trainers(
     if not trainers:
         raise NodeSkipsRun("no device of this process takes part in this run")
     return trainers, build_environment_fingerprint(config)
+
+
+@contextmanager
+def _announce_loading(config: Config, upstream: Mapping[str, ChildOptions]) -> Iterator[None]:
+    """Tell edges that would begin without these devices that they are loading their data."""
+    one_per_edge = {options["address"]: options for options in upstream.values()}
+    with ExitStack() as calls:
+        for options in one_per_edge.values() if config.failover or config.repeat else ():
+            calls.enter_context(EnrolmentClient(**options).report_progress(lambda: [b"loading"]))
+        yield
 
 
 def _load_data_or_skip_run(config: Config, name: str, upstream: ChildOptions) -> NodeData | None:
@@ -519,7 +554,7 @@ def _enrol_or_skip_run(
             cluster = config.tree.clusters[edge]
             return enrol_masked(client, own_facts, name, edge, cluster, identity, data.remarks)
 
-        def enrol_at_edge(options: ChildOptions) -> Facts:
+        def enrol_at_edge(edge: str, options: ChildOptions) -> Facts:
             client = EnrolmentClient(**options)
             marks: list[bytes] = []
             if config.privacy is None:
@@ -527,13 +562,13 @@ def _enrol_or_skip_run(
             return enrol_with_facts(client, own_facts, data.remarks, marks)
 
         if config.failover is None:
-            return enrol_at_edge(upstream)
-        return call_any_edge(
+            return enrol_at_edge(config.tree.parent_of(name), upstream)
+        return EdgeSearch(
             make_options_by_edge(config, upstream, identity),
             enrol_at_edge,
             lambda options: EnrolmentClient(**options).is_parent_ready(),
             config.failover.after,
-        )
+        ).run()
     except PeerRefused as error:
         if config.repeat is None:
             raise

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
-from hierfl.clients.edge_search import call_any_edge
+from hierfl.clients.edge_search import EdgeSearch
 from hierfl.config import Config
 from hierfl.config.reach import EdgeReach
 from hierfl.link.connector import ParentConnector
@@ -78,16 +78,15 @@ class _WaitingDevices:
         """Return when an edge begins the next run, or is in a run."""
         failover = self._config.failover
         if failover is None:
-            self._wait_at_edge(next(iter(self._first_links.values())))
+            self._wait_at_edge(*next(iter(self._first_links.items())))
             return
-        call_any_edge(self._first_links, self._wait_at_edge, lambda _: False, failover.after)
-        # The calls to the other edges are still running. From now on they must neither read the
+        EdgeSearch(self._first_links, self._wait_at_edge, lambda _: False, failover.after).run()
+        # The threads of the other calls may still run. From now on they must neither read the
         # data nor replace a model, since the devices begin their run.
         with self._lock:
             self._is_over = True
 
-    def _wait_at_edge(self, options: ChildOptions) -> None:
-        edge = next(edge for edge, link in self._first_links.items() if link is options)
+    def _wait_at_edge(self, edge: str, options: ChildOptions) -> None:
         count_rows = partial(self._count_rows_for_edge, edge)
         wait_for_run(options, count_rows, lambda: self._names, partial(self._fetch_models, edge))
 

@@ -9,10 +9,12 @@ from hierfl.cloud.status import CHECK_INTERVAL_S, StatusFileWriter
 from hierfl.cloud.views.base import EdgeProgress
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config
+from hierfl.membership import events
+from hierfl.membership.parent import ParentMembership, Phase
+from hierfl.membership.policy import ExpectedNodes, MembershipPolicy, StartPolicy
 from hierfl.planning.privacy import check_new_run_budget
 from hierfl.process.periodic import PeriodicThread
 from hierfl.rounds import between_runs
-from hierfl.rounds.attendance import ExpectedNodes
 from hierfl.runs.repeated import POLL_S, NextRun, find_last_model
 from hierfl.telemetry.progress import DevicesAttached
 
@@ -68,15 +70,17 @@ def _wait_for_clusters(
     get a device, and the others `step_timeout` seconds more. If an edge has a device already, the
     `step_timeout` counts from `pause_started_at`, the start of the pause on the monotonic clock.
     """
-    clusters = config.tree.clusters.values()
-    quorum = config.quorum
-    deadline = time.monotonic() + quorum.round_timeout
-    since = pause_started_at
+    clusters = config.tree.clusters
+    membership = ParentMembership([*clusters], MembershipPolicy())
+    membership.handle(events.GatheringBegan(StartPolicy.between_runs(config)), time.monotonic())
+    seen_at = pause_started_at
     while True:
         present = waiting.get_names()
-        ready = [not present.isdisjoint(devices) for devices in clusters]
-        if any(ready):
-            deadline = min(deadline, since + quorum.step_timeout)
-        if all(ready) or (since := time.monotonic()) >= deadline:
+        for edge, devices in clusters.items():
+            news = events.Withdrew if present.isdisjoint(devices) else events.Enrolled
+            membership.handle(news(edge), seen_at)
+        membership.handle(events.Tick(), seen_at)
+        if membership.phase is not Phase.GATHERING:
             return present
         time.sleep(POLL_S)
+        seen_at = time.monotonic()

@@ -57,6 +57,7 @@ from hierfl.rounds.enrolment import (
 from hierfl.rounds.guest_enrolment import GuestSummaries
 from hierfl.runs.repeated import read_previous_facts
 from hierfl.runs.resume import LOST_METRICS_FILE
+from hierfl.telemetry.connected_devices import note_connected_nodes
 
 EnrolFunction = Callable[[NodeData], Facts]
 """Enrols all nodes: takes the cloud's own data, and returns the merged facts of all nodes."""
@@ -203,10 +204,13 @@ def prepare_initial_state(
 
     def receive_progress(child: str, data: bytes) -> None:
         if not guests.receive_progress(child, data):
+            note_connected_nodes(enrolment.listener.roster, config.tree, child, data)
             observers.handle_progress(child, data)
 
-    enrolment = EnrolmentServer(ParentListener(**options, loop=loop), receive_progress, reply)
-    enrolment.is_new_run = config.repeat is not None
+    enrolment: EnrolmentServer = EnrolmentServer(
+        ParentListener(**options, loop=loop), receive_progress, reply
+    )
+    enrolment.is_new_run = True  # a resumed run has its summary before the cloud listens
     with ExitStack() as stack:
 
         def enrol(cloud_data: NodeData) -> Facts:

@@ -19,15 +19,13 @@ from hierfl.link.bind import wait_for_address
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_parent_options
+from hierfl.membership.parent import ParentMembership
+from hierfl.membership.policy import ExpectedNodes, get_min_children
 from hierfl.process.heap import freeze_heap
-from hierfl.rounds.attendance import (
-    AttendancePolicy,
-    ExpectedNodes,
-    await_first_children,
-    get_min_children,
-)
-from hierfl.rounds.stalled_children import StalledChildWatcher
-from hierfl.telemetry.connected_devices import note_connected_devices
+from hierfl.rounds.attendance import AttendancePolicy, await_first_children, is_launched
+from hierfl.rounds.between_runs import hand_out_model
+from hierfl.runs.repeated import find_run_model
+from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.units import join_names
 
 
@@ -59,13 +57,10 @@ def run_cloud_node(
     options["least"] = get_min_children(config, CLOUD)
     observers = LinkEventAdapter(state, out)
     attendance = AttendancePolicy.from_config(config, CLOUD, expected_nodes)
-    stalled = StalledChildWatcher(config, CLOUD)
 
     def handle_progress(child: str, data: bytes) -> None:
-        if note_connected_devices(grid.roster[child], data):
-            return
-        stalled.receive_progress(child, data)
-        observers.handle_progress(child, data)
+        if not note_connected_nodes(grid.roster, config.tree, child, data):
+            observers.handle_progress(child, data)
 
     with LinkLoop() as loop, observers.maintain_status_files():
         initial, enrolment, attendance = prepare_initial_state(
@@ -80,7 +75,7 @@ def run_cloud_node(
             on_presence=observers.handle_presence,
         )
         on_grid(grid)
-        with grid, observers.track_link(grid), observers.measure_cloud_costs(), stalled.watch(grid):
+        with grid, observers.track_link(grid), observers.measure_cloud_costs():
             address = grid.open(
                 model=compute_model_fingerprint(config, initial.model, initial.task.facts),
                 run=initial.run_id,
@@ -97,6 +92,9 @@ def run_cloud_node(
                 )
             freeze_heap()
             train_on_grid(config, out, state, initial, grid)
+            lacking = grid.roster.ask(ParentMembership.list_children_without_model, grid.best)
+    if not (token or is_launched()):  # a launcher ends all nodes itself
+        hand_out_model(config, CLOUD, find_run_model(out), lacking)
 
 
 def train_on_grid(

@@ -23,9 +23,9 @@ from hierfl.runs.results import EVENTS_FILE
 from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.presence import PRESENCE_INTERVAL_S, PresenceReporter, make_enrolment_report
 from hierfl.telemetry.progress import (
+    ChildrenAwaited,
     CostsMessage,
     DevicesAttached,
-    DeviceStates,
     LinkTraffic,
     NodeProgress,
     parse_child_progress,
@@ -63,6 +63,9 @@ class LinkEventAdapter:
             return
         state = self.state
         event = EdgeProgress(report.node, report.progress)
+        if isinstance(report.progress, ChildrenAwaited):  # views get `Awaited` instead
+            state.update(event)
+            return
         if report.node in state.config.tree.clusters or isinstance(
             report.progress, LinkTraffic | CostsMessage
         ):
@@ -109,7 +112,7 @@ class LinkEventAdapter:
         self.state.update(EdgeProgress(CLOUD, DevicesAttached(0, len(names), names)))
 
         def update_problems(report: NodeProgress) -> None:
-            if isinstance(report, DeviceStates):  # `handle_presence` reports connections sooner
+            if not isinstance(report, DevicesAttached):  # `handle_presence` reports that sooner
                 self.state.update(EdgeProgress(CLOUD, report))
 
         try:

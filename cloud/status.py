@@ -16,7 +16,8 @@ from hierfl.cloud.views.base import Awaited, Waiting
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.config import CLOUD
 from hierfl.config.addresses import is_wildcard, split_address
-from hierfl.link.roster import compute_quorum_size, format_waiting_message
+from hierfl.link.roster import format_waiting_message
+from hierfl.membership.policy import compute_quorum_size
 from hierfl.process.log_throttle import RepeatedLineFilter
 from hierfl.process.periodic import PeriodicThread
 from hierfl.process.replace_file import replace_file
@@ -256,9 +257,6 @@ def describe_awaited_nodes(state: RunState, folder: Path, now: float) -> tuple[s
     """
     config = state.config
     cutoff = now - NOTIFY_DELAY_S
-    is_failing_over = config.failover is not None and state.phase == "training"
-    if is_failing_over and state.nodes[CLOUD].connected_children:
-        return ()  # rounds go on without missing nodes
 
     def describe_below(parent: NodeViewState) -> Iterator[str]:
         known = [(child, child_state) for child in parent.children if (child_state := child.state)]
@@ -268,29 +266,50 @@ def describe_awaited_nodes(state: RunState, folder: Path, now: float) -> tuple[s
             for child, child_state in known
             if child.children and child_state not in gone and (lines := [*describe_below(child)])
         }
-        if _goes_on_without(state, parent, [*(one.name for one in gone), *lines_below]):
+        limit = ""
+        if parent.awaited is not None:
+            ends = {name: until for name, until, remark in parent.awaited.waits if not remark}
+            gone = [child_state for child_state in gone if child_state.name in ends]
+            limit = _format_limit(
+                [ends[child_state.name] for child_state in gone] or [*ends.values()]
+            )
+            for name in parent.awaited.spared:
+                lines_below.pop(name, None)
+            for name, until, remark in parent.awaited.waits:
+                if remark and name in state.nodes:
+                    yield f"{name}, which {remark} (see its log){_format_limit([until])}"
+        elif _goes_on_without(state, parent, [*(one.name for one in gone), *lines_below]):
             return
         place = describe_address(config.address_of(parent.name))
-        if not parent.min_children:
+        if parent.too_few_since is None:
             if long_gone := [child_state for child_state in gone if child_state.since <= cutoff]:
-                yield _describe_absence(long_gone, f"{parent.name}{place}", folder / "logs")
-        elif parent.too_few_since is not None and parent.too_few_since <= cutoff:
+                yield _describe_absence(long_gone, f"{parent.name}{place}", folder / "logs") + limit
+        elif parent.too_few_since <= cutoff and (parent.awaited is None or parent.awaited.waits):
             kind = "device" if parent.name in config.tree.clusters else "edge"
-            more = format_count(parent.min_children - len(known) + len(gone), f"more {kind}")
+            more = format_count(
+                parent.min_children - (parent.connected_children or 0), f"more {kind}"
+            )
             since = format_time(parent.too_few_since)
             remedy = f"start them; it is{place}" if place else "start them"
-            yield f"{more} at {parent.name} since {since} ({remedy})"
+            yield f"{more} at {parent.name} since {since} ({remedy}){limit}"
         for lines in lines_below.values():
             yield from lines
 
     return (*describe_below(state.nodes[CLOUD]),)
 
 
+def _format_limit(ends: Sequence[float]) -> str:
+    """Return ", until TIME" for waits that end at these times; "" if one has no end, which is 0."""
+    return f", until {format_time(max(ends))}" if ends and all(ends) else ""
+
+
 def _goes_on_without(state: RunState, parent: NodeViewState, names: Sequence[str]) -> bool:
-    """Return whether a parent's rounds go on without these children, which cannot take part."""
-    if state.phase != "training":
-        return False
+    """Return whether a parent that does not report its waits goes on without these children."""
     config = state.config
+    if state.phase != "training":
+        return bool(parent.min_children) and parent.too_few_since is None
+    if config.failover is not None:
+        return bool(state.nodes[CLOUD].connected_children)
     children = len(parent.children)
     if parent.min_children:
         connected = sum(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -113,13 +113,8 @@ class CloudTraining:
         selection = self._selection
         state = self._state
         initial_checksums = self._checksum_parameters()
-        placer = self._rounds.placer
         # The evaluator closes first: its thread uses the model object that is needed for saving.
-        with (
-            ExitStack() as on_error,
-            closing(self._evaluator),
-            placer.watch_children() if placer else nullcontext(),
-        ):
+        with ExitStack() as on_error, closing(self._evaluator):
             on_error.callback(self._latest_model.flush)
             self._restore_evaluations()
             strategy.start(self._grid, timeout=self._config.round_timeout(CLOUD))

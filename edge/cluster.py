@@ -31,6 +31,8 @@ from hierfl.edge.voting import VotingRound
 from hierfl.errors import CheckpointError, PayloadError, RunFailed, TooFewMembers
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.traffic import FaultCounts, TwoWayTraffic
+from hierfl.membership import events
+from hierfl.membership.parent import ParentMembership
 from hierfl.numerics.client_sampling import encode_positions, sample_devices
 from hierfl.numerics.layout import Layout
 from hierfl.planning.plan import RunPlan, make_plan
@@ -39,7 +41,6 @@ from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.protocol.vectors import FLOAT32_LE, hash_model, vector_from_bytes, vector_to_bytes
-from hierfl.rounds.absence import AbsenceRule
 from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory
@@ -78,7 +79,7 @@ class EdgeCluster(InnerNodeFollower):
         journal: the decisions of the last round that this process has run; None before its first
             round.
         placement: the round's placement of devices; empty if they cannot move.
-        explain_absence: decides which disconnected devices are left out of a round.
+        on_disk_failure: called when `disk_failure` is set.
         disk_failure: with `failover`, why the edge cannot write checkpoints and so takes no part
             until it is started again; "" if it can.
     """
@@ -100,7 +101,7 @@ class EdgeCluster(InnerNodeFollower):
         self.journal: DecisionJournal | None = None
         self.placement = DevicePlacement()
         self.disk_failure = ""
-        self.explain_absence: AbsenceRule = lambda device: ""
+        self.on_disk_failure: Callable[[], None] = lambda: None
         self._min_devices = config.tree.min_children.get(name, 1)
         self._has_trained = False  # whether steps have changed the state since the round's start
         self.poll_adaptation = AdaptationPoller(config, grid).poll
@@ -152,6 +153,7 @@ class EdgeCluster(InnerNodeFollower):
                     raise
                 log.error("%s; this edge takes no part until it is started again", error)
                 self.disk_failure = error.message
+                self.on_disk_failure()
         raise TooFewMembers(self.disk_failure)
 
     def _can_apply_change(self, round_: int, base: Base) -> bool:
@@ -408,11 +410,10 @@ class EdgeCluster(InnerNodeFollower):
         """Return the node ids of the placed devices; those that are not lost become members."""
         roster = self._grid.roster
         placed = [roster[name] for name in self._list_devices(self.placement)]
+        roster.handle(events.DevicesPlaced(self.start.round, behind=self.placement.behind))
         roster.set_members([device.name for device in placed], self._min_devices)
         for device in placed:
-            if not self._grid.is_attached(device.node_id) and (
-                reason := self.explain_absence(device)
-            ):
+            if reason := roster.ask(ParentMembership.explain_absence, device.member):
                 roster.dismiss(device, reason)
         return [device.node_id for device in placed]
 
@@ -421,7 +422,9 @@ class EdgeCluster(InnerNodeFollower):
         if not self._config.moves_devices:
             return []
         placed = map(self._grid.roster.__getitem__, self._list_devices(self.placement))
-        return [device.name for device in placed if device.place.is_out or not device.is_member]
+        return [
+            device.name for device in placed if device.place.is_out or not device.member.in_round
+        ]
 
     def _make_redo_from_journal(self) -> Redo | None:
         """Return the last round's decisions; None if this process has not run that round."""
@@ -473,7 +476,7 @@ class EdgeCluster(InnerNodeFollower):
             self._config, algorithm, self.state, self.start, devices, answer, self._report_progress
         )
         self.abstaining = voting.abstaining
-        members = sum(device.is_member for device in self._grid.roster)
+        members = sum(device.member.in_round for device in self._grid.roster)
         if self._config.moves_devices and members < self._min_devices:
             raise TooFewMembers(f"only {members} of its devices are left")
         self._has_trained = True
@@ -482,9 +485,11 @@ class EdgeCluster(InnerNodeFollower):
             self._run_steps(voting, devices)
         except RunFailed as error:
             voters = (one for one in self._grid.roster if one.node_id not in devices.resting)
-            if not any(device.is_member for device in voters):
+            if not any(device.member.in_round for device in voters):
                 raise TooFewMembers("all of its voters are lost") from error
             raise
+        finishers = [one.name for one in self._grid.roster if one.voter.has_voted]
+        self._grid.roster.handle(events.RoundClosed(finishers))
         self._faults += FaultCounts(abstained=voting.abstained)
         if self._selector is not None:
             self._selector.record_round(self.start.round, examples, voting.compute_device_losses())

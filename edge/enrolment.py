@@ -32,6 +32,7 @@ from hierfl.rounds.enrolment import (
     sum_masked_statistics,
 )
 from hierfl.rounds.guest_enrolment import GuestSummaries, encode_guest_summaries
+from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.telemetry.presence import make_enrolment_report
 from hierfl.telemetry.progress import ProgressMessage, encode_progress_json
 
@@ -75,9 +76,10 @@ def enrol_cluster(
 
     def receive_progress(child: str, data: bytes) -> None:
         if not guests.receive_progress(child, data):
+            note_connected_nodes(enrolment.listener.roster, config.tree, child, data)
             forwarder.receive(child, data)
 
-    enrolment = EnrolmentServer(
+    enrolment: EnrolmentServer = EnrolmentServer(
         ParentListener(**options, loop=loop), receive_progress, initial_reply=None
     )
 
@@ -103,13 +105,14 @@ def enrol_cluster(
             log.info("all nodes have enrolled before")
             global_facts = Facts.from_bytes(parent_reply.facts)
         else:
-            enrolment.is_new_run = is_repeated = config.repeat is not None
+            enrolment.is_new_run = True
+            is_repeated = config.repeat is not None
             collector = EnrolmentCollector(
                 enrolment, children, is_repeated, previous_facts, initial_reply.common
             )
             if config.failover is not None:
                 collector.get_stand_ins = guests.merge_by_edge
-                collector.is_over = lambda: bool(client.query_parent().facts)
+            collector.is_over = lambda: bool(client.query_parent().facts)
             with client.report_progress(make_progress_reports):
                 try:
                     child_facts = collector.collect_facts(attendance)
@@ -120,7 +123,7 @@ def enrol_cluster(
                 if child_facts:
                     attendance = attendance.restrict_to_enrolled(child_facts)
                     global_facts = _enrol_at_parent(config, client, enrolment, child_facts)
-                else:  # the devices have enrolled through other edges
+                else:  # the run has begun without this node
                     global_facts = Facts.from_bytes(client.query_parent().facts)
         publish_facts(enrolment, global_facts)
     return enrolment, attendance

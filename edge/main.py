@@ -20,12 +20,11 @@ from hierfl.edge.cluster import EdgeCluster
 from hierfl.edge.enrolment import enrol_cluster
 from hierfl.edge.executors import ThreadExecutor
 from hierfl.edge.forwarding import ProgressForwarder
-from hierfl.edge.hosting import EdgeLinkWatcher
+from hierfl.edge.hosting import DeviceHost
 from hierfl.edge.inner_node import AnyInnerNode, make_inner_node, make_inner_node_app
 from hierfl.edge.joining import make_free_names
-from hierfl.edge.region import RegionNode
 from hierfl.edge.trained_model import save_edge_model
-from hierfl.errors import RunAlreadyFinished
+from hierfl.errors import RunAlreadyFinished, RunFailed
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.client import LinkClient
@@ -34,19 +33,21 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options, make_parent_options
 from hierfl.link.pause import wait_for_run
+from hierfl.membership.child import News
+from hierfl.membership.deadlines import GOODBYE_DURATION_S
+from hierfl.membership.parent import ParentMembership
+from hierfl.membership.policy import ExpectedNodes, get_min_children
 from hierfl.process.heap import freeze_heap, keep_freed_memory
-from hierfl.rounds.absence import AbsenceWatcher
-from hierfl.rounds.attendance import (
-    AttendancePolicy,
-    ExpectedNodes,
-    await_first_children,
-    get_min_children,
+from hierfl.rounds.attendance import AttendancePolicy, await_first_children
+from hierfl.rounds.between_runs import hand_out_model, hold_children_between_runs
+from hierfl.rounds.missed_model import (
+    NO_IMPROVEMENT_ROUND,
+    fetch_missed_model,
+    fetch_parent_model,
+    has_finished_before,
 )
-from hierfl.rounds.between_runs import hold_children_between_runs
-from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND, fetch_missed_model, fetch_parent_model
-from hierfl.rounds.stalled_children import StalledChildWatcher
 from hierfl.runs.step_record import StepRecordWriter
-from hierfl.telemetry.connected_devices import note_connected_devices
+from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.presence import PresenceReporter
 from hierfl.telemetry.progress import ProgressMessage, encode_progress_json
@@ -92,7 +93,8 @@ class EdgeProcess:
         self._upstream = make_child_options(config, name, credentials, token, patience)
         self._attendance = AttendancePolicy.from_config(config, name, expected_nodes)
         self._forwarder = ProgressForwarder(config.tree, self._send_progress, EdgeReach(config))
-        self._stalled = StalledChildWatcher(config, name)
+        self._host: DeviceHost | None = None
+        self._is_interrupted = False
         self._resources = ExitStack()
         # Created by `startup`:
         self._enrolment: EnrolmentServer | None
@@ -120,6 +122,7 @@ class EdgeProcess:
             loop=loop,
             enrolment=self._enrolment,
             on_progress=self._handle_progress,
+            on_presence=self._handle_presence,
         )
         self._resources.enter_context(self._grid)
         self._on_grid(self._grid)
@@ -138,10 +141,13 @@ class EdgeProcess:
             loop=loop,
             on_welcome=self._handle_welcome,
             position=lambda: self._node.position,
+            interrupt=self._interrupt,
         )
+        self._client.on_news = self._handle_news
         self._start_reporters()  # after the client exists, because their threads send through it
-        if self._config.failover is not None:
-            self._start_failover()
+        if self._config.failover is not None and isinstance(self._node, EdgeCluster):
+            self._host = DeviceHost(self._grid, self._client, self._config.failover.after)
+            self._node.on_disk_failure = partial(loop.call, self._host.release_for_good)
         keep_freed_memory()
         freeze_heap()
 
@@ -156,11 +162,17 @@ class EdgeProcess:
         has_improved = best != NO_IMPROVEMENT_ROUND
         # Set before the grid closes: its goodbye message names the best round to the children.
         self._grid.best = self._node.pin_best_round(best) if has_improved else best
+        lacking = self._grid.roster.ask(
+            ParentMembership.list_children_without_model, self._grid.best
+        )
         self._resources.close()
         # With personal parameters, only devices have complete models.
         if self._keeps_model and has_improved and not self._config.personal:
             self._save_model(best)
         self._node.finish_run()
+        if self._keeps_model and not self._downstream["token"]:
+            weights = self._model_folder / MODEL_WEIGHTS_FILE
+            hand_out_model(self._config, self._name, weights, lacking)
 
     def _enrol(self, loop: LinkLoop) -> None:
         """Enrol with the children; if the run is already over, only fetch its model."""
@@ -174,8 +186,8 @@ class EdgeProcess:
                 self._attendance,
             )
         except RunAlreadyFinished:
-            if self._keeps_model:
-                fetch_parent_model(self._config, self._upstream, self._model_folder)
+            if self._keeps_model and not self._config.personal:
+                self._fetch_model()
             raise
 
     def _start_reporters(self) -> None:
@@ -185,8 +197,6 @@ class EdgeProcess:
             self._grid, self._send_progress, lambda: self._node.abstaining
         )
         self._resources.enter_context(self._presence)
-        if self._name not in config.tree.clusters:
-            self._resources.enter_context(self._stalled.watch(self._grid))
         devices = [child for child in self._grid.roster if child.name not in config.tree.children]
         cost_reporter = CostReporter(
             config,
@@ -196,43 +206,44 @@ class EdgeProcess:
         )
         self._resources.enter_context(cost_reporter)
 
-    def _start_failover(self) -> None:
-        """Start the threads that let rounds go on without children that are lost."""
-        node = self._node
-        if isinstance(node, EdgeCluster):
-            host = EdgeLinkWatcher(self._config, node, self._grid, self._client)
-            node.explain_absence = host.explain_absence
-            self._resources.enter_context(host)
-            self._resources.enter_context(AbsenceWatcher(self._grid, host.explain_absence))
-        elif isinstance(node, RegionNode) and node.placer is not None:
-            self._resources.enter_context(node.placer.watch_children())
+    def _handle_news(self, news: News) -> None:
+        """Handle a change of the link to the parent, in the event loop: a round may be stuck."""
+        if news is News.WELCOMED:
+            # The parent may have restarted, and progress is lost while it is disconnected.
+            self._forwarder.resend_latest()
+            self._presence.force_next_report()
+        if self._host is not None:
+            self._host.handle_news(news)
+
+    def _handle_presence(self, child: str, is_attached: bool) -> None:
+        if self._host is not None:
+            self._host.plan_report()
+
+    def _interrupt(self) -> None:
+        self._is_interrupted = True
+        self._grid.abort(f"the run has ended while {self._name} was waiting for its children")
 
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         """Join the parent's run; called after the first connection and after each reconnection."""
         self._node.parent_revision = welcome.revision
         self._node.join_run(welcome.run)
         if self._grid.is_open:
-            # The parent may have restarted, and progress is lost while it is disconnected.
-            self._forwarder.resend_latest()
-        else:
-            # Another process may have taken the address since `startup` checked it.
-            wait_for_address(self._downstream["address"])
-            self._grid.open(
-                model=welcome.model,
-                run=welcome.run,
-                max_frame=welcome.max_frame,
-                common=welcome.common,
-            )
-            self._presence.force_next_report()  # the parent learns whom this node waits for
-            is_resumed = self._node.position[0] > 0
+            return
+        # Another process may have taken the address since `startup` checked it.
+        wait_for_address(self._downstream["address"])
+        self._grid.open(
+            model=welcome.model, run=welcome.run, max_frame=welcome.max_frame, common=welcome.common
+        )
+        is_resumed = self._node.position[0] > 0
+        try:
             await_first_children(self._config, self._name, self._grid, self._attendance, is_resumed)
-        self._presence.force_next_report()
+        except RunFailed:
+            if not self._is_interrupted:  # otherwise the client knows how the run has ended
+                raise
 
     def _handle_progress(self, child: str, data: bytes) -> None:
-        if note_connected_devices(self._grid.roster[child], data):
-            return
-        self._stalled.receive_progress(child, data)
-        self._forwarder.receive(child, data)
+        if not note_connected_nodes(self._grid.roster, self._config.tree, child, data):
+            self._forwarder.receive(child, data)
 
     def _send_progress(self, progress: ProgressMessage) -> None:
         self._client.progress(encode_progress_json(progress))
@@ -247,14 +258,24 @@ class EdgeProcess:
         missed_end = self._client.missed_end
         trained = self._node.load_trained_model()
         is_final = trained is not None and best in (0, trained.rounds + 1) and not missed_end
+        # Asked first, because the parent stays only briefly, and saving needs to load PyTorch.
+        if not is_final and config.repeat is None:
+            patience = GOODBYE_DURATION_S
+            if fetch_parent_model(config, self._upstream, self._model_folder, patience):
+                return
         # With `repeat`, an intermediate model must not replace the previous run's final model.
         if trained is not None and trained.rounds and (is_final or config.repeat is None):
             facts = b"" if self._enrolment is None else self._enrolment.merged_summary
             save_edge_model(trained, config, facts, self._model_folder)
-        if missed_end:
-            fetch_parent_model(config, self._upstream, self._model_folder)
-        elif not is_final:
-            fetch_missed_model(config, self._upstream, self._model_folder)
+        if not is_final:
+            self._fetch_model()
+
+    def _fetch_model(self) -> None:
+        """Get the final model from the parent; fail without it, unless this node had it before."""
+        if has_finished_before(self._config, self._state_folder, self._name):
+            fetch_parent_model(self._config, self._upstream, self._model_folder)
+        else:
+            fetch_missed_model(self._config, self._upstream, self._model_folder)
 
 
 def run(

@@ -34,7 +34,14 @@ from hierfl.config.nodes import make_device_names
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.runs.costs import RunCosts
 from hierfl.telemetry.presence import PRESENCE_STATES, ChildPresence
-from hierfl.telemetry.progress import CostsMessage, DevicesAttached, DeviceStates, StepDone
+from hierfl.telemetry.progress import (
+    ChildrenAwaited,
+    CostsMessage,
+    DevicesAttached,
+    DeviceStates,
+    NodeProgress,
+    StepDone,
+)
 
 if TYPE_CHECKING:
     from hierfl.planning.forecast import TrafficForecast
@@ -92,6 +99,7 @@ class NodeViewState:
         last_step: the last step that the node has reported.
         current_edge: the edge at which a device last took part; None: its own.
         away: a device's state while it takes part at that edge.
+        awaited: whom the node waits for; None if it does not say, as up to 0.3.0.
     """
 
     name: str
@@ -109,6 +117,7 @@ class NodeViewState:
     last_step: StepDone | None = None
     current_edge: str | None = None
     away: ChildPresence | None = None
+    awaited: ChildrenAwaited | None = None
 
     @property
     def state(self) -> ChildPresence | None:
@@ -243,17 +252,10 @@ class RunState(View):
                     self.awaited = lines
                 case EdgePresence(name, attached) if name in self.nodes:
                     self._update_connection(self.nodes[name], attached)
-                case EdgeProgress(name, DevicesAttached(missing=missing)) if name in self.nodes:
-                    self._update_children(self.nodes[name], {*missing})
-                case EdgeProgress(name, DeviceStates(states)) if name in self.nodes:
-                    self._update_problems(
-                        self.nodes[name], [ChildPresence(*each) for each in states]
-                    )
-                case EdgeProgress(name, StepDone() as last) if name in self.nodes:
-                    self.nodes[name].last_step = last
-                    self.last_progress_s = self.seconds
                 case EdgeProgress(_, CostsMessage(costs)):
                     self.costs.record_costs(costs, self.seconds)
+                case EdgeProgress(name, progress) if name in self.nodes:
+                    self._update_node(self.nodes[name], progress)
                 case TrainingStarted(forecast, earlier):
                     self.phase = "training"
                     self.forecast = forecast
@@ -292,6 +294,18 @@ class RunState(View):
             or node.connected_children is not None
             or name not in self.config.tree.later
         )
+
+    def _update_node(self, node: NodeViewState, progress: NodeProgress) -> None:
+        match progress:
+            case DevicesAttached(missing=missing):
+                self._update_children(node, {*missing})
+            case DeviceStates(states):
+                self._update_problems(node, [ChildPresence(*each) for each in states])
+            case ChildrenAwaited():
+                node.awaited = progress
+            case StepDone():
+                node.last_step = progress
+                self.last_progress_s = self.seconds
 
     def _update_connection(
         self, node: NodeViewState, attached: bool, is_first: bool = False

@@ -55,8 +55,8 @@ from hierfl.rounds.attendance import (
     AttendancePolicy,
     await_first_children,
 )
-from hierfl.rounds.stalled_children import StalledChildWatcher
 from hierfl.runs.metric_keys import add_app_aliases
+from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.telemetry.progress import DeviceStates
 from hierfl.units import format_bytes, format_count
 
@@ -94,13 +94,12 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     display_config = state.config
     tree = config.tree
     observers = LinkEventAdapter(state, out)
-    stalled = StalledChildWatcher(config, CLOUD)
 
     def handle_progress(child: str, data: bytes) -> None:
-        stalled.receive_progress(child, data)
+        note_connected_nodes(grid.roster, tree, child, data)
         observers.handle_progress(child, data)
 
-    grid = FlowerAppGrid(
+    grid: FlowerAppGrid = FlowerAppGrid(
         **make_parent_options(config, CLOUD),
         max_timeout=round_timeout,
         journal=journal,
@@ -129,7 +128,6 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         observers.maintain_status_files(),
         grid,
         observers.track_link(grid, lambda: rounds.current_failures),
-        stalled.watch(grid),
     ):
         address = grid.open(model=fingerprint_app_code(flower_app.folder), run=journal.run)
         state.handle(Listening(address))

@@ -23,6 +23,7 @@ from hierfl.link.exchange import MessageExchange
 from hierfl.link.flower_compat import set_message_id
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.traffic import TrafficDirection, TrafficLedger
+from hierfl.membership.states import Standing
 
 MAX_SHOWN_ERRORS = 3
 """The maximum number of nodes whose errors are shown when a ServerApp fails."""
@@ -90,7 +91,8 @@ class FlowerAppGrid(LinkGrid):
         return [
             node_id
             for node_id, name in self.names.items()
-            if not roster[name].is_banned and (node_id in attached or roster[name].is_awaited)
+            if not roster[name].is_banned
+            and (node_id in attached or roster[name].member.standing is Standing.AWAITED)
         ]
 
     def start_exchange(

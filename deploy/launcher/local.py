@@ -23,6 +23,7 @@ from hierfl.deploy.launcher.job import (
     write_job_marker,
 )
 from hierfl.deploy.launcher.supervisor import NodePlacement, ProcessSupervisor
+from hierfl.membership.policy import can_fail_over, can_run_without
 from hierfl.process import slurm
 from hierfl.process.manager import ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
@@ -129,16 +130,12 @@ def _read_model_time(out: Path) -> int:
 
 def _can_continue_without(config: Config, processes: Collection[str]) -> bool:
     """Return whether a run has enough nodes without those of some processes."""
-    from hierfl.rounds.attendance import can_run_without  # imports Flower, which is slow
-
     nodes = {node for process in processes for node in list_process_nodes(config, process)}
     return can_run_without(config, nodes)
 
 
 def _can_fail_over(config: Config, processes: Collection[str]) -> bool:
     """Return whether `failover` lets a run go on without the nodes of some processes."""
-    from hierfl.rounds.attendance import can_fail_over  # imports Flower, which is slow
-
     nodes = {node for process in processes for node in list_process_nodes(config, process)}
     return can_fail_over(config, nodes)
 

@@ -214,7 +214,8 @@ def edge(
     with _restart_nodes_after_run(config, [name], folder, launched) as waits:
         from hierfl.config.paths import MODEL_WEIGHTS_FILE
         from hierfl.edge.main import run, wait_with_children
-        from hierfl.rounds.between_runs import DEVICE_STARTUP_S, announce_run_over
+        from hierfl.membership.deadlines import DEVICE_STARTUP_S
+        from hierfl.rounds.between_runs import announce_run_over
 
         expected_nodes = wait_with_children(config, name, folder) if waits else None
         with _enter_node_context(config, [name], state):
@@ -337,7 +338,8 @@ def _serve_finished_run(
 ) -> None:
     """Tell late nodes that the run is over, and show its page; with `stay`, indefinitely."""
     from hierfl.config import CLOUD
-    from hierfl.rounds.between_runs import GOODBYE_DURATION_S, announce_run_over
+    from hierfl.membership.deadlines import GOODBYE_DURATION_S
+    from hierfl.rounds.between_runs import announce_run_over
     from hierfl.runs.repeated import find_run_model
 
     seconds = None if stay else GOODBYE_DURATION_S

@@ -1630,7 +1630,8 @@ hierfl.link.responder:Vote hierfl.link.responder:VoteHandler
 hierfl.link.roster:Child hierfl.link.roster:ChildRecord
 hierfl.link.roster:Exclusion hierfl.link.roster:ExclusionLevel
 hierfl.link.roster:Roster hierfl.link.roster:ChildRoster
-hierfl.link.roster:quorum_size hierfl.link.roster:compute_quorum_size
+hierfl.link.roster:compute_quorum_size hierfl.membership.policy:compute_quorum_size
+hierfl.link.roster:quorum_size hierfl.membership.policy:compute_quorum_size
 hierfl.link.roster:still_waiting hierfl.link.roster:format_waiting_message
 hierfl.link.server hierfl.link.link_grid
 hierfl.link.step_round hierfl.link.steps
@@ -1911,7 +1912,7 @@ hierfl.protocol.attendance:Attendance hierfl.rounds.attendance:AttendancePolicy
 hierfl.protocol.attendance:Coming hierfl.rounds.attendance:ExpectedNodes
 hierfl.protocol.attendance:POLL_S hierfl.rounds.attendance:ATTENDANCE_POLL_S
 hierfl.protocol.attendance:begin hierfl.rounds.attendance:await_first_children
-hierfl.protocol.attendance:least_in_run hierfl.rounds.attendance:get_min_children
+hierfl.protocol.attendance:least_in_run hierfl.membership.policy:get_min_children
 hierfl.protocol.attendance:missing_edges_error hierfl.rounds.attendance:make_missing_edges_error
 hierfl.protocol.checkpoint hierfl.checkpoint.state
 hierfl.protocol.checkpoint:BLOCK hierfl.checkpoint.stored_vector:BLOCK_COORDINATES
@@ -1951,7 +1952,7 @@ hierfl.protocol.facts:conflict hierfl.datastats.facts:make_conflict_error
 hierfl.protocol.facts:fitting hierfl.datastats.facts:find_largest_compatible_group
 hierfl.protocol.facts:merge hierfl.datastats.facts:merge_facts
 hierfl.protocol.farewell hierfl.rounds.between_runs
-hierfl.protocol.farewell:DEVICES_S hierfl.rounds.between_runs:DEVICE_STARTUP_S
+hierfl.protocol.farewell:DEVICES_S hierfl.membership.deadlines:DEVICE_STARTUP_S
 hierfl.protocol.farewell:LOOK_S hierfl.rounds.between_runs:GOODBYE_POLL_S
 hierfl.protocol.farewell:SECONDS hierfl.rounds.between_runs:GOODBYE_DURATION_S
 hierfl.protocol.farewell:Waiting hierfl.rounds.between_runs:WaitingNodes
@@ -2125,6 +2126,11 @@ hierfl.report.sections:traffic hierfl.report.sections:render_traffic_table
 hierfl.report.sections:words hierfl.report.sections:format_column_label
 hierfl.report.style hierfl.report.page
 hierfl.report.style:STYLE hierfl.report.page:REPORT_CSS
+hierfl.rounds.attendance:can_fail_over hierfl.membership.policy:can_fail_over
+hierfl.rounds.attendance:can_run_without hierfl.membership.policy:can_run_without
+hierfl.rounds.attendance:count_needed_children hierfl.membership.policy:count_needed_children
+hierfl.rounds.attendance:get_min_children hierfl.membership.policy:get_min_children
+hierfl.rounds.between_runs:DEVICE_STARTUP_S hierfl.membership.deadlines:DEVICE_STARTUP_S
 hierfl.rounds.follow hierfl.rounds.follower
 hierfl.rounds.follow:ALONE hierfl.rounds.follower:NO_LOCK
 hierfl.rounds.follow:Follower hierfl.rounds.follower:RoundFollower

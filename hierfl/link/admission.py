@@ -21,6 +21,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import HEARTBEAT_S, MAX_CALL_BYTES
 from hierfl.link.joining import FreeNamePool
 from hierfl.link.roster import ChildRecord, ChildRoster
+from hierfl.membership.parent import ParentMembership
 from hierfl.process.log_throttle import LogThrottle
 from hierfl.tls.identity import (
     NodeIdentity,
@@ -142,6 +143,10 @@ class AdmissionPolicy:
             raise AdmissionRefused(child.reason)
         if self.closed_reason:
             raise AdmissionRefused(self.closed_reason, pb.Goodbye.BUSY)
+        if reason := self.roster.ask(ParentMembership.explain_suspension, child.member):
+            refusal = AdmissionRefused(reason, pb.Goodbye.BUSY)
+            refusal.child = child
+            raise refusal
         if child.outbox is not None:
             raise AdmissionRefused(
                 frames.ALREADY_CONNECTED.format(name=child.name), pb.Goodbye.BUSY

@@ -38,6 +38,7 @@ from hierfl.link.roster import ChildRecord, ChildRoster, ExclusionLevel
 from hierfl.link.steps import StepExchange, StepRound, StepTransport
 from hierfl.link.strategy_loop import adapt_strategy_start
 from hierfl.link.traffic import FaultCounts
+from hierfl.membership.states import Standing
 
 log = logging.getLogger(__name__)
 
@@ -191,7 +192,7 @@ class BaseGrid(Grid, StepTransport):
 
     def stop_awaiting(self, name: str) -> None:
         """Let the open wait for messages go on without a child; may be called from any thread."""
-        if not self.roster[name].has_left:
+        if self.roster[name].member.standing is not Standing.RELEASED:
             log.warning("%s is not waited for until it replies again", name)
             self.roster.stop_awaiting(name)
             self._inbox.call(lambda: None)  # wakes the waiting thread
@@ -216,8 +217,11 @@ class BaseGrid(Grid, StepTransport):
         """Go on with the open round without a child; call this in the thread that waits."""
         child = self.roster.of(node_id)
         self.roster.dismiss(child, reason)
+        self._withdraw_requests(child)
+
+    def _withdraw_requests(self, child: ChildRecord) -> None:
         self.requests.withdraw_requests(child)
-        self.exchange.thread.call(self.exchange.drop_child, node_id, reason)
+        self.exchange.thread.call(self.exchange.drop_child, child.node_id, child.member.absence)
 
     def suspend(self, node_id: int, reason: str) -> bool:
         child = self.roster.of(node_id)
@@ -395,8 +399,8 @@ class RequestTracker:
             if child.is_banned:
                 replies.append(_make_exclusion_reply(child, message))
                 continue
-            if not child.is_member:
-                replies.append(make_error_reply(message, child.absence))
+            if not child.member.in_round:
+                replies.append(make_error_reply(message, child.member.absence))
                 continue
             frame, payload = serializer.serialize(message)
             sent = not (roster.least or pace) or self.is_attached(child)
@@ -484,7 +488,7 @@ class RequestTracker:
         """Give all messages to a dismissed child an error reply; its own replies count as late."""
         message_ids = self._list_open_ids(child)
         for request in map(self._open_requests.__getitem__, message_ids):
-            request.replies.append(make_error_reply(request.message, child.absence))
+            request.replies.append(make_error_reply(request.message, child.member.absence))
         self.abandon_requests(message_ids)
 
     def _list_open_ids(self, child: ChildRecord) -> list[str]:

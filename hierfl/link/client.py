@@ -10,13 +10,13 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
-from typing import Protocol, Self, TypeVar, Unpack
+from typing import Any, Protocol, Self, TypeVar, Unpack
 
 import grpc
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
-from hierfl.errors import LinkError, RunFailed
+from hierfl.errors import HierflError, LinkError, RunFailed
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import DEFAULT_RUN_ID
@@ -33,6 +33,8 @@ from hierfl.link.responder import (
     VoteHandler,
     parse_request,
 )
+from hierfl.membership.child import News
+from hierfl.membership.deadlines import UNFINISHED_WORK_S
 
 log = logging.getLogger(__name__)
 
@@ -71,6 +73,8 @@ class LinkClient:
         connect: the connection pool that the nodes of a process share; None: a pool of its own.
         on_welcome: called with each welcome of the parent.
         position: returns the current round, and how many of its decisions are applied.
+        interrupt: makes `app` and `on_welcome` stop waiting for this node's own children. With it,
+            the client reconnects, and notices the end of the run, while these are at work.
         options: see `ParentConnector`: `patience`, the seconds without a parent after which `serve`
             fails;
             `heartbeat`, `credentials`, `proxy`, `plan`, `token` and others.
@@ -80,6 +84,8 @@ class LinkClient:
             round.
         missed_end: whether this node was not connected when the run ended.
         last_problem: why the last stream or attempt has failed; "" after a welcome.
+        run_id: the run that this node is in; "" before the first welcome.
+        on_news: called in the event loop when the parent admits this node, or an attempt fails.
     """
 
     def __init__(
@@ -97,6 +103,7 @@ class LinkClient:
         connect: ConnectionPool | None = None,
         on_welcome: Callable[[pb.Welcome], None] = lambda welcome: None,
         position: Callable[[], tuple[int, int]] = lambda: (0, 0),
+        interrupt: Callable[[], None] | None = None,
         **options: Unpack[ConnectorOptions],
     ) -> None:
         ensure_task_identity(DEFAULT_RUN_ID)
@@ -116,7 +123,10 @@ class LinkClient:
         self._on_idle = on_idle
         self._on_welcome = on_welcome
         self._position = position
-        self._run_id = ""
+        self.run_id = ""
+        self.on_news: Callable[[News], None] = lambda news: None
+        self._interrupt = interrupt
+        self._work: asyncio.Future[Any] | None = None  # the last call in the serving thread
         self._open_stream: tuple[ChildStream, asyncio.AbstractEventLoop] | None = None
 
     @property
@@ -147,11 +157,29 @@ class LinkClient:
 
     async def serve_until_done(self, inbox: CallInbox) -> Self:
         """Serve streams until the run is done; Flower messages are answered through `inbox`."""
+        try:
+            await self._serve_streams(inbox)
+        except HierflError:
+            await self._end_work()
+            raise
+        await self._end_work()
+        return self
+
+    async def _end_work(self) -> None:
+        """Free the serving thread, which may wait without a limit for this node's children."""
+        while self._interrupt is not None and self._work is not None and not self._work.done():
+            await asyncio.wait([self._work], timeout=UNFINISHED_WORK_S)
+            if not self._work.done():
+                self._interrupt()
+
+    async def _serve_streams(self, inbox: CallInbox) -> None:
         retry_policy = RetryPolicy(self._connector, log.warning)
+        name_taken = frames.ALREADY_CONNECTED.format(name=self.name)
+        news = {name_taken: News.NAME_TAKEN, frames.RELEASED: News.RELEASED}
         while True:
             try:
                 await self._serve_stream(inbox, retry_policy)
-                return self
+                return
             except ParentBusy as busy:
                 reason = str(busy)
             except grpc.RpcError as error:
@@ -159,6 +187,7 @@ class LinkClient:
             except ParentProtocolError as error:
                 raise LinkError(f"the parent at {self._connector.address} sent {error}") from error
             self.last_problem = reason
+            self.on_news(news.get(reason, News.LOST))
             await asyncio.sleep(retry_policy.compute_delay(reason))
 
     async def _serve_stream(self, inbox: CallInbox, retry_policy: RetryPolicy) -> None:
@@ -167,7 +196,7 @@ class LinkClient:
         round_, applied = self._position()
         hello = frames.encode_hello(
             **connector.hello_fields,
-            run=self._run_id,
+            run=self.run_id,
             model=self._model,
             round=round_,
             applied=applied,
@@ -181,16 +210,22 @@ class LinkClient:
             while True:
                 frame = await stream.read_frame()
                 if isinstance(frame, WireFrame):
-                    stream.send(await _call_in_inbox_thread(inbox, self._answer_message, frame))
+                    work = _call_in_inbox_thread(inbox, self._answer_message, frame)
+                    if await self._wait_for_work(work, stream):
+                        stream.send(work.result())
+                    del work
                 elif frame.HasField("step_request"):
                     answer_step = self.responder.answer_step
                     answer = await _call_in_inbox_thread(inbox, answer_step, frame.step_request)
                     stream.send(WireFrame(frames.encode_step_frame(answer)))
                 elif frame.HasField("welcome"):
-                    await _call_in_inbox_thread(inbox, self._handle_welcome, frame.welcome)
+                    self._join_run(frame.welcome.run)
                     self.missed_end = False
                     self.last_problem = ""
                     retry_policy.was_admitted = True
+                    self.on_news(News.WELCOMED)
+                    joining = _call_in_inbox_thread(inbox, self._handle_welcome, frame.welcome)
+                    await self._wait_for_work(joining, stream)
                 elif not frame.HasField("goodbye"):
                     raise ParentProtocolError(f"a frame of the kind {frame.WhichOneof('kind')}")
                 elif frame.goodbye.code == pb.Goodbye.DONE:
@@ -209,6 +244,26 @@ class LinkClient:
             if not self.missed_end:
                 retry_policy.reset_timeout()
 
+    async def _wait_for_work(self, work: asyncio.Future[Any], stream: ChildStream) -> bool:
+        """Wait for a call in the serving thread; return False if the stream has ended first.
+
+        The call then goes on. The parent repeats its request, and gets the cached reply.
+        """
+        if self._interrupt is None:
+            await work
+        else:
+            self._work = work
+            await asyncio.wait([work, stream.ended], return_when=asyncio.FIRST_COMPLETED)
+        return work.done()
+
+    def _join_run(self, run: str) -> None:
+        if self.run_id not in ("", run):
+            raise RunFailed(
+                f"the parent at {self._connector.address} is in another run now",
+                f"Start {self.name} again to take part in it.",
+            )
+        self.run_id = run
+
     # -- in the thread that serves ---------------------------------------------------------------
 
     def _answer_message(self, frame: WireFrame) -> WireFrame:
@@ -221,12 +276,6 @@ class LinkClient:
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         address = self._connector.address
         federation = self._connector.federation
-        if self._run_id not in ("", welcome.run):
-            raise RunFailed(
-                f"the parent at {address} is in another run now",
-                f"Start {self.name} again to take part in it.",
-            )
-        self._run_id = welcome.run
         self.context.node_id = welcome.node_id
         log.info("connected to %s as node %d", address, welcome.node_id)
         if federation and welcome.revision < frames.REVISION_CHECKS_FEDERATION:
@@ -261,7 +310,9 @@ def serve_clients(clients: Iterable[C], loop: LinkLoop | None = None) -> Iterato
             yield done.popleft().result()
 
 
-async def _call_in_inbox_thread(inbox: CallInbox, function: Callable[[A], T], argument: A) -> T:
+def _call_in_inbox_thread(
+    inbox: CallInbox, function: Callable[[A], T], argument: A
+) -> asyncio.Future[T]:
     """Call a function in the inbox's thread and return its result; errors are raised there."""
     loop = asyncio.get_running_loop()
     result: asyncio.Future[T] = loop.create_future()
@@ -271,4 +322,4 @@ async def _call_in_inbox_thread(inbox: CallInbox, function: Callable[[A], T], ar
             result.set_result(value)
 
     inbox.call(lambda: loop.call_soon_threadsafe(deliver, function(argument)))
-    return await result
+    return result

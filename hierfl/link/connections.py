@@ -229,6 +229,9 @@ class ChildStream:
         answer: returns the reply to a step request; raises ValueError if the node does not vote.
             None: `read_frame` returns step requests too.
         on_idle: called after such a reply was sent, if no frame waits.
+
+    Attributes:
+        ended: done as soon as the parent's goodbye or an error has arrived, even if still unread.
     """
 
     def __init__(
@@ -245,6 +248,7 @@ class ChildStream:
         self._on_idle = on_idle
         self._reader = FrameReader(connection.limit)
         self._unread: asyncio.Queue[pb.Frame | WireFrame | Exception] = asyncio.Queue()
+        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._is_idle = False  # whether `read_frame` waits, and nothing is unread
         self._number = connection.open_stream(self, connector, hello)
 
@@ -303,6 +307,9 @@ class ChildStream:
         """Queue a frame for `read_frame` to return, or an exception for it to raise."""
         self._is_idle = False
         self._unread.put_nowait(frame)
+        is_goodbye = isinstance(frame, pb.Frame) and frame.HasField("goodbye")
+        if (is_goodbye or isinstance(frame, Exception)) and not self.ended.done():
+            self.ended.set_result(None)
 
     def notify_idle(self) -> None:
         """Call `on_idle` after the node's ballot was written, unless a frame is waiting."""

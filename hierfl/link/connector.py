@@ -10,7 +10,8 @@ import random
 import socket
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypedDict, TypeVar
 
@@ -30,6 +31,7 @@ from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import HEARTBEAT_S, MAX_CALL_BYTES, make_channel_options
 from hierfl.link.proxy import parse_proxy_url, warn_of_unusable_proxy
+from hierfl.membership.deadlines import MAX_RETRY_DELAY_S
 from hierfl.process.log_throttle import LogThrottle, RepeatedLineFilter
 from hierfl.tls.identity import NOT_YET_VALID_TEXT, ParentCredentials, open_channel
 
@@ -38,8 +40,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MIN_RETRY_DELAY_S = 0.05
-MAX_RETRY_DELAY_S = 10.0
-"""The bounds of the delay between two attempts, which is half the time without a parent so far."""
+"""The shortest delay between two attempts, which is half the time without a parent so far."""
 
 FIRST_CONNECT_SPEEDUP = 10
 """A child that was never admitted retries this many times as often: its parent may be starting."""
@@ -58,6 +59,37 @@ class MethodNotServed(PeerRefused):
     """The parent is reachable, but does not serve this gRPC method in its current phase."""
 
 
+class CallCancelled(Exception):
+    """A `CallCanceller` has ended the call."""
+
+
+class CallCanceller:
+    """Lets another thread end a connector's blocking calls, the open one and all later ones."""
+
+    def __init__(self) -> None:
+        self._is_cancelled = False
+        self._channels: list[grpc.Channel] = []
+
+    def cancel(self) -> None:
+        """End the calls, which raise an exception in their own threads."""
+        self._is_cancelled = True
+        for channel in [*self._channels]:
+            channel.close()
+
+    @contextmanager
+    def watch(self, channel: grpc.Channel) -> Iterator[None]:
+        """Let `cancel` close a channel during the block; raise CallCancelled after `cancel`."""
+        self._channels.append(channel)  # before the check, so that `cancel` cannot miss it
+        try:
+            if self._is_cancelled:
+                raise CallCancelled
+            yield
+        finally:
+            self._channels.remove(channel)
+        if self._is_cancelled:
+            raise CallCancelled
+
+
 class ConnectorOptions(TypedDict, total=False):
     """The optional arguments of `ParentConnector`."""
 
@@ -71,6 +103,7 @@ class ConnectorOptions(TypedDict, total=False):
     credentials: ParentCredentials | None
     proxy: str | None
     max_retry_delay: float
+    canceller: CallCanceller
 
 
 @dataclass
@@ -90,6 +123,7 @@ class ParentConnector:
         credentials: this node's certificate and key for the parent; None: plain text.
         proxy: the URL of the HTTP proxy that leads to the parent; None: the connection is direct.
         max_retry_delay: the most seconds between two attempts to reach the parent.
+        canceller: ends the calls of `call_with_retries`.
     """
 
     address: str
@@ -104,6 +138,7 @@ class ParentConnector:
     credentials: ParentCredentials | None = None
     proxy: str | None = field(default=None, repr=False)
     max_retry_delay: float = MAX_RETRY_DELAY_S
+    canceller: CallCanceller = field(default_factory=CallCanceller, repr=False, compare=False)
 
     @property
     def hello_fields(self) -> dict[str, str]:
@@ -145,7 +180,7 @@ class ParentConnector:
         """
         retry_policy = retry_policy or RetryPolicy(self)
         while True:
-            with self.create_channel() as channel:
+            with self.create_channel() as channel, self.canceller.watch(channel):
                 try:
                     return attempt(channel)
                 except ParentBusy as busy:

@@ -194,10 +194,11 @@ class EnrolmentServer:
             child.enrolment.is_dismissed = True
             return self._goodbye
         if self.is_new_run and not self.merged_summary:
-            return (
-                pb.Goodbye.FAILED,
-                f"the run has ended without {child.name}, and the next run is starting",
-            )
+            reason = f"the run has ended without {child.name}, and the next run is starting"
+            if child.refused is None:
+                log.warning("%s is still in an earlier run, and must be started again", child.name)
+            child.refuse("it is still in an earlier run")
+            return pb.Goodbye.FAILED, f"{reason}: start {child.name} again to take part in it"
         return pb.Goodbye.BUSY, f"{child.name} must wait until all nodes have enrolled"
 
     async def _handle_enrol(self, data: bytes, context: CallContext) -> bytes:
@@ -237,6 +238,8 @@ class EnrolmentServer:
             if self._goodbye is not None:
                 state.is_dismissed = True
                 return _make_refusal(self._goodbye[1], self._goodbye[0])
+            if self._admission.closed_reason:  # its summary may be that of an earlier run
+                return _make_refusal(self._admission.closed_reason, pb.Goodbye.BUSY)
             if request.sits_out:
                 state.refused = time.time(), sanitize_peer_message(request.sits_out)
                 log.warning(

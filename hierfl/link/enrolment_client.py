@@ -92,10 +92,10 @@ class EnrolmentClient(ParentConnector):
         with self.create_channel() as channel:
             try:
                 request = pb.EnrolRequest(hello=self.make_hello())
-                _make_enrol_stub(channel)(request, timeout=QUERY_TIMEOUT_S)
+                reply = _make_enrol_stub(channel)(request, timeout=QUERY_TIMEOUT_S)
             except grpc.RpcError:
                 return False
-        return True
+        return reply.goodbye.reason not in (frames.RELEASED, frames.BETWEEN_RUNS)
 
     def sit_out(self, reason: str) -> None:
         """Tell the parent that this node takes no part in the run; see `enrol` for errors."""

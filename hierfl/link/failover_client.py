@@ -1,31 +1,20 @@
-"""A child that may use several parents: decides to which of them it keeps a stream open.
-
-The child only offers itself; the parents' own parent decides where it takes part. A child that is
-away therefore keeps calling the parents that it prefers, and stays where it is until one of them
-sends it a round. So it never leaves a parent that works for one that it cannot reach.
-"""
+"""A child that may use several parents: keeps the streams open that its membership asks for."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from functools import partial
 
-from hierfl.errors import HierflError, ParentUnreachable, RunFailed
-from hierfl.link import frames
+from hierfl.errors import HierflError, ParentUnreachable
+from hierfl.link.child_driver import ChildDriver, classify_error
 from hierfl.link.client import LinkClient
 from hierfl.link.loop import CallInbox
+from hierfl.membership.child import ChildMembership, Command, News
 from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
-
-CHECK_INTERVAL_S = 0.1
-"""Seconds between two checks of the streams."""
-
-NEXT_PARENT_DELAY_S = 0.5
-"""Seconds that a child without any parent waits before it calls the next parent in its list."""
 
 
 class FailoverClient:
@@ -34,8 +23,7 @@ class FailoverClient:
     Args:
         clients: a client for each parent, by name and in the order of preference. They must not
             give up on their parents.
-        get_parent: returns the name of the parent whose rounds the child follows.
-        after: seconds without that parent, after which the child also calls the others.
+        after: seconds without its parent, after which the child also calls the others.
         patience: seconds without any parent, after which the child gives up.
         calls_all: whether the child keeps streams to all parents, since it may be moved at any
             time.
@@ -50,122 +38,93 @@ class FailoverClient:
     def __init__(
         self,
         clients: Mapping[str, LinkClient],
-        get_parent: Callable[[], str],
         after: float,
         patience: float,
         calls_all: bool = False,
     ) -> None:
-        self._parents = [*clients]
-        self.last_parent = self._parents[0]
+        self.last_parent = next(iter(clients))
         self.name = clients[self.last_parent].name
         self.best = 0
         self.missed_end = False
         self._clients = clients
-        self._get_parent = get_parent
-        self._after_s = after
-        self._patience_s = patience
-        self._calls_all = calls_all
-        self._tasks: dict[str, asyncio.Task[LinkClient]] = {}
-        self._call_again_at: dict[str, float] = {}
-        self._finished_parent: str | None = None
-        self._called_count = 1  # how many of the parents are called, from the first
-        self._next_call_at = 0.0
-        self._parent_seen_at = time.monotonic()
-        self._any_seen_at = self._parent_seen_at
-        self._followed_parent = self.last_parent
+        self._make_machine = partial(
+            ChildMembership, [*clients], after=after, patience=patience, calls_all=calls_all
+        )
+        self._followed = self.last_parent
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._errors: dict[str, HierflError] = {}
+        # Set by `serve_until_done`:
+        self._inbox: CallInbox
+        self._driver: ChildDriver
+        self._end: asyncio.Future[str]
 
     def progress(self, data: bytes) -> None:
         """Send progress to the parent whose rounds the child follows."""
-        self._clients[self._get_parent()].progress(data)
+        self._clients[self._followed].progress(data)
+
+    def follow(self, parent: str) -> None:
+        """Note whose rounds the child follows; call this in the thread that serves."""
+        if parent != self._followed and parent in self._clients:
+            log.info("%s follows %s now", self.name, parent)
+            self._followed = parent
+            self._end.get_loop().call_soon_threadsafe(self._driver.report, News.FOLLOWED, parent)
 
     async def serve_until_done(self, inbox: CallInbox) -> FailoverClient:
         """Serve streams until the run is done; see `LinkClient.serve` for the errors."""
+        loop = asyncio.get_running_loop()
+        self._inbox = inbox
+        self._end = loop.create_future()
+        self._driver = ChildDriver(self._make_machine(loop.time()), self._execute)
         try:
-            while not self._is_run_done():
-                self._choose_parents()
-                self._start_and_stop_calls(inbox)
-                if self._tasks:
-                    await asyncio.wait(
-                        self._tasks.values(),
-                        timeout=CHECK_INTERVAL_S,
-                        return_when=asyncio.FIRST_COMPLETED,
-                    )
-                else:
-                    await asyncio.sleep(CHECK_INTERVAL_S)
+            self._driver.report(News.TICK)
+            self.last_parent = await self._end
         finally:
+            self._driver.close()
             for task in self._tasks.values():
                 task.cancel()
-        return self
-
-    def _is_run_done(self) -> bool:
-        """Collect the calls that have ended, and return whether the run is done.
-
-        While the child's present parent is connected, only that parent can end the run.
-        """
-        present = self._get_parent()
-        has_parent = self._clients[present].is_connected
-        for parent in [parent for parent, task in self._tasks.items() if task.done()]:
-            try:
-                self._tasks.pop(parent).result()
-            except HierflError as error:
-                is_decisive = parent == self._parents[0] or isinstance(error, RunFailed)
-                if parent == present or (is_decisive and not has_parent):
-                    raise
-                log.warning("%s: %s", parent, error.message)
-                self._call_again_at[parent] = time.monotonic() + min(self._after_s, 60.0)
-            else:
-                self._call_again_at[parent] = math.inf
-                if self._finished_parent != present:
-                    self._finished_parent = parent
-        if self._finished_parent is None or (has_parent and self._finished_parent != present):
-            return False
-        self.last_parent = self._finished_parent
         self.best = self._clients[self.last_parent].best
         self.missed_end = self._clients[self.last_parent].missed_end
-        return True
+        return self
 
-    def _choose_parents(self) -> None:
-        """Decide how many of the parents are called.
-
-        Raises:
-            ParentUnreachable: if there was no parent for longer than `patience`.
-        """
-        now = time.monotonic()
-        present = self._get_parent()
-        client = self._clients[present]
-        rank = self._parents.index(present)
-        # A second process with this name must not take part at another parent.
-        is_duplicate = client.last_problem == frames.ALREADY_CONNECTED.format(name=self.name)
-        if client.is_connected or is_duplicate:
-            self._parent_seen_at = now
-        if present != self._followed_parent:
-            log.info("%s follows %s now", self.name, present)
-            self._followed_parent = present
-            self._called_count = rank + 1
-        if any(each.is_connected for each in self._clients.values()):
-            self._any_seen_at = now
-            # Streams that a search has opened stay for a while: the child may be placed there.
-            if now - self._next_call_at > 2 * self._after_s and client.is_connected:
-                self._called_count = rank + 1
+    def _execute(self, command: Command, parent: str) -> None:
+        if self._end.done():
             return
-        if now - self._any_seen_at > self._patience_s:
-            raise ParentUnreachable(
-                f"{self.name} has no parent at {join_names(self._parents)}: {client.last_problem}",
+        if command is Command.CALL:
+            if parent != self._followed and self._clients[self._followed].last_problem:
+                log.warning("%s has no edge: trying %s", self.name, parent)
+            self._tasks[parent] = asyncio.create_task(self._call(parent))
+        elif command is Command.HANG_UP:
+            self._tasks.pop(parent).cancel()
+        elif command is Command.FINISH:
+            self._end.set_result(parent)
+        elif command is Command.FAIL:
+            self._end.set_exception(self._errors[parent])
+        else:
+            problem = self._clients[parent].last_problem
+            error = ParentUnreachable(
+                f"{self.name} has no parent at {join_names([*self._clients])}: {problem}",
                 "Are these edges running, and are their addresses reachable from this machine?",
             )
-        is_lost = now - self._parent_seen_at >= self._after_s
-        is_released = client.last_problem == frames.RELEASED
-        has_more = self._called_count < len(self._parents)
-        if (is_lost or is_released) and has_more and now >= self._next_call_at:
-            log.warning("%s has no edge: trying %s", self.name, self._parents[self._called_count])
-            self._called_count += 1
-            self._next_call_at = now + NEXT_PARENT_DELAY_S
+            self._end.set_exception(error)
 
-    def _start_and_stop_calls(self, inbox: CallInbox) -> None:
-        now = time.monotonic()
-        for rank, (parent, client) in enumerate(self._clients.items()):
-            if not (self._calls_all or rank < self._called_count):
-                if parent in self._tasks:
-                    self._tasks.pop(parent).cancel()
-            elif parent not in self._tasks and now >= self._call_again_at.get(parent, 0.0):
-                self._tasks[parent] = asyncio.create_task(client.serve_until_done(inbox))
+    async def _call(self, parent: str) -> None:
+        client = self._clients[parent]
+        client.on_news = partial(self._handle_news, parent)
+        try:
+            await client.serve_until_done(self._inbox)
+        except HierflError as error:
+            self._errors[parent] = error
+            self._driver.report(classify_error(error), parent)
+            if not self._end.done():
+                log.warning("%s: %s", parent, error.message)
+        except Exception as error:  # raised by `serve_until_done`
+            if not self._end.done():
+                self._end.set_exception(error)
+        else:
+            self._driver.report(News.FINISHED, parent)
+
+    def _handle_news(self, parent: str, news: News) -> None:
+        if news is News.WELCOMED:  # so that a parent in another run never counts as connected
+            for client in self._clients.values():
+                client.run_id = self._clients[parent].run_id
+        self._driver.report(news, parent)

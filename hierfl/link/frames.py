@@ -45,6 +45,9 @@ ALREADY_CONNECTED = "{name} is already connected"
 RELEASED = "the edge cannot take part in the run now"
 """The reason of a goodbye with which an edge lets its devices go to other edges at once."""
 
+BETWEEN_RUNS = "the run has ended or was interrupted without this node"
+"""The reason of a goodbye from a parent that waits for the next run."""
+
 MAX_FRAMING_BYTES = 64 * 1024
 """The maximum size of a frame without its payload; real frames are far smaller."""
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 import uuid
 from collections.abc import Callable, Collection, Sequence
 from typing import Unpack
@@ -25,6 +24,8 @@ from hierfl.link.loop import LinkLoop
 from hierfl.link.roster import ChildRecord, ExclusionLevel
 from hierfl.link.steps import ANSWER_FRAME_KINDS
 from hierfl.link.stream_server import StreamHandler
+from hierfl.membership import events
+from hierfl.membership.parent import ParentMembership
 from hierfl.process.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
@@ -73,6 +74,8 @@ class LinkGrid(BaseGrid, StreamHandler):
         self._abort_reason = ""
         self._throttle = LogThrottle()
         self._make_welcome: Callable[[int], bytes] = lambda node_id: b""
+        self._is_review_queued = False
+        roster.on_change = self._queue_review
 
     # -- open and close --------------------------------------------------------------------------
 
@@ -101,6 +104,7 @@ class LinkGrid(BaseGrid, StreamHandler):
         )
         self._listener.admission.model = model
         self._listener.admission.common = common
+        self.roster.handle(events.AdmissionChanged(is_open=True))
         return self._listener.open(
             self._enrolment.methods if self._enrolment else {}, self, max_frame
         )
@@ -159,22 +163,42 @@ class LinkGrid(BaseGrid, StreamHandler):
 
     def missing(self) -> list[str]:
         """Return the names of the children that are not connected now."""
-        return [child.name for child in self.roster if child.outbox is None and not child.is_guest]
+        return [
+            child.name
+            for child in self.roster
+            if child.outbox is None and not child.member.is_guest
+        ]
 
     def release_children(self, reason: str) -> None:
         """End the children's streams, and turn them away until `admit_children` is called."""
         self._listener.admission.closed_reason = reason
+        self.roster.handle(events.AdmissionChanged(is_open=False))
         self._loop.call(self._send_goodbyes, pb.Goodbye.BUSY, reason)
 
     def admit_children(self) -> None:
         """Admit children again after `release_children`."""
         self._listener.admission.closed_reason = ""
+        self.roster.handle(events.AdmissionChanged(is_open=True))
 
     def awaited(self) -> list[str]:
         """Return the disconnected children's names; none if the required minimum is connected."""
         missing = self.missing()
         minimum = self.roster.least
         return missing if minimum is None or len(self.names) - len(missing) < minimum else []
+
+    def _queue_review(self) -> None:
+        # In the grid's thread, where a dismissal ends the open wait. The call also wakes that wait.
+        if not self._is_review_queued:
+            self._is_review_queued = True
+            self._inbox.call(self._review_members)
+
+    def _review_members(self) -> None:
+        """Apply the membership's deadlines that have passed, and set a timer for the next."""
+        self._is_review_queued = False
+        for child in self.roster.handle(events.Tick()):
+            self._withdraw_requests(child)
+        deadline = self.roster.ask(ParentMembership.find_next_deadline)
+        self._inbox.set_timer(deadline, self._review_members)
 
     # -- `StepTransport`: the streams are in the event loop --------------------------------------
 
@@ -215,7 +239,10 @@ class LinkGrid(BaseGrid, StreamHandler):
         if child.streamed is not None:
             same_process = child.streamed == hello.instance
             self.roster.faults.add("reconnects" if same_process else "restarts")
+            if not same_process:
+                self.roster.handle(events.Restarted(child.name))
         child.streamed = hello.instance
+        child.outbox = outbox  # first, because other threads act on the event
         self.roster.readmit(child.name, hello.revision)
         self._set_presence(child, outbox, f" at round {hello.round}, decision {hello.applied}")
 
@@ -252,11 +279,6 @@ class LinkGrid(BaseGrid, StreamHandler):
     def _set_presence(
         self, child: ChildRecord, outbox: FrameOutbox | None, position: str = ""
     ) -> None:
-        child.connected_devices = frozenset()
-        if outbox is not None:
-            child.connected_at = time.monotonic()
-        else:  # before `outbox` changes, because other threads then read this time
-            child.lost_at = time.monotonic()
         child.outbox = outbox
         event = f"{child.name} {'disconnected' if outbox is None else f'connected{position}'}"
         self._throttle.log(log.info, child.name, event)
@@ -265,11 +287,6 @@ class LinkGrid(BaseGrid, StreamHandler):
         else:
             self.roster.disconnected(child.name)
             self.exchange.handle_disconnect(child.node_id)
-            self._inbox.call(_wake_grid_thread)
         with self._presence:
             self._presence.notify_all()
         self._on_presence(child.name, outbox is not None)
-
-
-def _wake_grid_thread() -> None:
-    """Do nothing; the call wakes the grid's thread, which may be waiting for the lost child."""

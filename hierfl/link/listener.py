@@ -37,8 +37,9 @@ from hierfl.link.bind import (
 )
 from hierfl.link.channel_options import MAX_CALL_BYTES, make_server_options
 from hierfl.link.loop import GridLoop, LinkLoop
-from hierfl.link.roster import MAX_MISSED, ChildRoster
+from hierfl.link.roster import ChildRoster
 from hierfl.link.stream_server import GoodbyeChooser, StreamHandler, StreamServer
+from hierfl.membership.policy import MAX_MISSED, MembershipPolicy
 from hierfl.tls.identity import NodeIdentity
 from hierfl.tls.revocation import RevocationList
 
@@ -70,6 +71,7 @@ class ListenerOptions(TypedDict, total=False):
     max_missed: int
     least: int | None
     guests: Sequence[str]
+    policy: MembershipPolicy
     plan: str
     heartbeat: float
     credentials: NodeIdentity | None
@@ -96,6 +98,7 @@ class ParentListener:
         max_missed: see `ChildRoster`.
         least: see `ChildRoster`.
         guests: see `ChildRoster`.
+        policy: see `ChildRoster`.
         conditions: see `AdmissionPolicy`.
 
     Attributes:
@@ -115,6 +118,7 @@ class ParentListener:
         max_missed: int = MAX_MISSED,
         least: int | None = None,
         guests: Sequence[str] = (),
+        policy: MembershipPolicy | None = None,
         **conditions: Any,
     ) -> None:
         names = () if isinstance(children, int) else children
@@ -122,7 +126,9 @@ class ParentListener:
         self._child_count += len(guests)
         self.address = address
         self.loop = GridLoop(loop)
-        self.roster = ChildRoster(names, quorum, max_missed, least, restarts=True, guests=guests)
+        self.roster = ChildRoster(
+            names, quorum, max_missed, least, restarts=True, guests=guests, policy=policy
+        )
         self.admission = AdmissionPolicy(self.roster, **conditions)
         self._server: grpc.aio.Server
         self._tasks: set[asyncio.Task[Any]] = set()  # one per open connection

@@ -15,8 +15,9 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import BaseGrid, MessageBatch
 from hierfl.link.frames import WireFrame
 from hierfl.link.loop import CallInbox
-from hierfl.link.roster import MAX_MISSED, ChildRecord, ChildRoster, ExclusionLevel
+from hierfl.link.roster import ChildRecord, ChildRoster, ExclusionLevel
 from hierfl.link.steps import ANSWER_FRAME_KINDS
+from hierfl.membership.policy import MAX_MISSED
 
 ChildMapper = Callable[
     [Callable[[str, WireFrame], WireFrame], Sequence[str], Sequence[WireFrame]], Iterator[WireFrame]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import uuid
 from collections.abc import Sequence
@@ -12,8 +13,10 @@ from hierfl.config.digest import compute_config_digest
 from hierfl.config.hosts import list_process_nodes, list_process_roles
 from hierfl.config.reach import EdgeReach
 from hierfl.config.user_modules import fingerprint_user_code
-from hierfl.link.connector import MAX_RETRY_DELAY_S, ConnectorOptions
+from hierfl.link.connector import ConnectorOptions
 from hierfl.link.listener import ListenerOptions
+from hierfl.membership.deadlines import compute_max_retry_delay_s
+from hierfl.membership.policy import MembershipPolicy
 from hierfl.process.program import RUN_SECRET_VARIABLE
 from hierfl.tls.identity import NodeIdentity
 from hierfl.tls.policy import (
@@ -69,6 +72,7 @@ def make_parent_options(config: Config, name: str, token: str = "") -> ParentOpt
         max_missed=quorum.max_missed,
         least=config.tree.min_children.get(name),
         guests=EdgeReach(config).list_guests(name),
+        policy=MembershipPolicy.from_config(config, name, is_launched=bool(secret)),
         heartbeat=quorum.heartbeat,
         credentials=credentials,
         revoked=load_revocation_list(config, complete=not token),
@@ -97,9 +101,6 @@ def make_child_options(
         patience: seconds without its parent after which the node exits; None: `round_timeout`.
     """
     parent = config.tree.parent_of(name)
-    max_retry_delay = MAX_RETRY_DELAY_S
-    if config.failover is not None:  # a parent that is back waits only `after` for its children
-        max_retry_delay = min(max_retry_delay, config.failover.after / 4)
     return ChildOptions(
         address=config.address_of(parent),
         name=name,
@@ -107,13 +108,19 @@ def make_child_options(
         common=fingerprint_user_code(config).to_text(),
         token=token or os.environ.get(RUN_SECRET_VARIABLE, ""),
         federation=config.name,
-        instance=uuid.uuid4().hex[:16],
+        instance=_make_process_id(os.getpid()),
         patience=patience or config.quorum.round_timeout,
         heartbeat=config.quorum.heartbeat,
         credentials=credentials.make_parent_credentials(parent) if credentials else None,
         proxy=choose_proxy(config, parent),
-        max_retry_delay=max_retry_delay,
+        max_retry_delay=compute_max_retry_delay_s(config),
     )
+
+
+@functools.cache
+def _make_process_id(pid: int) -> str:
+    """Return one random id for all calls of a process, so that it is never its own twin."""
+    return uuid.uuid4().hex[:16]
 
 
 def _redirect_child_options(

@@ -51,6 +51,8 @@ class PauseServer:
 
     Attributes:
         methods: the gRPC handlers that the listener must serve.
+        supplied_children: the children that have downloaded the model, or had it already.
+        open_downloads: the calls that are sending the model.
     """
 
     def __init__(self, listener: ParentListener, model: Path | None = None) -> None:
@@ -65,6 +67,8 @@ class PauseServer:
             )
         self._loop = listener.loop
         self._admission = listener.admission
+        self.supplied_children = set[str]()
+        self.open_downloads: set[asyncio.Task[object]] = set()
         self._is_over = False
         self._calls: dict[str, tuple[pb.Waiting, asyncio.Event]] = {}
 
@@ -109,11 +113,18 @@ class PauseServer:
             request = await self._admission.admit_call(pb.ModelRequest, data, context)
         except AdmissionRefused as refusal:
             await refusal.abort_call(context)
-        if read_model_hash(self._files[MODEL_DESCRIPTION_FILE]) not in ("", request.sha256):
+        if task := asyncio.current_task():
+            self.open_downloads.add(task)
+            task.add_done_callback(self.open_downloads.discard)
+        sha256 = read_model_hash(self._files[MODEL_DESCRIPTION_FILE])
+        if not sha256:  # an empty reply would say that the child has the right one
+            await context.abort(grpc.StatusCode.NOT_FOUND, "it has no model")
+        if sha256 != request.sha256:
             for name, path in self._files.items():
                 with path.open("rb") as file:
                     while part := file.read(MODEL_PART_BYTES):
                         yield pb.ModelPart(file=name, data=part).SerializeToString()
+        self.supplied_children.add(request.hello.name)
 
 
 def read_model_hash(description: Path) -> str:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from flwr.app import Message
 
 from hierfl.link.roster import ChildRecord, ChildRoster
+from hierfl.membership.states import Standing
 
 STRAGGLER_GRACE_S = 0.02
 STRAGGLER_GRACE_FACTOR = 3.0
@@ -55,7 +56,7 @@ class ExchangePace:
 
     def awaits(self, child: ChildRecord) -> bool:
         """Return whether the exchange waits for a connected child beyond the quorum."""
-        return child.is_awaited
+        return child.member.standing is Standing.AWAITED
 
     def awaits_disconnected(self, child: ChildRecord) -> bool:
         """Return whether the exchange waits beyond the quorum for a child to connect again."""
@@ -145,14 +146,21 @@ class QuorumWaiter:
 
     def list_late_children(self) -> list[int]:
         """Return the node ids of missing children that are waited for even with a quorum."""
-        return [node_id for node_id in self._awaited if not self._roster.of(node_id).has_left]
+        return [
+            node_id
+            for node_id in self._awaited
+            if self._roster.of(node_id).member.standing is not Standing.RELEASED
+        ]
 
     def is_over(self, now: float = -math.inf) -> bool:
         """Return whether the wait is over at time `now`; without `now`, ignore the deadline."""
         if not self.has_quorum:
             return False
         # This is asked after every answer, so it must not go through all children.
-        has_late_child = any(not self._roster.of(node_id).has_left for node_id in self._awaited)
+        has_late_child = any(
+            self._roster.of(node_id).member.standing is not Standing.RELEASED
+            for node_id in self._awaited
+        )
         return not (self.missing and has_late_child) or now >= self.due_at
 
     @property

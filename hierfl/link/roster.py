@@ -7,11 +7,12 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Any
+from typing import Any, Generic, TypeVar, cast
 
+from hierfl.compat.adapters.child_record import keep_former_fields
 from hierfl.errors import LinkError, RunFailed, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
@@ -23,13 +24,18 @@ from hierfl.link.child_state import (
 )
 from hierfl.link.frames import FrameOutbox, WireFrame
 from hierfl.link.traffic import FaultCounter, TrafficLedger
+from hierfl.membership import events
+from hierfl.membership.parent import ParentMembership
+from hierfl.membership.policy import MAX_MISSED, MembershipPolicy
+from hierfl.membership.states import Member, Standing
 from hierfl.process.log_throttle import WINDOW_S, LogThrottle
 from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
 
-MAX_MISSED = 5
-"""Consecutive steps or rounds that a child may miss before the parent stops waiting for it."""
+T = TypeVar("T")
+
+_EVENTS_WITHOUT_DEADLINE = (events.Tick, events.Acknowledged, events.Missed, events.RoundClosed)
 
 MAX_VIOLATIONS = 3
 """After this number of protocol violations, a child's process may not connect again."""
@@ -43,6 +49,7 @@ class ExclusionLevel(Enum):
     RUN = "is excluded from the run"
 
 
+@keep_former_fields
 @dataclass(eq=False)
 class ChildRecord:
     """Everything that a parent knows about one child.
@@ -66,19 +73,7 @@ class ChildRecord:
         outbox: the queue of frames to the child's stream; None while the child has no stream.
         streamed: the id of the process that opened the latest stream; None before the first stream.
         revision: the child's protocol revision, see `frames.PROTOCOL_REVISION`.
-        lost_at: the monotonic time at which the last stream ended; None if the child is not
-            expected yet.
-
-        is_guest: whether the child is a device of another edge, which may move to this one.
-        is_member: whether the child belongs to the open round; see `ChildRoster.set_members`.
-        absence: why the child was last dismissed from a round; "" if it has taken part since.
-        connected_at: the monotonic time at which the child's latest stream was opened.
-        connected_devices: with `failover`, the devices that are connected to this edge.
-
-        is_awaited: whether steps and rounds still wait for the child once they have a quorum.
-        has_left: whether the child is not expected to reply, and so even an open wait goes on
-            without it; see `ChildRoster.stop_awaiting`.
-        missed: how many steps or rounds the child has missed in a row.
+        member: the child's state in the parent's `ParentMembership`; read-only.
         place: the child's progress in the current round.
         voter: the child's progress in the steps of the current round.
         lacks_base: whether step requests are held back until the child has the round's base model.
@@ -107,12 +102,8 @@ class ChildRecord:
     outbox: FrameOutbox | None = None
     streamed: str | None = None
     revision: int = frames.PROTOCOL_REVISION
-    lost_at: float | None = None
     _messages: deque[tuple[str, WireFrame]] = field(default_factory=deque)
 
-    is_awaited: bool = True
-    has_left: bool = False
-    missed: int = 0
     place: ChildRoundState[Any, Any] = field(default_factory=ChildRoundState)
     voter: VoterState[Any] = field(default_factory=VoterState)
     lacks_base: bool = False
@@ -127,11 +118,10 @@ class ChildRecord:
     overdue: set[str] = field(default_factory=set)
     replied_at: float = -math.inf
 
-    is_guest: bool = False
-    is_member: bool = True
-    absence: str = ""
-    connected_at: float = -math.inf
-    connected_devices: frozenset[str] = frozenset()
+    member: Member = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.member = Member(self.name)
 
     @property
     def is_used(self) -> bool:
@@ -238,21 +228,23 @@ def format_waiting_message(names: Sequence[str]) -> str:
     return f"still waiting for {join_names(names)}" if names else ""
 
 
-def compute_quorum_size(share: float, members: int) -> int:
-    """Return how many of `members` children make up the given share, rounded up.
+class _PolicyField(Generic[T]):
+    """An attribute of `ChildRoster` that is the field of its `MembershipPolicy` with that name."""
 
-    >>> compute_quorum_size(0.6, 5), compute_quorum_size(0.5, 5)
-    (3, 3)
-    """
-    # The epsilon keeps a rounding error of the product from adding one more child.
-    return math.ceil(share * members - 1e-9)
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, roster: ChildRoster | None, owner: type) -> T:
+        return cast(T, self if roster is None else getattr(roster.membership.policy, self._name))
+
+    def __set__(self, roster: ChildRoster, value: T) -> None:
+        setattr(roster.membership.policy, self._name, value)
 
 
 class ChildRoster:
-    """The records of one parent's children, and the rules for waiting for them. Thread-safe.
+    """The records of one parent's children, and its `ParentMembership`. Thread-safe.
 
-    A child that is late in several consecutive steps is not *awaited*: once there is a quorum,
-    steps do not wait for it, until it replies in time again. A child that violates the protocol is
+    The roster gives that machine its lock and its clock. A child that violates the protocol is
     *suspended* until it connects again, and *banned* for the rest of the run after `MAX_VIOLATIONS`
     violations. If the others are no quorum, it is suspended until it is started again instead.
 
@@ -265,14 +257,14 @@ class ChildRoster:
             permanent members.
         restarts: whether children can be started again during the run.
         guests: the devices of other edges that may move to this one; they follow `children`.
+        policy: the other parameters of membership; None: no child is ever dismissed.
 
     Attributes:
         names: the children's names by node id.
         node_ids: the children's node ids by name.
         of: returns the `ChildRecord` for a node id.
-        quorum: the number of children in the quorum.
-        min_members: the fewest members with which a round is possible; None: all children are
-            members of all rounds.
+        membership: decides whom the parent waits for; it is changed through `handle`.
+        on_change: called after an event that may have moved a deadline, in any thread.
         max_missed: as the argument.
         faults: counts the faults that the run recovered from.
         ledger: counts the bytes sent to and received from each child.
@@ -280,6 +272,12 @@ class ChildRoster:
         is_strict: whether `patience` also applies to children that are connected but do not answer.
         is_simulated: whether waits are in simulated time, of which any amount can pass at once.
     """
+
+    least = _PolicyField[int | None]()
+    max_missed = _PolicyField[int]()
+    patience = _PolicyField[float]()
+    is_strict = _PolicyField[bool]()
+    has_partial_quorum = _PolicyField[bool]()
 
     def __init__(
         self,
@@ -289,31 +287,26 @@ class ChildRoster:
         least: int | None = None,
         restarts: bool = False,
         guests: Sequence[str] = (),
+        policy: MembershipPolicy | None = None,
     ) -> None:
+        policy = replace(
+            policy or MembershipPolicy(), quorum=quorum, max_missed=max_missed, least=least
+        )
+        self.membership = ParentMembership(children, policy, guests)
+        self.on_change: Callable[[], None] = lambda: None
         self.names = dict(enumerate([*children, *guests], start=1))
-        self.min_members: int | None = None
         self.node_ids = {name: node_id for node_id, name in self.names.items()}
         self.faults = FaultCounter()
         self.ledger = TrafficLedger()
-        self.patience = math.inf
-        self.is_strict = False
         self.is_simulated = False
         self._quiet_until = -math.inf
         self._children = {name: ChildRecord(name, node_id) for node_id, name in self.names.items()}
         self.of = {child.node_id: child for child in self}.__getitem__
-        for name in guests:
-            self[name].is_guest = True
-            self[name].is_member = False
-        self._lock = threading.Lock()
-        self._throttle = LogThrottle()
-        self._quorum_share = quorum
-        self.max_missed = max_missed
-        self._allows_restarts = restarts
-        self.least = least
         for child in self:
-            child.is_awaited = least is None
-        self._unawaited_count = 0 if least is None else len(self.names)
-        self.quorum = self._count_quorum()
+            child.member = self.membership.members[child.name]
+        self._lock = threading.RLock()
+        self._throttle = LogThrottle()
+        self._allows_restarts = restarts
 
     # -- the children ----------------------------------------------------------------------------
 
@@ -328,80 +321,78 @@ class ChildRoster:
 
     def awaited(self, node_ids: Collection[int]) -> set[int]:
         """Return the subset of `node_ids` that steps still wait for once they have a quorum."""
-        if not self._unawaited_count:
+        if not self.membership.unawaited_count:
             return {*node_ids}
-        return {node_id for node_id in node_ids if self.of(node_id).is_awaited}
+        return {
+            node_id for node_id in node_ids if self.of(node_id).member.standing is Standing.AWAITED
+        }
 
     @property
     def unawaited(self) -> set[str]:
         """The names of the children for which steps and rounds do not wait beyond their quorum."""
-        return {child.name for child in self if not child.is_awaited}
+        return {child.name for child in self if child.member.standing is not Standing.AWAITED}
 
     @property
     def banned(self) -> dict[str, str]:
         """The children that are excluded from the run: the reason by name."""
         return {child.name: child.reason for child in self if child.is_banned}
 
-    # -- the members of a round, if devices can move ---------------------------------------------
+    # -- membership ------------------------------------------------------------------------------
+
+    def handle(self, event: events.ParentEvent) -> list[ChildRecord]:
+        """Pass an event to the membership; return the children whose requests must be withdrawn.
+
+        Only a `Tick` returns any.
+        """
+        with self._lock:
+            actions = self.membership.handle(event, time.monotonic())
+        dismissed = []
+        for action in actions:
+            if isinstance(action, events.Log):
+                log.log(action.level, "%s", action.text)
+            else:
+                dismissed.append(self[action.child])
+        if not isinstance(event, _EVENTS_WITHOUT_DEADLINE):
+            self.on_change()
+        return dismissed
+
+    def ask(self, question: Callable[..., T], *arguments: object) -> T:
+        """Call a method of `ParentMembership` whose last argument is the present time."""
+        with self._lock:
+            return question(self.membership, *arguments, time.monotonic())
+
+    @property
+    def quorum(self) -> int:
+        """The number of children whose replies close a step or a round."""
+        return self.membership.quorum
+
+    @quorum.setter
+    def quorum(self, count: int) -> None:
+        self.membership.quorum = count
+
+    @property
+    def min_members(self) -> int | None:
+        """The fewest members with which a round is possible; None: all are in all rounds."""
+        return self.membership.min_members
 
     def set_members(self, names: Collection[str], min_members: int) -> None:
         """Choose the children of the next round; the quorum becomes a share of these members."""
-        members = {*names}
-        for child in self:
-            child.is_member = child.name in members
-        self.min_members = min_members
-        self.quorum = self._count_quorum()
+        self.handle(events.RoundOpened(names, min_members))
 
     def dismiss(self, child: ChildRecord, reason: str, level: int = logging.WARNING) -> None:
         """End a child's membership in the open round; log this unless it was absent already."""
-        reason = sanitize_peer_message(reason)
-        if not child.absence:
-            log.log(level, "going on without %s: %s", child.name, reason)
-        child.absence = reason or "it takes no part"
-        child.is_member = False
-        self.quorum = self._count_quorum()
+        self.handle(events.Dismissed(child.name, sanitize_peer_message(reason), level))
 
     def count_needed_answers(self, asked: int) -> int:
         """Return how many of `asked` children that are waited for must answer."""
-        if self.min_members is None:
-            return self.quorum
-        return max(self.min_members, compute_quorum_size(self._quorum_share, asked))
-
-    # -- whom steps and rounds wait for ----------------------------------------------------------
-
-    @property
-    def has_partial_quorum(self) -> bool:
-        """Whether a share of the children suffices, so that slow children can be left behind."""
-        return 0 < self._quorum_share < 1
-
-    def _count_quorum(self) -> int:
-        if self.min_members is not None:
-            return self.count_needed_answers(sum(child.is_member for child in self))
-        members = len(self.names) - (self._unawaited_count if self.least else 0)
-        return max(self.least or 0, compute_quorum_size(self._quorum_share, members))
-
-    def _set_awaited(self, child: ChildRecord, awaited: bool) -> None:
-        self._unawaited_count += child.is_awaited - awaited
-        child.is_awaited = awaited
-        if awaited:
-            child.has_left = False
-        if self.least:
-            self.quorum = self._count_quorum()
+        return self.membership.count_needed_answers(asked)
 
     def begin(self, names: Collection[str]) -> None:
         """Start the run: await the connected children among `names` from the first message on.
 
         Without this call, a child that may join late is awaited only after its first reply.
-        Children that are not connected count as lost from now on.
         """
-        with self._lock:
-            for child in self:
-                if child.outbox is None:
-                    child.lost_at = time.monotonic()
-                    if self.has_partial_quorum:
-                        self._set_awaited(child, False)
-                elif child.name in names:
-                    self._set_awaited(child, True)
+        self.handle(events.RunBegan(names))
 
     def remind(self, names: Sequence[str], waited: float) -> float:
         """Log the children still missing for a quorum; return the seconds until the run may fail.
@@ -417,12 +408,7 @@ class ChildRoster:
                 seconds.
         """
         now = time.monotonic()
-        absent = dict[str, float]()
-        for child in map(self.__getitem__, names):
-            if child.outbox is not None:
-                absent[child.name] = waited if self.is_strict else 0.0
-            elif child.lost_at is not None:
-                absent[child.name] = min(waited, now - child.lost_at)
+        absent = self.ask(ParentMembership.measure_absences, names, waited)
         # The shortest absence counts: one child that is still there may complete the quorum.
         remaining = self.patience - min(absent.values(), default=0.0)
         if remaining <= 0:
@@ -441,44 +427,26 @@ class ChildRoster:
 
     def disconnected(self, name: str) -> None:
         """Record that a child has disconnected; if children may leave, stop awaiting it."""
-        self[name].lost_at = time.monotonic()
-        if self.least:
-            self.stop_awaiting(name)
+        self.handle(events.Disconnected(name))
 
     def stop_awaiting(self, name: str) -> None:
         """Wait for a child only if the quorum needs it, until it replies in time again."""
-        with self._lock:
-            self[name].has_left = True
-            self._set_awaited(self[name], False)
+        self.handle(events.Left(name))
 
     def joins(self, name: str) -> None:
         """If children may join late, do not wait for this one until it first replies in time."""
         if self.least:
-            with self._lock:
-                self._set_awaited(self[name], False)
+            self.handle(events.FellBehind(name))
 
     def missed(self, name: str) -> None:
         """Record that a child did not reply in time; after `max_missed`, stop awaiting it."""
-        child = self[name]
-        with self._lock:
-            child.missed += 1
-            if child.missed < self.max_missed or not child.is_awaited:
-                return
-            self._set_awaited(child, False)
-        log.warning("%s is late: steps do not wait for it until it replies in time", name)
+        self.handle(events.Missed(name))
 
     def in_time(self, name: str) -> None:
         """Record that a child replied in time, so that steps and rounds await it again."""
-        child = self[name]
-        # The usual case needs no lock.
-        if not child.missed and child.is_awaited:
-            return
-        with self._lock:
-            child.missed = 0
-            if child.is_awaited or child.is_banned:
-                return
-            self._set_awaited(child, True)
-        log.info("%s is back", name)
+        member = self[name].member
+        if member.missed or member.standing is not Standing.AWAITED:  # the usual case needs no lock
+            self.handle(events.Answered(name))
 
     # -- violations of the protocol --------------------------------------------------------------
 
@@ -494,7 +462,7 @@ class ChildRoster:
             child.exclusion = exclusion
             child.reason = reason
             if exclusion is ExclusionLevel.RUN:
-                self._set_awaited(child, False)
+                self.handle(events.Banned(name))
         self.faults.add("rejected")
         self._throttle.log(log.warning, name, f"{name} {exclusion.value}: {reason}")
         return exclusion
@@ -503,7 +471,7 @@ class ChildRoster:
         """Return what a child may do after its latest violation."""
         if child.violations < MAX_VIOLATIONS:
             return ExclusionLevel.CONNECT
-        others = sum(one.is_member and not one.is_banned for one in self if one is not child)
+        others = sum(one.member.in_round and not one.is_banned for one in self if one is not child)
         # Banning a child that the quorum needs would end the run; a restart may cure the child.
         is_needed = others < (self.least or self.quorum)
         return ExclusionLevel.RESTART if self._allows_restarts and is_needed else ExclusionLevel.RUN
@@ -517,14 +485,14 @@ class ChildRoster:
         """
         with self._lock:
             self[name].exclusion = None
-            self[name].has_left = False
             self[name].revision = revision
+        self.handle(events.Connected(name))
 
     def status(self, name: str) -> tuple[str, str]:
         """Return a child's problem ("turned away", "late" or "") and its reason."""
         child = self[name]
         if child.exclusion is not None:
             return "turned away", child.reason
-        if not child.missed:  # a child that has just joined is not awaited, but not late
+        if not child.member.missed:  # a child that has just joined is not awaited, but not late
             return "", ""
-        return "late", "" if child.is_awaited else "it is not waited for"
+        return "late", "" if child.member.standing is Standing.AWAITED else "it is not waited for"

@@ -56,7 +56,10 @@ class AdaptationPoller:
         progress = 0.0
         sums = {}
         for node_id, name in grid.names.items():
-            is_present = grid.is_attached(node_id)
+            # An edge that is stuck in a round without enough devices would never reply.
+            member = grid.roster[name].member
+            is_stuck = member.stalled_since is not None and round_ not in member.bases
+            is_present = grid.is_attached(node_id) and not (is_stuck and grid.roster[name].is_busy)
             if is_present:
                 self._ask_child(node_id, request)
             if node_id in self._latest:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Event
@@ -14,20 +14,15 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.tree import Tree
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
-from hierfl.link.connector import MAX_RETRY_DELAY_S
 from hierfl.link.enrolment import EnrolmentServer
-from hierfl.link.frames import choose_goodbye
+from hierfl.link.frames import BETWEEN_RUNS, choose_goodbye
 from hierfl.link.listener import ParentListener
 from hierfl.link.options import make_parent_options
-from hierfl.link.pause import PauseServer
+from hierfl.link.pause import WAIT_POLL_S, PauseServer
+from hierfl.membership.deadlines import GOODBYE_DURATION_S
+from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
-
-GOODBYE_DURATION_S = MAX_RETRY_DELAY_S + 2.0
-"""Seconds for which the end of a run is announced; each waiting node retries within this time."""
-
-DEVICE_STARTUP_S = 60.0
-"""Seconds allowed for devices that start together with their edge to load PyTorch and data."""
 
 GOODBYE_POLL_S = 2.0
 """Seconds between checks whether all children were notified; they fetch the model meanwhile."""
@@ -51,16 +46,37 @@ def announce_run_over(
     Raises:
         HierflError: if the address cannot be bound.
     """
-    with _serve_between_runs(config, name, model) as (_, enrolment):
+    with _serve_between_runs(config, name, model) as (pause, enrolment):
         enrolment.dismiss_children(*choose_goodbye(None))
         log.info("%s: the run is over; nodes that connect later are told so", name)
         end = math.inf if seconds is None else time.monotonic() + seconds
         stop = Event()
-        while not stop.wait(GOODBYE_POLL_S) and time.monotonic() < end:
+        while not stop.wait(GOODBYE_POLL_S) and (time.monotonic() < end or pause.open_downloads):
             children = set(config.tree.children[name])
             if seconds is not None and enrolment.dismissed_children >= children:
                 # Listen for one more interval, so that the last child can fetch the model.
                 end = 0.0
+
+
+def hand_out_model(config: Config, name: str, model: Path, children: Collection[str]) -> None:
+    """After a single run, stay until some children have fetched the model, or would have asked.
+
+    Args:
+        config: the configuration.
+        name: the parent's name.
+        model: see `hold_children_between_runs`.
+        children: those that lack the model; see `ParentMembership.list_children_without_model`.
+    """
+    if not children or config.repeat is not None:
+        return
+    log.info("offering the final model to %s", join_names([*children]))
+    end = time.monotonic() + GOODBYE_DURATION_S
+    with _serve_between_runs(config, name, model) as (pause, enrolment):
+        enrolment.dismiss_children(*choose_goodbye(None))
+        while pause.open_downloads or (
+            time.monotonic() < end and not pause.supplied_children.issuperset(children)
+        ):
+            time.sleep(WAIT_POLL_S)
 
 
 class WaitingNodes:
@@ -122,9 +138,7 @@ def hold_children_between_runs(
         HierflError: if the address cannot be bound.
     """
     with _serve_between_runs(config, name, model) as (pause, enrolment):
-        enrolment.dismiss_children(
-            pb.Goodbye.FAILED, "the run has ended or was interrupted without this node"
-        )
+        enrolment.dismiss_children(pb.Goodbye.FAILED, BETWEEN_RUNS)
         yield WaitingNodes(pause, config.tree)
         enrolment.dismiss_children(pb.Goodbye.BUSY, "the next run begins")
         pause.release_children()

@@ -31,6 +31,7 @@ from hierfl.link.frames import (
 )
 from hierfl.link.quorum_waiter import ExchangePace
 from hierfl.link.traffic import FaultCounts
+from hierfl.membership import events
 from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
 from hierfl.protocol.messages import (
     AbsenceReply,
@@ -115,7 +116,7 @@ class RoundCoordinator:
 
     def __post_init__(self) -> None:
         for child in self.grid.roster:
-            child.place = ChildRoundState(is_out=not child.is_member)
+            child.place = ChildRoundState(is_out=not child.member.in_round)
 
     def get_child_state(self, node_id: int) -> ChildRoundState[BaseAck, Report]:
         """Return a child's state in this round."""
@@ -134,7 +135,7 @@ class RoundCoordinator:
     @property
     def voters(self) -> set[int]:
         """The node ids of the children that are sampled for the round, and have not failed."""
-        present = (one for one in self.grid.roster if one.is_member and not one.place.is_out)
+        present = (one for one in self.grid.roster if one.member.in_round and not one.place.is_out)
         return {one.node_id for one in present} - self.resting
 
     @property
@@ -169,7 +170,7 @@ class RoundCoordinator:
         if pace is not None and self.base.change:
             # A late child gets the changes later, unless a whole model is smaller than they are.
             max_backlog = min(MAX_QUEUED_BASES, self.recovery_bytes // len(self.base.change))
-        members = [child.node_id for child in self.grid.roster if child.is_member]
+        members = [child.node_id for child in self.grid.roster if child.member.in_round]
         self.exchange_messages(self.make_base_messages(members), timeout, pace, max_backlog)
         self.check_enough_members()
 
@@ -255,7 +256,7 @@ class RoundCoordinator:
         reason = hint = None
         child = self.grid.roster.of(node_id)
         if reply.has_error():
-            if child.is_member and child.revision < self.get_child_state(node_id).revision:
+            if child.member.in_round and child.revision < self.get_child_state(node_id).revision:
                 # The base was built before the child connected, for a newer protocol revision.
                 return self.make_base_messages([node_id])
             reason = str(reply.error.reason)
@@ -266,6 +267,8 @@ class RoundCoordinator:
                     return self._receive_reply(node_id, reply)
                 reason = from_record_dict(AbsenceReply, reply.content).reason
                 self.grid.roster.dismiss(child, reason, logging.INFO)  # usual with `mobility`
+                if not self.children_build_model:  # an edge keeps the base; a device declines it
+                    self.grid.roster.handle(events.Acknowledged(child.name, self.round, False))
             except PayloadError as error:
                 # A child that may reconnect gets another try.
                 if not self.grid.suspend(node_id, f"it sent {error}"):
@@ -307,7 +310,7 @@ class RoundCoordinator:
             self.grid.roster.faults.add("lost")
         self.sample_weights.set_devices(node_id, ack.devices)
         state.ack = ack
-        self.grid.roster.of(node_id).absence = ""
+        self.grid.roster.handle(events.Acknowledged(self.grid.names[node_id], self.round))
         return (
             iter(())
             if self._request is None
@@ -459,7 +462,7 @@ class RoundCoordinator:
         if self._can_dismiss_failed_child(node_id):
             roster.dismiss(roster[name], reason, logging.ERROR)
         quorum = roster.quorum
-        if not roster[name].is_member:  # it was dismissed, so the quorum does not count it
+        if not roster[name].member.in_round:  # it was dismissed, so the quorum does not count it
             self.get_child_state(node_id).is_out = True
             self.check_enough_members()
             return
@@ -475,7 +478,7 @@ class RoundCoordinator:
     def _can_dismiss_failed_child(self, node_id: int) -> bool:
         """If devices can move, return whether a minimum of children is met without this member."""
         roster = self.grid.roster
-        if not roster.least or roster.min_members is None or not roster.of(node_id).is_member:
+        if not roster.least or roster.min_members is None or not roster.of(node_id).member.in_round:
             return False
         return sum(not child.place.is_out for child in roster) > roster.min_members
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from hierfl.checkpoint.state import Checkpoint
@@ -29,6 +29,8 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import MAX_CALL_BYTES
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
+from hierfl.membership import events
+from hierfl.membership.parent import ParentMembership, Phase
 from hierfl.rounds.attendance import AttendancePolicy
 from hierfl.secure import MIN_MASKED_BALLOTS
 from hierfl.secure.keys import positions_to_bitmap
@@ -56,7 +58,7 @@ class EnrolmentCollector:
             are refused. "": unknown.
         describe_awaited: returns descriptions of the missing nodes, for the timeout error.
         get_stand_ins: with `failover`, returns summaries that take the place of missing children's.
-        is_over: with `failover`, returns whether the run has begun without this node's summary.
+        is_over: returns whether the run has begun without this node's summary.
     """
 
     enrolment: EnrolmentServer
@@ -76,28 +78,23 @@ class EnrolmentCollector:
             RunFailed: if fewer than `attendance.min_children` children enrol in time.
             NodeSkipsRun: if no child has usable data.
         """
-        limit = deadline = time.monotonic() + attendance.timeout
-        compatible: dict[str, Facts] = {}
-        while len(compatible) < self._count_expected():
+        roster = self.enrolment.listener.roster
+        roster.handle(events.GatheringBegan(attendance))
+        while True:
             received = self.enrolment.get_summaries()
             known = {**self.get_stand_ins(), **received}
             summaries = {name: known[name] for name in self.names if name in known}
             refused = self.enrolment.get_refusals()
             compatible = self._select_compatible(summaries)
-            now = time.monotonic()
-            enough = len(compatible) >= min(attendance.target_children, self._count_expected())
-            enough &= attendance.expected <= summaries.keys() | refused.keys()
-            deadline = min(deadline, now + attendance.grace) if enough else limit
-            absent = [name for name in self.names if name not in compatible]
-            if enough and attendance.is_complete(absent, len(compatible)):
+            self._call_roll(compatible, received)
+            if roster.membership.phase is not Phase.GATHERING:
                 break
-            if len(compatible) >= self._count_expected():
-                break
-            if not self._wait_for_change(received, refused, min(deadline - now, STAND_IN_POLL_S)):
-                if self.is_over():
-                    return {}
-                if time.monotonic() >= deadline:
-                    break
+            seconds = roster.ask(ParentMembership.find_next_deadline) - time.monotonic()
+            has_changed = self._wait_for_change(received, refused, min(seconds, STAND_IN_POLL_S))
+            if not has_changed and self.is_over():
+                return {}
+        # An edge for which its devices have stood in may not even run.
+        self._call_roll(compatible.keys() & received.keys(), received)
         if not self._count_expected():
             reasons = (f"{name}: {why}" for name, (_, why) in self.enrolment.get_refusals().items())
             raise NodeSkipsRun("no node below this one has usable data", "\n".join(reasons))
@@ -112,6 +109,22 @@ class EnrolmentCollector:
         if missing := self.list_missing_children():
             log.warning("continuing without %s", join_names(missing))
         return compatible
+
+    def _call_roll(self, ready: Collection[str], received: Collection[str]) -> None:
+        """Tell the membership where each child is, given those whose summaries fit or are there."""
+        roster = self.enrolment.listener.roster
+        calling = self.enrolment.get_connected_children()
+        refused = self.enrolment.get_refusals()
+        for name in self.names:
+            if name in ready:
+                roster.handle(events.Enrolled(name))
+            elif name in refused and self.skips_incompatible:
+                roster.handle(events.Excused(name))
+            elif name in calling and name not in received:
+                roster.handle(events.Preparing(name))
+            else:
+                roster.handle(events.Withdrew(name))
+        roster.handle(events.Tick())
 
     def list_missing_children(self) -> list[str]:
         """Return the names of the children that have not yet sent a summary of their data."""

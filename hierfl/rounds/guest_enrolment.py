@@ -17,6 +17,7 @@ from hierfl.config.reach import EdgeReach
 from hierfl.datastats.facts import Facts, find_largest_compatible_group, merge_facts
 from hierfl.errors import PayloadError
 from hierfl.link.enrolment import EnrolmentServer
+from hierfl.membership.deadlines import get_failover_delay_s
 from hierfl.protocol.typed_json import StrictText, TupleOf, validate_json_value
 
 log = logging.getLogger(__name__)
@@ -33,7 +34,7 @@ def encode_guest_summaries(config: Config, enrolment: EnrolmentServer) -> bytes:
     tree = config.tree
     facts_by_edge: dict[str, dict[str, Facts]] = {}
     for name, summary in enrolment.get_summaries().items():
-        if enrolment.listener.roster[name].is_guest:
+        if enrolment.listener.roster[name].member.is_guest:
             with suppress(PayloadError):  # the device is refused when the run begins
                 facts = Facts.from_bytes(summary)
                 facts_by_edge.setdefault(tree.parent_of(name), {})[name] = facts
@@ -54,7 +55,7 @@ class GuestSummaries:
     def __init__(self, config: Config) -> None:
         self._tree = config.tree
         self._reach = EdgeReach(config)
-        self._partial_wait_s = config.quorum.step_timeout
+        self._partial_wait_s = get_failover_delay_s(config)
         self._reports: dict[str, _GuestGroups] = {}  # by the edge at which the guests wait
         self._changed_at = time.monotonic()
 
@@ -75,7 +76,7 @@ class GuestSummaries:
     def merge_by_edge(self) -> dict[str, bytes]:
         """Return a summary for each edge whose devices wait at other edges.
 
-        If only some of its devices do, the others are given `quorum.step_timeout` seconds.
+        If only some of its devices do, the others are given `failover.after` seconds.
         """
         is_settled = time.monotonic() - self._changed_at >= self._partial_wait_s
         summaries = {}

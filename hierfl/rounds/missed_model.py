@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import logging
+import time
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import grpc
 
+from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import Config
+from hierfl.config.digest import shared_config_values
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE
-from hierfl.errors import HierflError, ParentUnreachable
+from hierfl.errors import HierflError, ParentUnreachable, RunFailed
 from hierfl.learning.inference.model_folder import replace_model_folder
 from hierfl.link.connector import ParentConnector, RetryPolicy
 from hierfl.link.options import ChildOptions
-from hierfl.link.pause import download_model_parts, read_model_hash
+from hierfl.link.pause import WAIT_POLL_S, download_model_parts, read_model_hash
+from hierfl.membership.deadlines import compute_model_wait_s
 from hierfl.runs.adapted_folder import find_common_model
 
 log = logging.getLogger(__name__)
@@ -34,6 +39,13 @@ def fetch_parent_model(
         folder: the local model folder, which is replaced; it need not exist.
         patience: seconds to keep trying while the parent is unreachable or in a run.
     """
+    return bool(_download_model(config, parent, folder, patience))
+
+
+def _download_model(
+    config: Config, parent: ChildOptions, folder: Path, patience: float
+) -> bool | None:
+    """Return whether the local model was replaced; None if the parent offers no model."""
     connector = replace(ParentConnector(**parent), patience=patience)
 
     def download(channel: grpc.Channel) -> bool:
@@ -57,25 +69,52 @@ def fetch_parent_model(
     try:
         return connector.call_with_retries(download, RetryPolicy(connector, log.debug))
     except ParentUnreachable:
-        return False
+        return None
     except HierflError as error:
         log.warning("%s", error.message)
-        return False
+        return None
 
 
-def fetch_missed_model(config: Config, parent: ChildOptions, folder: Path) -> None:
-    """Fetch the final model for a node that has missed the end of a run, or log a warning.
+def has_finished_before(config: Config, state: Path, name: str) -> bool:
+    """Return whether a node's checkpoints show that it had the final model of its last run."""
+    return CheckpointStore(state, name, shared_config_values(config)).is_last_run_finished()
 
-    With `repeat`, only the warning is logged: the node fetches the model while it waits for the
-    next run.
+
+def fetch_missed_model(
+    config: Config, parent: ChildOptions, folder: Path, others: Sequence[ChildOptions] = ()
+) -> None:
+    """Fetch the final model for a node that has missed the end of a run.
+
+    With `repeat`, only a warning is logged: the node fetches the model while it waits for the next
+    run.
+
+    Args:
+        config: the configuration.
+        parent: the options of the link to the parent.
+        folder: the local model folder, which is replaced.
+        others: the links to the other edges that a device may use.
+
+    Raises:
+        RunFailed: if no parent offers the model in time. A node of `hierfl run` or of Flower's
+            engine only warns, since its failure would count as that of the whole run.
     """
+    name = parent["name"]
     if config.repeat is not None:
-        log.warning("%s has missed the end of the run: requesting the final model", parent["name"])
-    elif not fetch_parent_model(config, parent, folder, config.quorum.step_timeout):
-        log.warning(
-            "%s has missed the end of the run: %s does not have its model, but an earlier one. "
-            "Start this node again while its parent runs with --stay, or copy the model: "
-            "hierfl export RUN --out FOLDER",
-            parent["name"],
-            folder,
-        )
+        log.warning("%s has missed the end of the run: requesting the final model", name)
+        return
+    deadline = time.monotonic() + compute_model_wait_s(config)
+    while not config.personal and time.monotonic() < deadline:
+        for link in (parent, *others):
+            if _download_model(config, link, folder, 0.0) is not None:
+                return
+        time.sleep(WAIT_POLL_S)
+    problem = f"{name} has missed the end of the run: {folder} does not have its model"
+    remedy = (
+        "With `personal`, no other node has this device's model; it needs another run."
+        if config.personal
+        else "Start this node again while its parent runs with --stay, or copy the model: "
+        "hierfl export RUN --out FOLDER"
+    )
+    if not parent.get("token"):
+        raise RunFailed(problem, remedy)
+    log.warning("%s. %s", problem, remedy)

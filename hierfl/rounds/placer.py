@@ -8,10 +8,7 @@ and a planned move are the same thing, a new `DevicePlacement` with the next bas
 from __future__ import annotations
 
 import logging
-import math
-import time
 from collections.abc import Collection, Mapping
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Protocol, runtime_checkable
@@ -20,13 +17,13 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.reach import EdgeReach
 from hierfl.errors import RunFailed, TooFewMembers
 from hierfl.link.base_grid import BaseGrid
-from hierfl.link.link_grid import LinkGrid
-from hierfl.link.roster import ChildRecord, compute_quorum_size
+from hierfl.membership import events
+from hierfl.membership.deadlines import ParentDeadlines
+from hierfl.membership.parent import ParentMembership
+from hierfl.membership.policy import compute_quorum_size
 from hierfl.planning.mobility import load_move_plan
 from hierfl.protocol.messages import Report
 from hierfl.protocol.placement import DevicePlacement
-from hierfl.rounds.absence import ABSENCE_POLL_S, AbsenceWatcher
-from hierfl.rounds.attendance import compute_first_connection_wait_s
 from hierfl.rounds.state import ParentState
 from hierfl.runs.participation import decode_absent_nodes
 from hierfl.runs.placement_record import (
@@ -42,7 +39,7 @@ RETRY_PAUSE_S = 0.5
 
 
 class DevicePlacer:
-    """Places the devices below a parent at its edges, and decides which edges a round waits for.
+    """Places the devices below a parent at its edges.
 
     Args:
         config: the resolved configuration, with `failover` or `mobility`.
@@ -69,12 +66,11 @@ class DevicePlacer:
             for device in tree.clusters[edge]
         }
         self._plan_move = load_move_plan(config)
-        self._after_s = math.inf if config.failover is None else config.failover.after
+        self._deadlines = ParentDeadlines.from_config(config, parent)
         self._serial = 0
         self._round = 0
         self._placement = DevicePlacement()
         self._members: list[str] = []
-        self._started_at = time.monotonic()
         self._failing_since: float | None = None
 
     # -- the placement of a round ----------------------------------------------------------------
@@ -88,10 +84,9 @@ class DevicePlacer:
             state: the parent's state at the start of the round.
             is_retry: whether the round has failed with the placement in `state`.
         """
-        if not self._round:
-            self._started_at = time.monotonic()
         self._round = state.round
         self._placement = placement = self._drop_outdated_moves(state.placement)
+        self._announce_placement()
         children = self._wait_for_children()
         if is_retry or not placement.serial:
             placement = self._choose_placement(placement, children)
@@ -100,6 +95,7 @@ class DevicePlacer:
         state.placement_serial = self._serial
         self._placement = state.placement = replace(placement, serial=self._serial)
         self._members = children
+        self._announce_placement()
         self._grid.roster.set_members(children, self._min_children)
 
     def record_placement(self, acknowledged: Collection[int]) -> None:
@@ -197,12 +193,19 @@ class DevicePlacer:
             expected_edge = self._plan_move(device, self._round, edges, last_edge)
             edges = (expected_edge, *edges)
         if self._config.failover is not None:
+            # Without `mobility`, a device calls other edges only once it has given up its own.
+            has_left = self._plan_move is None and any(
+                self._is_connected(device, one) for one in edges
+            )
             for edge in edges:
                 if edge not in children:
                     continue
                 # The devices of an edge that has just started need a moment to connect to it.
-                is_new = time.monotonic() - self._grid.roster[edge].connected_at < self._after_s
-                if self._is_connected(device, edge) or (edge == expected_edge and is_new):
+                member = self._grid.roster[edge].member
+                is_new = (
+                    member.is_connected and self._grid.now() - member.since < self._deadlines.move
+                )
+                if device in member.devices or (edge == expected_edge and is_new and not has_left):
                     return edge
         return expected_edge
 
@@ -210,45 +213,23 @@ class DevicePlacer:
         return placement.away.get(device, self._edges_by_device[device][0])
 
     def _is_connected(self, device: str, edge: str) -> bool:
-        return device in self._grid.roster[edge].connected_devices
+        return device in self._grid.roster[edge].member.devices
 
     # -- edges that are missing ------------------------------------------------------------------
-
-    def watch_children(self) -> AbstractContextManager[object]:
-        """Return a context manager in which rounds go on without children that are lost."""
-        if self._config.failover is None or not isinstance(self._grid, LinkGrid):
-            return nullcontext()
-        return AbsenceWatcher(self._grid, self.explain_absence)
-
-    def explain_absence(self, child: ChildRecord) -> str:
-        """Return why a disconnected child is not waited for any longer; "" if it still is."""
-        if child.lost_at is None and child.name in self._later_nodes:
-            return "it has not joined"
-        absent_s = time.monotonic() - (child.lost_at or self._started_at)
-        is_starting = child.lost_at is None and absent_s < self._after_s
-        if child.name in self._edges and not is_starting and self._have_devices_left(child.name):
-            return "its devices are at other edges"
-        limit = 2 * self._after_s
-        if child.lost_at is None:  # it may still be starting
-            start_s = compute_first_connection_wait_s(self._config, self._parent, self._round)
-            limit = max(limit, start_s)
-        if absent_s >= limit:
-            return f"it has not been connected for {limit:g} s"
-        return ""
 
     def has_lost_member(self) -> bool:
         """Return whether a child has been dismissed from the round because it is disconnected."""
         children = map(self._grid.roster.__getitem__, self._members)
-        return any(not (one.is_member or self._grid.is_attached(one.node_id)) for one in children)
-
-    def _have_devices_left(self, edge: str) -> bool:
-        """Return whether all devices that are expected at an edge are connected to other edges."""
-        placement = self._placement
-        return all(
-            any(self._is_connected(device, other) for other in edges)
-            for device, edges in self._edges_by_device.items()
-            if self._get_edge(device, placement) == edge and self._is_expected(device)
+        return any(
+            not (one.member.in_round or self._grid.is_attached(one.node_id)) for one in children
         )
+
+    def _announce_placement(self) -> None:
+        """Tell the membership which devices are expected at each edge."""
+        by_edge: dict[str, list[str]] = {edge: [] for edge in self._edges}
+        for device in filter(self._is_expected, self._edges_by_device):
+            by_edge[self._get_edge(device, self._placement)].append(device)
+        self._grid.roster.handle(events.DevicesPlaced(self._round, by_edge))
 
     def _is_expected(self, device: str) -> bool:
         """Return False for a device that may join later, and has never finished a round."""
@@ -264,12 +245,12 @@ class DevicePlacer:
             children = [
                 child
                 for child in grid.roster
-                if grid.is_attached(child.node_id) or not self.explain_absence(child)
+                if not grid.roster.ask(ParentMembership.explain_absence, child.member)
             ]
             connected = sum(grid.is_attached(child.node_id) for child in children)
             if connected >= compute_quorum_size(self._config.quorum.edges, len(children)):
                 return [child.name for child in children]
-            grid.requests.inbox.run_one(grid.now() + ABSENCE_POLL_S)
+            grid.requests.inbox.run_one(grid.now() + RETRY_PAUSE_S)
 
     def wait_before_retry(self, error: TooFewMembers) -> None:
         """Pause after a round in which too few children could take part.
@@ -279,14 +260,15 @@ class DevicePlacer:
             TooFewMembers: at a region, if none was for twice `failover.after`; its parent goes on
                 without it.
         """
-        now = time.monotonic()
+        now = self._grid.now()
         if self._failing_since is None:
             self._failing_since = now
             log.warning("round %d begins again as soon as possible: %s", self._round, error.message)
         waited = now - self._failing_since
-        if self._config.failover is None or (self._parent != CLOUD and waited > 2 * self._after_s):
+        is_late = waited > self._deadlines.retry
+        if self._config.failover is None or (is_late and self._parent != CLOUD):
             raise error
-        if waited > self._config.quorum.round_timeout:
+        if is_late:
             raise RunFailed(
                 f"round {self._round} was not possible within {waited:.0f} s: {error.message}",
                 "Start the missing edges and devices, and continue the run.",

@@ -32,6 +32,7 @@ from hierfl.config.tree import Tree
 from hierfl.errors import PayloadError, TooFewMembers
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.traffic import FaultCounts
+from hierfl.membership import events
 from hierfl.planning.plan import RunPlan
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.messages import Base, Report, RequestContent, Round
@@ -228,6 +229,7 @@ class RoundRunner:
         state.buffers = buffers
         state.edges = change.edges
         state.round = at.round + 1
+        self.grid.roster.handle(events.RoundClosed([names[one] for one in children.reports]))
         absent = self._list_absent_nodes()
         away = {}
         if self.placer is not None:

@@ -10,8 +10,15 @@ from dataclasses import astuple, dataclass
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRoster
+from hierfl.membership.parent import ParentMembership, Phase
 from hierfl.process.periodic import PeriodicThread
-from hierfl.telemetry.progress import DevicesAttached, DeviceStates, NodeProgress
+from hierfl.telemetry.progress import (
+    MAX_TIMESTAMP_S,
+    ChildrenAwaited,
+    DevicesAttached,
+    DeviceStates,
+    NodeProgress,
+)
 
 PRESENCE_STATES = ("attached", "missing", "late", "abstaining", "turned away")
 """`attached`: connected. `missing`: not connected. `late`: the last reply was late. `abstaining`:
@@ -20,7 +27,7 @@ the child did not vote. `turned away`: the child was refused, or violated the pr
 PRESENCE_INTERVAL_S = 0.25
 """The minimum seconds between two reports of a parent; many children may connect at once."""
 
-PresenceReport = tuple[DevicesAttached, DeviceStates]
+PresenceReport = tuple[DevicesAttached, DeviceStates, *tuple[ChildrenAwaited, ...]]
 
 
 @dataclass(frozen=True)
@@ -86,7 +93,7 @@ class PresenceReporter(PeriodicThread):
         now = self._clock()
         before = self._problems
         self._problems = {}
-        names = [child.name for child in roster if not child.is_guest]
+        names = [child.name for child in roster if not child.member.is_guest]
         for name in names:
             state, why = roster.status(name)
             if name in missing and state != "turned away":
@@ -101,7 +108,7 @@ class PresenceReporter(PeriodicThread):
                     last = ChildPresence(name, state, now, why)
                 self._problems[name] = last
         refused = _iter_refused_children(self._grid.roster, self._problems, missing)
-        return _build_report(names, missing, [*self._problems.values(), *refused])
+        return _build_report(roster, names, missing, [*self._problems.values(), *refused])
 
 
 def make_enrolment_report(enrolment: EnrolmentServer, names: Sequence[str]) -> PresenceReport:
@@ -112,9 +119,8 @@ def make_enrolment_report(enrolment: EnrolmentServer, names: Sequence[str]) -> P
         names: the names of all children.
     """
     missing = {*names} - enrolment.get_connected_children()
-    return _build_report(
-        names, missing, _iter_refused_children(enrolment.listener.roster, (), missing)
-    )
+    roster = enrolment.listener.roster
+    return _build_report(roster, names, missing, _iter_refused_children(roster, (), missing))
 
 
 def _iter_refused_children(
@@ -125,17 +131,30 @@ def _iter_refused_children(
     If the child is connected, the refused process was a duplicate, which the reason describes.
     """
     for child in roster:
-        if child.refused is not None and child.name not in problems and not child.is_guest:
+        if child.refused is not None and child.name not in problems and not child.member.is_guest:
             state = "turned away" if child.name in missing else "attached"
             yield ChildPresence(child.name, state, *child.refused)
 
 
+def _describe_waits(membership: ParentMembership, now: float) -> list[ChildrenAwaited]:
+    """Return the message on a parent's waits; none before its membership has begun to wait."""
+    if membership.phase is Phase.IDLE:
+        return []
+    to_date_s = round(time.time() - now)  # rounded, so that an unchanged wait causes no new report
+    waits = tuple(
+        (child, round(until) + to_date_s if until + to_date_s < MAX_TIMESTAMP_S else 0, remark)
+        for child, until, remark in membership.list_waits(now)
+    )
+    return [ChildrenAwaited(waits, tuple(membership.list_spared_children(now)))]
+
+
 def _build_report(
-    names: Sequence[str], missing: set[str], problems: Iterable[ChildPresence]
+    roster: ChildRoster, names: Sequence[str], missing: set[str], problems: Iterable[ChildPresence]
 ) -> PresenceReport:
     return (
         DevicesAttached(
             len(names) - len(missing), len(names), tuple(one for one in names if one in missing)
         ),
         DeviceStates(tuple(map(astuple, problems))),
+        *roster.ask(_describe_waits),
     )

@@ -90,6 +90,20 @@ class DeviceStates:
 
 
 @dataclass(frozen=True)
+class ChildrenAwaited:
+    """Progress message: whom a parent's membership waits for; sent on change, since 0.4.0.
+
+    Attributes:
+        waits: a child that holds the parent up, the end of that wait in seconds since 1970 (0: it
+            has none), and a remark or "".
+        spared: the edges and regions that cannot work, and without which the parent goes on.
+    """
+
+    waits: TupleOf[tuple[StrictText, SecondsField, ReasonField]] = ()
+    spared: TupleOf[StrictText] = ()
+
+
+@dataclass(frozen=True)
 class LinkTraffic:
     """The traffic between an edge or a region and its children; only with Flower apps.
 
@@ -137,7 +151,9 @@ class CostsMessage:
     costs: dict[str, Annotated[NodeCostMetrics, PlainValidator(filter_valid_metrics)]]
 
 
-NodeProgress: TypeAlias = DevicesAttached | StepDone | DeviceStates | LinkTraffic | CostsMessage
+NodeProgress: TypeAlias = (
+    DevicesAttached | StepDone | DeviceStates | ChildrenAwaited | LinkTraffic | CostsMessage
+)
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -141,7 +140,7 @@ def some() -> Bench:
 @pytest.mark.parametrize("is_strict", [False, True])
 def test_only_a_strict_parent_gives_up_a_child_that_is_silent(full: Bench, is_strict: bool) -> None:
     full.roster.patience, full.roster.is_strict = 100.0, is_strict
-    full.roster["n3"].outbox = asyncio.Queue()
+    full.roster.readmit("n3")
     full.start()
     full.vote(1, 1)
     full.vote(2, 1)

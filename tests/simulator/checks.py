@@ -58,6 +58,7 @@ class Referee:
         self._round_ended_at = 0.0
         self._blocked_at = 0.0  # when a round was last impossible, or not due
         self._run_starts: dict[Path, float] = {}
+        self._silent_checks = 0
         self._is_over = False
 
     def run(self) -> None:
@@ -232,7 +233,9 @@ class Referee:
             return
         if now - self._run_starts.get(run, 0) < STATUS_BOUND_S:
             return
-        if not status["awaited"] and now - self._round_ended_at > PROGRESS_BOUND_S:
+        # A node that has just gone is named only after some seconds.
+        self._silent_checks = 0 if status["awaited"] else self._silent_checks + 1
+        if self._silent_checks > 3 and now - self._round_ended_at > PROGRESS_BOUND_S:
             raise Violation("status: the run stands still, but waits for nobody")
         nodes = status["edges"]
         for node in nodes:
@@ -273,7 +276,7 @@ class Referee:
         # Nodes below a region have the region's copy, which its codec has rounded.
         edge = name if name in self._tree.children else self._tree.parent_of(name)
         is_below_region = self._tree.parent_of(edge) != "cloud"
-        return is_below_region and model.get("rounds") == self._config.rounds_of(edge)
+        return is_below_region and model.get("round") == self._config.rounds_of(edge)
 
     def _check_models(self) -> None:
         schedule = self.federation.schedule

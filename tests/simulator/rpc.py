@@ -130,7 +130,7 @@ class BlockingCall:
     def result(self, timeout: float | None = None) -> Any:
         if not self._ended.wait(timeout):
             raise grpc.FutureTimeoutError
-        return [*self][0]
+        return [*self].pop()
 
     def __iter__(self) -> Iterator[Any]:
         error = self.exception()

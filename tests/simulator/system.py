@@ -37,12 +37,20 @@ class VirtualSystem:
         self._ids = random.Random(f"ids {seed}")
         return self.scheduler
 
+    def sleep(self, seconds: float) -> None:
+        """Block the running thread."""
+        self.scheduler.block(seconds)
+
+    def draw_bytes(self, size: int) -> bytes:
+        """Return bytes for ids and keys."""
+        return self._ids.randbytes(size)
+
     def install(self) -> None:
         """Take the place of the real system; hierfl must be imported afterwards."""
         time.monotonic = threading._time = queue.time = lambda: UPTIME_S + self.scheduler.now
         time.time = lambda: EPOCH_S + self.scheduler.now
-        time.sleep = lambda seconds: self.scheduler.block(seconds)
-        os.urandom = lambda size: self._ids.randbytes(size)
+        time.sleep = self.sleep
+        os.urandom = self.draw_bytes
         seed_generator = random.Random.seed
         random.Random.seed = lambda generator, seed=None: seed_generator(
             generator, self.scheduler.random.random() if seed is None else seed

@@ -10,7 +10,8 @@ from hierfl.config import load_config
 from hierfl.errors import RunFailed
 from hierfl.link.client import LinkClient
 from hierfl.link.link_grid import LinkGrid
-from hierfl.rounds.attendance import AttendancePolicy, await_first_children, get_min_children
+from hierfl.membership.policy import get_min_children
+from hierfl.rounds.attendance import AttendancePolicy, await_first_children
 from tests.link.trees import LIMIT_S, Leaf, echo_app, say
 
 NIGHTLY = load_config(None, ["repeat={every: 24h}"])

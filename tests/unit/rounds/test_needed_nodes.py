@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from hierfl.cloud.status import StatusFileWriter
@@ -15,11 +13,11 @@ from hierfl.config.hosts import list_process_roles
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.link.client import LinkClient
 from hierfl.link.link_grid import LinkGrid
-from hierfl.rounds.attendance import AttendancePolicy, await_first_children, can_run_without
-from hierfl.rounds.stalled_children import StalledChildWatcher
+from hierfl.membership.policy import can_run_without
+from hierfl.rounds.attendance import AttendancePolicy, await_first_children
 from hierfl.runs.participation import describe_unstarted_nodes
 from hierfl.runs.status import read_status
-from hierfl.telemetry.progress import DevicesAttached, encode_progress_json
+from hierfl.telemetry.progress import DevicesAttached
 from hierfl.tls.authority import make_certificates
 from tests.link.trees import Leaf, echo_app
 
@@ -66,9 +64,9 @@ def test_enrolment_waits_a_moment_for_named_nodes_but_not_for_any_device():
     own = ["data.partition={kind: own}", "data.root=data", "cloud.least=1", "edges.0.devices=any"]
     config = load_config(None, own)
     cloud = AttendancePolicy.from_config(config, "cloud")
-    assert cloud.grace >= config.quorum.heartbeat and not cloud.is_complete(["west"], 1)
+    assert cloud.grace >= config.quorum.heartbeat and "west" not in cloud.optional
     others = config.tree.clusters["east"][1:]
-    assert AttendancePolicy.from_config(config, "east").is_complete(others, 1)
+    assert AttendancePolicy.from_config(config, "east").optional.issuperset(others)
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
@@ -88,21 +86,6 @@ def test_the_cloud_begins_with_its_quorum_of_edges(is_resumed):
         await_first_children(config, "cloud", grid, attendance, is_resumed)
         assert grid.roster.unawaited == {"west"}
     assert leaf.join() is None
-
-
-def test_an_edge_without_enough_devices_is_stalled_after_a_while():
-    watcher = StalledChildWatcher(load_config(None, MINIMUMS), "cloud")
-
-    def report(edge, *missing):
-        attached = DevicesAttached(3 - len(missing), 3, missing)
-        watcher.receive_progress(edge, encode_progress_json(attached))
-
-    report("east", "east-0")
-    report("west", "west-0")
-    assert watcher.list_stalled_children(time.monotonic() - 1) == []
-    assert watcher.list_stalled_children(time.monotonic() + 600) == ["west"]
-    report("west")
-    assert watcher.list_stalled_children(time.monotonic() + 600) == []
 
 
 def test_the_devices_of_a_disconnected_edge_are_unknown(tmp_path):

@@ -1,0 +1,71 @@
+"""The attributes and arguments of `ChildRecord` that are now the state of its `member`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from hierfl.membership.states import Presence, Standing
+
+T = TypeVar("T")
+
+_POSITIONS = """name node_id process host calls kept_until refused enrolment outbox streamed
+revision lost_at _messages is_awaited has_left missed place voter lacks_base asked answers answer_s
+violations exclusion reason overdue replied_at is_guest is_member absence connected_at
+connected_devices"""
+
+
+def _make_alias(name: str) -> property:
+    return property(
+        lambda child: getattr(child.member, name),
+        lambda child, value: setattr(child.member, name, value),
+    )
+
+
+def _make_flag(standing: Standing) -> property:
+    def write(child: Any, value: bool) -> None:
+        if value or child.member.standing is standing:
+            child.member.standing = standing if value else Standing.OPTIONAL
+
+    return property(lambda child: child.member.standing is standing, write)
+
+
+def _make_time(presence: Presence, default: float | None) -> property:
+    def write(child: Any, value: float | None) -> None:
+        if value != default:
+            child.member.presence = presence
+            child.member.since = value
+
+    return property(
+        lambda one: one.member.since if one.member.presence is presence else default, write
+    )
+
+
+_FORMER_FIELDS = {
+    "lost_at": _make_time(Presence.LOST, None),
+    "connected_at": _make_time(Presence.CONNECTED, -math.inf),
+    "is_awaited": _make_flag(Standing.AWAITED),
+    "has_left": _make_flag(Standing.RELEASED),
+    "missed": _make_alias("missed"),
+    "is_guest": _make_alias("is_guest"),
+    "is_member": _make_alias("in_round"),
+    "absence": _make_alias("absence"),
+    "connected_devices": _make_alias("devices"),
+}
+
+
+def keep_former_fields(record: type[T]) -> type[T]:
+    """Give `ChildRecord` the fields of 0.3.0, as properties and in their places as arguments."""
+    initialize: Callable[..., None] = record.__init__
+
+    def take_former_arguments(self: T, *placed: Any, **named: Any) -> None:
+        named.update(zip(_POSITIONS.split(), placed, strict=False))
+        former = {name: named.pop(name) for name in _FORMER_FIELDS if name in named}
+        initialize(self, **named)
+        for name, value in former.items():
+            setattr(self, name, value)
+
+    for name, member in {**_FORMER_FIELDS, "__init__": take_former_arguments}.items():
+        setattr(record, name, member)
+    return record

@@ -1,0 +1,44 @@
+"""Gives a `ChildMembership` its clock and its timer, in the event loop of the links."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from hierfl.errors import HierflError, ParentFailed, RunFailed
+from hierfl.link import frames
+from hierfl.membership.child import ChildMembership, Command, LinkEvent, News
+
+
+class ChildDriver:
+    """Passes events and ticks to a machine, and its actions to `execute(command, parent)`."""
+
+    def __init__(self, machine: ChildMembership, execute: Callable[[Command, str], None]) -> None:
+        self.machine = machine
+        self._execute = execute
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+
+    def report(self, news: News, parent: str = "") -> None:
+        """Handle an event; call this in the event loop."""
+        if self._is_closed:
+            return
+        loop = asyncio.get_running_loop()
+        if self._timer is not None:
+            self._timer.cancel()
+        for action in self.machine.handle(LinkEvent(news, parent), loop.time()):
+            self._execute(*action)
+        if self.machine.next_deadline < math.inf:
+            self._timer = loop.call_at(self.machine.next_deadline, self.report, News.TICK)
+
+    def close(self) -> None:
+        """Ignore all further events."""
+        self._is_closed = True
+
+
+def classify_error(error: HierflError) -> News:
+    """Return what the error that has ended a call says about the parent."""
+    if isinstance(error, ParentFailed) and error.reason == frames.BETWEEN_RUNS:
+        return News.NO_RUN
+    return News.FAILED if isinstance(error, RunFailed) else News.REFUSED

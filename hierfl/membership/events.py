@@ -1,0 +1,190 @@
+"""What a `ParentMembership` is told (events), and what it asks for (actions)."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from hierfl.membership.policy import StartPolicy
+
+
+@dataclass(frozen=True)
+class ChildEvent:
+    """Something has happened to the named child."""
+
+    child: str
+
+
+class Preparing(ChildEvent):
+    """The child has called, but is still loading its data or waiting for its own children."""
+
+
+class Enrolled(ChildEvent):
+    """The child is ready for the run to begin."""
+
+
+class Withdrew(ChildEvent):
+    """Before the run, the child has no open call."""
+
+
+class Refused(ChildEvent):
+    """The child was not admitted; it may be corrected and started again."""
+
+
+class Excused(ChildEvent):
+    """The child takes no part in this run."""
+
+
+class Connected(ChildEvent):
+    """The child has opened its stream."""
+
+
+class Restarted(ChildEvent):
+    """The child's next stream comes from another process than its last."""
+
+
+class Disconnected(ChildEvent):
+    """The child's stream has ended."""
+
+
+class KeptCrashing(ChildEvent):
+    """The child has died several times without finishing a round."""
+
+
+class Answered(ChildEvent):
+    """The child has replied in time."""
+
+
+class Missed(ChildEvent):
+    """A step or a round has ended without the child's reply."""
+
+
+class FellBehind(ChildEvent):
+    """The child is too slow, or has to catch up first."""
+
+
+class Left(ChildEvent):
+    """No reply can be expected from the child."""
+
+
+class Banned(ChildEvent):
+    """The child is excluded from the rest of the run."""
+
+
+@dataclass(frozen=True)
+class Acknowledged(ChildEvent):
+    """The child has the model from which a round starts; an edge without devices takes no part."""
+
+    round: int
+    takes_part: bool = True
+
+
+@dataclass(frozen=True)
+class Dismissed(ChildEvent):
+    """The child takes no further part in the open round; `level` is that of the log line."""
+
+    reason: str
+    level: int = logging.WARNING
+
+
+@dataclass(frozen=True)
+class ReportedDevices(ChildEvent):
+    """With `failover`, an edge has said which devices are connected to it, its own or others."""
+
+    devices: frozenset[str]
+
+
+@dataclass(frozen=True)
+class ReportedMissing:
+    """An edge or a region at any depth has said which of its children are not connected."""
+
+    node: str
+    missing: frozenset[str]
+
+
+@dataclass(frozen=True)
+class GatheringBegan:
+    """The parent waits for its children to enrol or, with `needs_streams`, to connect."""
+
+    policy: StartPolicy
+    needs_streams: bool = False
+
+
+@dataclass(frozen=True)
+class RunBegan:
+    """The rounds begin. Of the children in `awaited`, even the first reply is waited for."""
+
+    awaited: Collection[str]
+
+
+@dataclass(frozen=True)
+class DevicesPlaced:
+    """With `failover`, a round is being prepared.
+
+    Attributes:
+        round: its number.
+        by_edge: at a parent of edges, the devices that are expected at each.
+        behind: at an edge, the devices that have not finished the last round.
+    """
+
+    round: int
+    by_edge: Mapping[str, Collection[str]] = field(default_factory=dict)
+    behind: Collection[str] = ()
+
+
+@dataclass(frozen=True)
+class RoundOpened:
+    """If devices can move: a round begins with these children, of which it needs `min_members`."""
+
+    members: Collection[str]
+    min_members: int
+
+
+@dataclass(frozen=True)
+class RoundClosed:
+    """A round has ended, and the work of these children has counted."""
+
+    finishers: Collection[str]
+
+
+@dataclass(frozen=True)
+class AdmissionChanged:
+    """The parent has begun to admit streams, or has sent all its children away."""
+
+    is_open: bool
+
+
+class Tick:
+    """Time has passed; due after other events, and at the machine's next deadline."""
+
+
+ParentEvent = (
+    ChildEvent
+    | ReportedMissing
+    | GatheringBegan
+    | RunBegan
+    | DevicesPlaced
+    | RoundOpened
+    | RoundClosed
+    | AdmissionChanged
+    | Tick
+)
+
+
+@dataclass(frozen=True)
+class Log:
+    """Action: write a line to the log."""
+
+    level: int
+    text: str
+
+
+@dataclass(frozen=True)
+class WithdrawRequests:
+    """Action: end the open requests to a child that was dismissed from the round."""
+
+    child: str
+
+
+ParentAction = Log | WithdrawRequests

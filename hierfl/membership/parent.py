@@ -1,0 +1,475 @@
+"""The state machine of a parent: which children take part, whom it waits for, and until when."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection, Iterator, Sequence
+from enum import Enum
+from typing import NamedTuple
+
+from hierfl.membership import events
+from hierfl.membership.deadlines import CALL_GAP_S, DEVICE_STARTUP_S, GOODBYE_DURATION_S
+from hierfl.membership.events import ChildEvent, Log, ParentAction, ParentEvent, WithdrawRequests
+from hierfl.membership.policy import MembershipPolicy, compute_quorum_size
+from hierfl.membership.states import (
+    PRESENCE_TRANSITIONS,
+    STANDING_TRANSITIONS,
+    Member,
+    Presence,
+    Standing,
+)
+
+MAX_RESTARTS = 2
+"""A child that dies after so many restarts without a finished round counts as crashing."""
+
+
+class Phase(Enum):
+    """What a parent is doing."""
+
+    IDLE = "nothing has a deadline"
+    GATHERING = "it waits for the children with which the run begins"
+    RUNNING = "it runs rounds"
+
+
+class Wait(NamedTuple):
+    """A parent's wait for one child: its end (infinite: it has none), and a remark for users."""
+
+    child: str
+    until: float
+    remark: str = ""
+
+
+class ParentMembership:
+    """The children of the cloud, a region or an edge, from their first call to the run's end.
+
+    Only `handle` changes the state. Times are seconds on any monotonic clock. Not thread-safe.
+
+    Args:
+        children: the children's names.
+        policy: the parameters.
+        guests: the devices of other edges that may move to this one.
+
+    Attributes:
+        members: the children and guests, by name.
+        phase: see `Phase`. A `Tick` ends `GATHERING`, also if too few children have come.
+        quorum: the number of children whose replies close a step or a round.
+        min_members: the fewest children with which a round is possible, if devices can move.
+        unawaited_count: the number of children whose standing is not `AWAITED`.
+    """
+
+    def __init__(
+        self, children: Sequence[str], policy: MembershipPolicy, guests: Sequence[str] = ()
+    ) -> None:
+        self.policy = policy
+        standing = Standing.AWAITED if policy.least is None else Standing.OPTIONAL
+        self._children = [Member(name, standing=standing) for name in children]
+        visitors = [Member(name, True, standing=standing, in_round=False) for name in guests]
+        self.members = {member.name: member for member in (*self._children, *visitors)}
+        self.phase = Phase.IDLE
+        self.min_members: int | None = None
+        self.unawaited_count = 0 if policy.least is None else len(self.members)
+        self.quorum = self._count_quorum()
+        self._gathering: events.GatheringBegan
+        self._has_gathered = False
+        self._began_at = 0.0  # of the gathering
+        self._enough_since: float | None = None
+        self._arrived = set[str]()
+        self._last_arrival_at = -math.inf
+        self._admits_since: float | None = -math.inf  # None while children are sent away
+        self._placed = events.DevicesPlaced(0)
+        self._missing_below: dict[str, frozenset[str]] = {}
+
+    # -- events ----------------------------------------------------------------------------------
+
+    def handle(self, event: ParentEvent, now: float) -> list[ParentAction]:
+        """Apply an event, and return what the caller must do."""
+        match event:
+            case ChildEvent(child):
+                return [*self._handle_child(self.members[child], event, now)]
+            case events.Tick() if self.phase is Phase.GATHERING:
+                self._review_gathering(now)
+            case events.Tick() if self.phase is Phase.RUNNING:
+                return [*self._review_round(now)]
+            case events.GatheringBegan():
+                self._begin_gathering(event, now)
+            case events.RunBegan(awaited):
+                self._begin_run({*awaited}, now)
+            case events.ReportedMissing(node, missing):
+                self._missing_below[node] = missing
+                self._update_stalls(now)
+            case events.DevicesPlaced():
+                self._placed = event
+            case events.RoundOpened(names, min_members):
+                self._open_round({*names}, min_members)
+            case events.RoundClosed(finishers):
+                for name in finishers:
+                    self.members[name].restarts = 0
+            case events.AdmissionChanged(is_open):
+                self._admits_since = now if is_open else None
+        return []
+
+    def _handle_child(self, member: Member, event: ChildEvent, now: float) -> Iterator[Log]:
+        was_awaited = member.standing is Standing.AWAITED
+        self._apply_tables(member, type(event), now)
+        match event:
+            case events.Preparing():
+                member.first_call_at = min(member.first_call_at, now)
+                member.last_heard_at = now
+            case events.Connected():
+                self._missing_below.pop(member.name, None)  # it reports anew
+                member.stalled_since = None
+                if self.phase is not Phase.GATHERING:
+                    self._note_arrival(member, now)
+            case events.Restarted():
+                member.restarts += 1
+                member.bases = range(0)  # it may have lost its disk
+            case events.Disconnected():
+                yield from self._lose_child(member, now)
+            case events.Answered():
+                member.missed = 0
+                if not was_awaited and member.standing is Standing.AWAITED:
+                    yield Log(logging.INFO, f"{member.name} is back")
+            case events.Missed():
+                member.missed += 1
+                if was_awaited and member.missed >= self.policy.max_missed:
+                    self._apply_tables(member, events.FellBehind, now)
+                    text = "is late: steps do not wait for it until it replies in time"
+                    yield Log(logging.WARNING, f"{member.name} {text}")
+            case events.Acknowledged(_, round_, takes_part):
+                first = member.bases.start if round_ - 1 in member.bases else round_
+                member.bases = range(first, round_ + 1)
+                member.absence = "" if takes_part else member.absence
+            case events.Dismissed(_, reason, level):
+                yield from self._dismiss(member, reason, level)
+            case events.ReportedDevices(_, devices):
+                member.devices = devices
+
+    def _apply_tables(self, member: Member, event: type, now: float) -> None:
+        """Change a child's presence and standing; no other method does."""
+        presence = PRESENCE_TRANSITIONS[member.presence].get(event, member.presence)
+        if presence is not member.presence:
+            if member.presence in (Presence.CONNECTED, Presence.ENROLLED):
+                member.last_heard_at = now
+            member.presence = presence
+            member.since = now
+        standing = STANDING_TRANSITIONS[member.standing].get(event, member.standing)
+        if standing is not member.standing:
+            self.unawaited_count += member.standing is Standing.AWAITED
+            self.unawaited_count -= standing is Standing.AWAITED
+            member.standing = standing
+            if self.policy.least:
+                self.quorum = self._count_quorum()
+
+    def _lose_child(self, member: Member, now: float) -> Iterator[Log]:
+        member.devices = frozenset()
+        if self.policy.least:
+            self._apply_tables(member, events.Left, now)
+        # A child that is back before each deadline would otherwise hold up its round for ever.
+        is_crashing = member.restarts >= MAX_RESTARTS and self._admits_since is not None
+        if is_crashing and self.policy.suspends_crashing and self.phase is Phase.RUNNING:
+            self._apply_tables(member, events.KeptCrashing, now)
+            yield Log(logging.WARNING, self.explain_suspension(member, now))
+
+    def _note_arrival(self, member: Member, now: float) -> None:
+        # Only a first arrival prolongs a wait, so that a crashing child cannot.
+        if member.name not in self._arrived and not member.is_guest:
+            self._arrived.add(member.name)
+            self._last_arrival_at = now
+
+    # -- children that lack children -------------------------------------------------------------
+
+    def _update_stalls(self, now: float) -> None:
+        for member in self._children:
+            if self._is_stalled(member.name):
+                if member.stalled_since is None:
+                    member.stalled_since = now
+            elif member.name in self._missing_below:
+                member.stalled_since = None
+                member.has_worked |= member.is_connected
+
+    def _is_stalled(self, node: str) -> bool:
+        """Return whether a node has reported too few working children for a round."""
+        if node not in self._missing_below or node not in self.policy.needs:
+            return False
+        children, needed = self.policy.needs[node]
+        missing = self._missing_below[node]
+        return sum(not (one in missing or self._is_stalled(one)) for one in children) < needed
+
+    def _lacks_devices(self, member: Member) -> bool:
+        """With `failover`, return whether a child is an edge with too few devices and guests."""
+        children, needed = self.policy.needs.get(member.name, ((), 0))
+        return self.policy.needs.keys().isdisjoint(children) and len(member.devices) < needed
+
+    def _are_elsewhere(self, devices: Collection[str]) -> bool:
+        """Return whether all of these devices are connected to some edge."""
+        return all(any(name in edge.devices for edge in self._children) for name in devices)
+
+    # -- before the run --------------------------------------------------------------------------
+
+    def _begin_gathering(self, event: events.GatheringBegan, now: float) -> None:
+        self.phase = Phase.GATHERING
+        self._gathering = event
+        self._has_gathered = True
+        self._began_at = now
+        self._enough_since = None
+        self._arrived.clear()
+
+    def _is_ready(self, member: Member) -> bool:
+        if not self._gathering.needs_streams:
+            return member.presence is Presence.ENROLLED
+        return member.is_connected and not (self.policy.fails_over and self._lacks_devices(member))
+
+    def _may_come(self, member: Member) -> bool:
+        """Return False for a child that is known to add nothing to the start of the run."""
+        if member.presence in (Presence.EXCUSED, Presence.REFUSED):
+            return False
+        below = self.policy.needs.get(member.name)
+        return not (below and self._are_elsewhere(below[0]))
+
+    def _review_gathering(self, now: float) -> None:
+        start = self._gathering.policy
+        ready = [member for member in self._children if self._is_ready(member)]
+        for member in ready:
+            self._note_arrival(member, now)
+        possible = sum(member.presence is not Presence.EXCUSED for member in self._children)
+        if len(ready) < min(start.target_children, possible):
+            self._enough_since = None  # if a child leaves during the grace, the timeout applies
+        elif self._enough_since is None:
+            self._enough_since = now
+        if all(wait.until <= now for wait in self._iter_start_waits()):
+            self.phase = Phase.IDLE
+            self._arrived.clear()
+
+    def _iter_start_waits(self) -> Iterator[Wait]:
+        start = self._gathering.policy
+        missing = [member for member in self._children if not self._is_ready(member)]
+        has_minimum = len(self._children) - len(missing) >= start.min_children
+        for member in missing:
+            if member.presence is not Presence.EXCUSED and (
+                not has_minimum or self._may_come(member)
+            ):
+                yield self._plan_start_wait(member)
+
+    def _plan_start_wait(self, member: Member) -> Wait:
+        start = self._gathering.policy
+        until = self._began_at + start.timeout
+        if self._enough_since is not None:
+            since = self._enough_since
+            grace = 0.0 if member.name in start.optional else start.grace
+            if member.name in start.expected and not member.is_lost:
+                grace = max(grace, DEVICE_STARTUP_S)
+            if self.policy.fails_over or member.name in start.expected:
+                since = max(since, self._last_arrival_at)
+            until = min(until, since + grace)
+        is_preparing = member.presence is Presence.PREPARING and not self._gathering.needs_streams
+        if is_preparing and member.stalled_since is None:
+            # The child's own wait ends first, so one missing device does not cost its whole edge.
+            until = max(until, member.first_call_at + self.policy.deadlines.preparation)
+            if member.name not in self.policy.needs:
+                return Wait(member.name, until, "is loading its data")
+        elif member.presence is Presence.UNSEEN and member.first_call_at < math.inf:
+            # A child has no call for a moment, between its preparation and its enrolment.
+            limits = self.policy.deadlines
+            until = max(
+                until, min(member.since + CALL_GAP_S, member.first_call_at + limits.preparation)
+            )
+        return Wait(member.name, until)
+
+    def _begin_run(self, awaited: Collection[str], now: float) -> None:
+        self.phase = Phase.RUNNING
+        for member in self._children:
+            if member.is_connected:
+                if member.name in awaited:
+                    self._apply_tables(member, events.Answered, now)
+            elif self._has_missed_start(member):
+                self._apply_tables(member, events.Disconnected, now)
+                if self.policy.has_partial_quorum:
+                    self._apply_tables(member, events.FellBehind, now)
+
+    def _has_missed_start(self, member: Member) -> bool:
+        """Return whether a child that is not connected has had its time to come."""
+        if not self._has_gathered:
+            return False
+        return self._gathering.needs_streams or member.presence is not Presence.ENROLLED
+
+    # -- during the run --------------------------------------------------------------------------
+
+    def _open_round(self, names: Collection[str], min_members: int) -> None:
+        for member in self.members.values():
+            member.in_round = member.name in names
+        self.min_members = min_members
+        self.quorum = self._count_quorum()
+
+    def _dismiss(self, member: Member, reason: str, level: int = logging.WARNING) -> Iterator[Log]:
+        if not member.absence:
+            yield Log(level, f"going on without {member.name}: {reason}")
+        member.absence = reason or "it takes no part"
+        member.in_round = False
+        self.quorum = self._count_quorum()
+
+    def _review_round(self, now: float) -> Iterator[ParentAction]:
+        for name, until, reason in [*self._iter_round_deadlines()]:
+            if until > now:
+                continue
+            if self.policy.fails_over:
+                yield from self._dismiss(self.members[name], reason)
+                yield WithdrawRequests(name)
+            else:
+                self._apply_tables(self.members[name], events.Left, now)
+                yield Log(logging.WARNING, f"{name} is not waited for until it replies again")
+
+    def _iter_round_deadlines(self) -> Iterator[Wait]:
+        """Yield when and why the open round goes on without each child that cannot work."""
+        policy = self.policy
+        if policy.fails_over:  # an edge with too few devices says so itself
+            for member in self.members.values():
+                if member.in_round and not member.is_connected:
+                    yield Wait(member.name, *self._plan_dismissal(member))
+        elif (policy.least or policy.has_partial_quorum) and self.min_members is None:
+            limits = policy.deadlines
+            for member in self._children if policy.needs else ():
+                is_covered = member.standing in (Standing.AWAITED, Standing.OPTIONAL)
+                if is_covered and member.stalled_since is not None:
+                    limit = limits.stall if member.has_worked else limits.first_stall
+                    yield Wait(member.name, max(member.stalled_since, member.since) + limit)
+
+    def _plan_dismissal(self, member: Member) -> tuple[float, str]:
+        """With `failover`, return when and why a round goes on without a disconnected child."""
+        limits = self.policy.deadlines
+        since = self._admits_since
+        if since is None:
+            return -math.inf, "this edge has released it"
+        if member.name in self._placed.behind:
+            return -math.inf, "it is still not connected"
+        is_known = member.presence is Presence.ENROLLED or member.last_heard_at > -math.inf
+        if member.name in self.policy.later and not is_known:
+            return -math.inf, "it has not joined"
+        devices = self._placed.by_edge.get(member.name)
+        if devices is not None and self._are_elsewhere(devices):
+            at = -math.inf if member.is_lost else since + limits.move
+            return at, "its devices are at other edges"
+        limit = limits.reconnection
+        if member.is_lost:
+            since = max(since, member.since)
+        elif self._placed.round > 1 or self.policy.has_minimum:
+            limit = max(limit, limits.first_connection)
+        else:
+            since = max(since, self._last_arrival_at)
+            limit = max(limit, limits.arrival)
+            if member.presence is Presence.ENROLLED:  # it is building its model
+                limit = max(limit, min(DEVICE_STARTUP_S, limits.start))
+        return since + limit, f"it has not been connected for {limit:g} s"
+
+    def _count_quorum(self) -> int:
+        if self.min_members is not None:
+            return self.count_needed_answers(sum(one.in_round for one in self.members.values()))
+        least = self.policy.least or 0
+        present = len(self.members) - (self.unawaited_count if least else 0)
+        return max(least, compute_quorum_size(self.policy.quorum, present))
+
+    # -- questions -------------------------------------------------------------------------------
+
+    def count_needed_answers(self, asked: int) -> int:
+        """Return how many of `asked` children that are waited for must answer."""
+        if self.min_members is None:
+            return self.quorum
+        return max(self.min_members, compute_quorum_size(self.policy.quorum, asked))
+
+    def find_next_deadline(self, now: float) -> float:
+        """Return when the next `Tick` is due, unless another event comes first."""
+        if self.phase is Phase.GATHERING:
+            return max([now, *(wait.until for wait in self._iter_start_waits())])
+        waits = self._iter_round_deadlines() if self.phase is Phase.RUNNING else ()
+        return max(now, min((wait.until for wait in waits), default=math.inf))
+        waits = self._iter_round_deadlines() if self.phase is Phase.RUNNING else ()
+        return min((wait.until for wait in waits), default=math.inf)
+
+    def explain_absence(self, member: Member, now: float) -> str:
+        """Return why a round that begins now leaves a child out; "" if it does not."""
+        if member.is_connected or not self.policy.fails_over:
+            return ""
+        at, reason = self._plan_dismissal(member)
+        return reason if at <= now else ""
+
+    def explain_suspension(self, member: Member, now: float) -> str:
+        """Return why a child may not open a stream now; "" if it may."""
+        seconds = self.policy.deadlines.suspension
+        if member.presence is not Presence.SUSPENDED or now >= member.since + seconds:
+            return ""
+        return f"{member.name} {_describe_restarts(member)}, and is left out for {seconds:g} s"
+
+    def measure_absences(self, names: Sequence[str], waited: float, now: float) -> dict[str, float]:
+        """Return the seconds that count against `patience`, for the expected ones of `names`.
+
+        Args:
+            names: the children that have not answered in a wait without a quorum.
+            waited: the duration of that wait so far.
+            now: the time.
+        """
+        absences = {}
+        for member in map(self.members.__getitem__, names):
+            if member.is_connected:
+                absences[member.name] = waited if self.policy.is_strict else 0.0
+            elif member.is_lost:
+                absences[member.name] = min(waited, now - member.since)
+        return absences
+
+    def list_waits(self, now: float) -> list[Wait]:
+        """Return the children that hold this parent up because they cannot work, for users."""
+        if self.phase is Phase.GATHERING:
+            return [wait for wait in self._iter_start_waits() if wait.until > now]
+        if self.phase is Phase.IDLE:
+            return []
+        policy = self.policy
+        ends = {name: until for name, until, _ in self._iter_round_deadlines() if until > now}
+        unable = [member for member in self.members.values() if self._is_unable(member)]
+        is_blocked = len(self.members) - len(unable) < self._count_fewest_members()
+        for member in unable:
+            is_awaited = policy.waits_for_slow and member.standing is Standing.AWAITED
+            if not member.is_guest and (is_blocked or (is_awaited and not policy.fails_over)):
+                ends[member.name] = member.since + policy.patience if member.is_lost else math.inf
+        waits = {name: Wait(name, until) for name, until in ends.items()}
+        for name, member in self.members.items():
+            is_covered = name in ends or (member.is_connected and member.in_round)
+            if member.restarts >= MAX_RESTARTS and is_covered:
+                waits[name] = Wait(name, ends.get(name, math.inf), _describe_restarts(member))
+        return [*waits.values()]
+
+    def list_spared_children(self, now: float) -> list[str]:
+        """Return the edges and regions that cannot work, and without which this parent goes on."""
+        if self.phase is not Phase.RUNNING or not self.policy.needs:
+            return []
+        awaited = {wait.child for wait in self.list_waits(now)}
+        unable = (one.name for one in self._children if self._is_unable(one))
+        return [name for name in unable if name in self.policy.needs and name not in awaited]
+
+    def list_children_without_model(self, round_: int, now: float) -> list[str]:
+        """Return the children that lack a round's starting model, and are likely to ask for it."""
+        return [
+            name
+            for name, member in self.members.items()
+            if round_ not in member.bases and self._may_call(member, now)
+        ]
+
+    def _may_call(self, member: Member, now: float) -> bool:
+        if member.is_connected:  # with `mobility`, a device is connected to all of its edges
+            return member.in_round or self.policy.fails_over
+        was_just_here = not member.is_guest and now - member.last_heard_at < GOODBYE_DURATION_S
+        return was_just_here or bool(self.explain_suspension(member, now))
+
+    def _is_unable(self, member: Member) -> bool:
+        if not member.is_connected:
+            return True
+        if self.policy.fails_over:
+            return bool(member.absence) and member.name in self.policy.needs
+        return member.stalled_since is not None
+
+    def _count_fewest_members(self) -> int:
+        if self.policy.fails_over:
+            return self.min_members or 1
+        return self.policy.least or self.quorum
+
+
+def _describe_restarts(member: Member) -> str:
+    return f"was started again {member.restarts} times without finishing a round"

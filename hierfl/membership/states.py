@@ -1,0 +1,123 @@
+"""The states in which a parent sees a child, and the tables of their transitions.
+
+A child has two states that change independently. Its `Presence` follows its calls and streams. Its
+`Standing` follows its replies. An event that a table does not list leaves the state as it is:
+events come from the network, so any of them can be late.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import Enum
+
+from hierfl.membership import events
+
+
+class Presence(Enum):
+    """Where a child is."""
+
+    UNSEEN = "it has not called"
+    PREPARING = "it is loading its data, or waiting for its own children"
+    ENROLLED = "it is ready, and opens its stream when the run begins"
+    REFUSED = "it was not admitted, and is waited for only if it is needed"
+    EXCUSED = "it sits out this run"
+    CONNECTED = "its stream is open"
+    LOST = "its stream has ended, or the run has begun without it"
+    SUSPENDED = "it keeps crashing, and is turned away for a while"
+
+
+class Standing(Enum):
+    """Whether a step or a round that has its quorum still waits for a child."""
+
+    AWAITED = "it does, until its deadline"
+    OPTIONAL = "those that begin from now on do not"
+    RELEASED = "not even the open one does"
+    BANNED = "none ever will again"
+
+
+_BEFORE_RUN: dict[type, Presence] = {
+    events.Withdrew: Presence.UNSEEN,
+    events.Preparing: Presence.PREPARING,
+    events.Enrolled: Presence.ENROLLED,
+    events.Refused: Presence.REFUSED,
+    events.Excused: Presence.EXCUSED,
+    events.Connected: Presence.CONNECTED,
+    events.Disconnected: Presence.LOST,
+}
+
+PRESENCE_TRANSITIONS: dict[Presence, dict[type, Presence]] = {
+    # Until it has a stream, a child can be restarted with other data, so all ways are open.
+    Presence.UNSEEN: _BEFORE_RUN,
+    Presence.PREPARING: _BEFORE_RUN,
+    Presence.ENROLLED: _BEFORE_RUN,
+    Presence.REFUSED: _BEFORE_RUN,
+    Presence.EXCUSED: _BEFORE_RUN,
+    # A refusal under the name of a connected child concerns a second process.
+    Presence.CONNECTED: {events.Disconnected: Presence.LOST},
+    Presence.LOST: {events.Connected: Presence.CONNECTED, events.KeptCrashing: Presence.SUSPENDED},
+    Presence.SUSPENDED: {events.Connected: Presence.CONNECTED},
+}
+
+_FROM_ANY_STANDING: dict[type, Standing] = {
+    events.Answered: Standing.AWAITED,
+    events.Left: Standing.RELEASED,
+    events.Banned: Standing.BANNED,
+}
+
+STANDING_TRANSITIONS: dict[Standing, dict[type, Standing]] = {
+    Standing.AWAITED: {**_FROM_ANY_STANDING, events.FellBehind: Standing.OPTIONAL},
+    Standing.OPTIONAL: _FROM_ANY_STANDING,
+    # A child that is back may need long to catch up, so only a reply makes it awaited.
+    Standing.RELEASED: {**_FROM_ANY_STANDING, events.Connected: Standing.OPTIONAL},
+    Standing.BANNED: {},
+}
+
+
+@dataclass(eq=False, slots=True)
+class Member:
+    """One child in a `ParentMembership`, which alone changes it. Times are on the machine's clock.
+
+    Attributes:
+        name: the child's name.
+        is_guest: whether the child is a device of another edge, which may move to this one.
+        presence: see `Presence`.
+        standing: see `Standing`.
+        in_round: whether the child belongs to the open round; always, unless devices can move.
+        absence: why the child was last dismissed from a round; "" if it has taken part since.
+        since: when `presence` last changed.
+        first_call_at: when the child began to prepare.
+        last_heard_at: when a call or stream of the child last began or ended.
+        missed: how many steps or rounds the child has missed in a row.
+        restarts: how often the child was started again since it last finished a round.
+        bases: the latest consecutive rounds whose starting models the child has received.
+        devices: with `failover`, the devices that are connected to this edge.
+        stalled_since: since when the child has too few children of its own; None: it has enough.
+        has_worked: whether the connected child has ever had enough children.
+    """
+
+    name: str
+    is_guest: bool = False
+    presence: Presence = Presence.UNSEEN
+    standing: Standing = Standing.AWAITED
+    in_round: bool = True
+    absence: str = ""
+    since: float = -math.inf
+    first_call_at: float = math.inf
+    last_heard_at: float = -math.inf
+    missed: int = 0
+    restarts: int = 0
+    bases: range = range(0)
+    devices: frozenset[str] = frozenset()
+    stalled_since: float | None = None
+    has_worked: bool = False
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the child's stream is open."""
+        return self.presence is Presence.CONNECTED
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the child should be connected by now, but is not."""
+        return self.presence in (Presence.LOST, Presence.SUSPENDED)

@@ -1,0 +1,119 @@
+"""The parent's state machine, driven by hand with the default timeouts."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from hierfl.config import load_config
+from hierfl.link.roster import ChildRecord
+from hierfl.membership import events
+from hierfl.membership.deadlines import ParentDeadlines
+from hierfl.membership.parent import ParentMembership, Phase, Wait
+from hierfl.membership.policy import MembershipPolicy, StartPolicy
+from hierfl.membership.states import Standing
+
+FAILOVER = "failover={after: 10}"
+
+
+def make_machine(parent, *settings, gathers=False):
+    config = load_config(None, [*settings])
+    children = config.tree.children[parent]
+    machine = ParentMembership(children, MembershipPolicy.from_config(config, parent))
+    if gathers:
+        start = StartPolicy.from_topology(config, parent, None, is_launched=False)
+        play(machine, 0, events.GatheringBegan(start))
+    else:
+        play(machine, 0, events.AdmissionChanged(True), *map(events.Connected, children))
+        play(machine, 0, events.RunBegan(children))
+    return machine
+
+
+def play(machine, now, *happened):
+    return [action for one in (*happened, events.Tick()) for action in machine.handle(one, now)]
+
+
+def test_with_failover_a_run_begins_half_a_minute_after_the_last_arrival():
+    edge = make_machine("east", FAILOVER, gathers=True)
+    assert edge.find_next_deadline(0) == 600
+    play(edge, 100, events.Enrolled("east-0"))
+    play(edge, 120, events.Enrolled("east-1"))
+    play(edge, 125, events.Withdrew("east-1"))
+    play(edge, 130, events.Enrolled("east-1"))
+    assert edge.list_waits(130) == [Wait("east-2", 150)]
+    play(edge, 150)
+    assert edge.phase is Phase.IDLE
+
+
+def test_a_device_that_is_loading_its_data_is_waited_for():
+    edge = make_machine("east", FAILOVER, gathers=True)
+    play(edge, 5, events.Enrolled("east-0"), events.Preparing("east-1"))
+    assert edge.list_waits(200) == [Wait("east-1", 605, "is loading its data")]
+
+
+@pytest.mark.parametrize(("missing", "deadline"), [(1, 630), (3, 40)])
+def test_the_cloud_outwaits_an_edge_only_if_that_edge_can_begin(missing, deadline):
+    cloud = make_machine("cloud", FAILOVER, gathers=True)
+    play(cloud, 10, events.Enrolled("west"))
+    off = frozenset(f"east-{i}" for i in range(missing))
+    play(cloud, 20, events.Preparing("east"), events.ReportedMissing("east", off))
+    assert cloud.find_next_deadline(20) == deadline
+
+
+@pytest.mark.parametrize("more", [[], ["repeat={every: 24h}"], ["quorum.round_timeout=5"]])
+def test_the_limits_of_an_edge_expire_before_those_of_the_cloud(more):
+    config = load_config(None, [FAILOVER, "edges.0.min_devices=1", *more])
+    edge, cloud = (ParentDeadlines.from_config(config, name) for name in ("east", "cloud"))
+    assert edge.start < cloud.preparation
+    assert edge.grace < cloud.grace
+    assert edge.reconnection < cloud.reconnection
+
+
+def test_an_edge_without_enough_devices_is_released_after_a_heartbeat():
+    cloud = make_machine("cloud", "edges.0.min_devices=2", "cloud.min_edges=1")
+    play(cloud, 1, events.ReportedMissing("west", frozenset()))
+    for edge in ("east", "west"):
+        play(cloud, 50, events.ReportedMissing(edge, frozenset([f"{edge}-0"])))
+    assert cloud.list_waits(59) == [Wait("west", 60)]
+    play(cloud, 60)
+    assert [one.standing for one in cloud.members.values()] == [Standing.AWAITED, Standing.RELEASED]
+    assert (cloud.list_waits(60), cloud.list_spared_children(60)) == ([], ["west"])
+    play(cloud, 70, events.ReportedMissing("west", frozenset()), events.Answered("west"))
+    assert (cloud.quorum, cloud.find_next_deadline(70)) == (2, math.inf)
+
+
+def test_a_lost_edge_is_dismissed_as_soon_as_its_devices_are_elsewhere():
+    cloud = make_machine("cloud", FAILOVER)
+    play(cloud, 5, events.DevicesPlaced(2, {"east": ["east-0"]}), events.Disconnected("east"))
+    assert cloud.find_next_deadline(5) == 25
+    actions = play(cloud, 16, events.ReportedDevices("west", frozenset(["east-0"])))
+    assert events.WithdrawRequests("east") in actions
+
+
+@pytest.mark.parametrize("settings", [[], [FAILOVER]])
+def test_a_crashing_edge_is_named_and_if_possible_suspended(settings):
+    cloud = make_machine("cloud", *settings)
+    crash = [kind("east") for kind in (events.Disconnected, events.Restarted, events.Connected)]
+    play(cloud, 1, *crash, *crash, events.RoundClosed(["east"]), *crash)
+    assert cloud.list_waits(1) == []
+    play(cloud, 2, *crash)
+    assert "started again 2 times" in cloud.list_waits(2)[0].remark
+    play(cloud, 3, crash[0])
+    assert bool(cloud.explain_suspension(cloud.members["east"], 62)) == bool(settings)
+    assert not cloud.explain_suspension(cloud.members["east"], 63)
+
+
+def test_a_device_that_came_after_the_best_round_lacks_that_model():
+    edge = make_machine("east")
+    for name, rounds in {"east-0": (1, 2, 3), "east-1": (3,)}.items():
+        play(edge, 1, *(events.Acknowledged(name, round_) for round_ in rounds))
+    play(edge, 1, events.Disconnected("east-2"))
+    assert edge.list_children_without_model(3, 5) == ["east-2"]
+    assert edge.list_children_without_model(2, 50) == ["east-1"]
+
+
+def test_a_record_takes_the_fields_of_earlier_releases():
+    child = ChildRecord("a", 1, lost_at=4.0, is_awaited=False, is_member=False, missed=2)
+    assert (child.lost_at, child.is_awaited, child.has_left, child.missed) == (4, False, False, 2)
+    assert child.member.is_lost and not child.member.in_round
