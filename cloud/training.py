@@ -38,7 +38,6 @@ from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.coverage import Coverage
 from hierfl.runs.metric_keys import get_line_metrics
 from hierfl.runs.placement_record import get_placement_record_path, read_placements
-from hierfl.runs.repeated import BEST_MODEL_FILE
 
 log = logging.getLogger(__name__)
 
@@ -193,7 +192,7 @@ class CloudTraining:
         if self._update_best_model(evaluation.round, evaluation.metrics, evaluation.coverage):
             # Save before the round's line is written: a restart does not evaluate such rounds
             # again.
-            self._run_writer.save_model(BEST_MODEL_FILE, evaluation)
+            self._run_writer.save_best_model(evaluation)
         if evaluation.round:
             self._latest_model.add_round(evaluation)
             self._run_writer.write_round_metrics(evaluation)

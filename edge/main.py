@@ -14,6 +14,7 @@ from pathlib import Path
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
+from hierfl.config.kept_settings import adopt_reader_settings
 from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.config.reach import EdgeReach
 from hierfl.edge.cluster import EdgeCluster
@@ -225,6 +226,7 @@ class EdgeProcess:
 
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         """Join the parent's run; called after the first connection and after each reconnection."""
+        self._config = adopt_reader_settings(self._config, welcome.common)
         self._node.parent_revision = welcome.revision
         self._node.join_run(welcome.run)
         if self._grid.is_open:

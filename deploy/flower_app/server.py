@@ -32,6 +32,7 @@ from hierfl.cloud.views.base import (
 from hierfl.cloud.views.state import RunState
 from hierfl.cloud.views.summary import format_traffic_lines
 from hierfl.config import CLOUD, Config
+from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower_app.app import (
     AppConfigValue,
     derive_flower_run_id,
@@ -133,7 +134,8 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         state.handle(Listening(address))
         await_first_children(config, CLOUD, grid, AttendancePolicy.from_config(config, CLOUD))
         with closing(rounds), interceptor.intercept_strategies():
-            seconds = _run_server_app(app, grid, flower_app.run_config)
+            node_config = AppNodeConfigs(config).resolve(CLOUD)
+            seconds = _run_server_app(app, grid, flower_app.run_config, node_config)
         notice.announce()  # if the journal had all replies
         summary = _build_summary(display_config, grid, rounds, seconds)
         write_summary(out, add_app_aliases(summary.to_json()))
@@ -141,6 +143,8 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         traffic_text = _format_message_totals(grid.ledger.traffic(), seconds)
     # Reached only after success: a run that has failed needs its journal to resume.
     journal.delete()
+    if not launched:  # the user did not choose the folder of a service or a container
+        print(f"the ServerApp's working folder, with the files that it saves: {Path.cwd()}")
     print(traffic_text, *format_traffic_lines(summary), f"results: {out}", sep="\n")
 
 
@@ -156,12 +160,15 @@ def _format_message_totals(traffic: TwoWayTraffic, seconds: float) -> str:
 
 
 def _run_server_app(
-    app: ServerApp, grid: FlowerAppGrid, run_config: Mapping[str, AppConfigValue]
+    app: ServerApp,
+    grid: FlowerAppGrid,
+    run_config: Mapping[str, AppConfigValue],
+    node_config: dict[str, AppConfigValue] | None = None,
 ) -> float:
     """Run the ServerApp; return the seconds that it took."""
     began = monotonic()
     try:
-        app(grid, Context(grid.run.run_id, 0, {}, RecordDict(), dict(run_config)))
+        app(grid, Context(grid.run.run_id, 0, node_config or {}, RecordDict(), dict(run_config)))
     except HierflError:
         raise
     except (Exception, SystemExit) as error:

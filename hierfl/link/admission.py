@@ -285,7 +285,7 @@ class AdmissionPolicy:
         child = EnvironmentFingerprint.from_text(hello.common)
         warning = cloud.describe_package_differences(child, hello.name)
         if difference := cloud.describe_difference(child, hello.name):
-            if not cloud.tolerant:
+            if not cloud.tolerant or cloud.format_missing_settings(child):
                 raise AdmissionRefused(f"{difference}: {suggest_difference_fix(difference)}")
             warning = difference
         elif hello.model and not hello.common:  # edges have no model

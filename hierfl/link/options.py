@@ -11,6 +11,7 @@ from hierfl.config import Config
 from hierfl.config.boards import list_boards
 from hierfl.config.digest import compute_config_digest
 from hierfl.config.hosts import list_process_nodes, list_process_roles
+from hierfl.config.kept_settings import list_unset_settings
 from hierfl.config.reach import EdgeReach
 from hierfl.config.user_modules import fingerprint_user_code
 from hierfl.link.connector import ConnectorOptions
@@ -101,11 +102,13 @@ def make_child_options(
         patience: seconds without its parent after which the node exits; None: `round_timeout`.
     """
     parent = config.tree.parent_of(name)
+    unset_settings = list_unset_settings(config, name)
+    environment = fingerprint_user_code(config).with_model_options(unset_settings)
     return ChildOptions(
         address=config.address_of(parent),
         name=name,
         plan=compute_config_digest(config).to_text(),
-        common=fingerprint_user_code(config).to_text(),
+        common=environment.to_text(),
         token=token or os.environ.get(RUN_SECRET_VARIABLE, ""),
         federation=config.name,
         instance=_make_process_id(os.getpid()),
