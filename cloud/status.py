@@ -281,6 +281,8 @@ def describe_awaited_nodes(state: RunState, folder: Path, now: float) -> tuple[s
         elif _goes_on_without(state, parent, [*(one.name for one in gone), *lines_below]):
             return
         place = describe_address(config.address_of(parent.name))
+        elif parent.min_children:
+            gone = []
         if parent.too_few_since is None:
             if long_gone := [child_state for child_state in gone if child_state.since <= cutoff]:
                 yield _describe_absence(long_gone, f"{parent.name}{place}", folder / "logs") + limit
@@ -307,7 +309,7 @@ def _goes_on_without(state: RunState, parent: NodeViewState, names: Sequence[str
     """Return whether a parent that does not report its waits goes on without these children."""
     config = state.config
     if state.phase != "training":
-        return bool(parent.min_children) and parent.too_few_since is None
+        return False
     if config.failover is not None:
         return bool(state.nodes[CLOUD].connected_children)
     children = len(parent.children)

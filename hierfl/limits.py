@@ -7,6 +7,9 @@ from contextlib import contextmanager
 
 from hierfl.errors import DataError
 
+MIN_MASKED_BALLOTS = 3
+"""The minimum number of ballots in a secure sum; with two, each device could infer the other's."""
+
 MAX_COLUMNS = 100_000
 """The maximum number of columns of a CSV file."""
 

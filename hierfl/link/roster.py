@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any, Generic, TypeVar, cast
 
-from hierfl.compat.adapters.child_record import keep_former_fields
 from hierfl.errors import LinkError, RunFailed, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
@@ -49,7 +48,6 @@ class ExclusionLevel(Enum):
     RUN = "is excluded from the run"
 
 
-@keep_former_fields
 @dataclass(eq=False)
 class ChildRecord:
     """Everything that a parent knows about one child.

@@ -11,8 +11,8 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.nodes import ANY_DEVICE_COUNT
 from hierfl.config.reach import EdgeReach
 from hierfl.config.tree import Tree
+from hierfl.limits import MIN_MASKED_BALLOTS
 from hierfl.membership.deadlines import ParentDeadlines
-from hierfl.secure import MIN_MASKED_BALLOTS
 
 MAX_MISSED = 5
 """Consecutive steps or rounds that a child may miss before the parent stops waiting for it."""

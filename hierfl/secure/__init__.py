@@ -14,10 +14,8 @@ Single-Server Aggregation with (Poly)Logarithmic Overhead), where random graphs 
 from __future__ import annotations
 
 from hierfl.config import Config
+from hierfl.limits import MIN_MASKED_BALLOTS as MIN_MASKED_BALLOTS
 from hierfl.numerics.client_sampling import count_participants
-
-MIN_MASKED_BALLOTS = 3
-"""The minimum number of ballots in a sum; with two, each device could infer the other's."""
 
 
 def compute_min_ballots(config: Config, edge: str) -> int:

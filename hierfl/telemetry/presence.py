@@ -136,16 +136,16 @@ def _iter_refused_children(
             yield ChildPresence(child.name, state, *child.refused)
 
 
-def _describe_waits(membership: ParentMembership, now: float) -> list[ChildrenAwaited]:
+def _describe_waits(membership: ParentMembership, now: float) -> tuple[ChildrenAwaited, ...]:
     """Return the message on a parent's waits; none before its membership has begun to wait."""
     if membership.phase is Phase.IDLE:
-        return []
+        return ()
     to_date_s = round(time.time() - now)  # rounded, so that an unchanged wait causes no new report
     waits = tuple(
         (child, round(until) + to_date_s if until + to_date_s < MAX_TIMESTAMP_S else 0, remark)
         for child, until, remark in membership.list_waits(now)
     )
-    return [ChildrenAwaited(waits, tuple(membership.list_spared_children(now)))]
+    return (ChildrenAwaited(waits, tuple(membership.list_spared_children(now))),)
 
 
 def _build_report(

@@ -154,7 +154,7 @@ def test_repeated_disconnections_lose_no_message(
 def test_a_parent_that_is_started_again(wire: Wire, grid: LinkGrid, leaf: Leaf) -> None:
     grid.send_and_receive([say("the first welcome has been read when this is", 1)])
     with LinkGrid("127.0.0.1:0", ["z", "a"]) as second:
-        wire.target = second.open(run=leaf.client._run_id)
+        wire.target = second.open(run=leaf.client.run_id)
         wire.cut()
         until_missing(second, "z")
         (reply,) = second.send_and_receive([say("", 2, "query.node")])
