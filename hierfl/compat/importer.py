@@ -28,6 +28,7 @@ MODULES_WITH_MEMBER_ALIASES = (
 """The packages and modules that users' classes build on, which always have their former members."""
 
 ADAPTERS_BY_MODULE = {
+    "hierfl.link.roster": "child_record",
     "hierfl.algorithms": "algorithms",
     "hierfl.learning.inference.base_predictor": "predictor",
 }

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
+from hierfl.link.roster import ChildRecord
 from hierfl.membership.states import Presence, Standing
-
-T = TypeVar("T")
 
 _POSITIONS = """name node_id process host calls kept_until refused enrolment outbox streamed
 revision lost_at _messages is_awaited has_left missed place voter lacks_base asked answers answer_s
@@ -55,11 +54,11 @@ _FORMER_FIELDS = {
 }
 
 
-def keep_former_fields(record: type[T]) -> type[T]:
+def keep_former_fields(record: type[ChildRecord]) -> None:
     """Give `ChildRecord` the fields of 0.3.0, as properties and in their places as arguments."""
     initialize: Callable[..., None] = record.__init__
 
-    def take_former_arguments(self: T, *placed: Any, **named: Any) -> None:
+    def take_former_arguments(self: ChildRecord, *placed: Any, **named: Any) -> None:
         named.update(zip(_POSITIONS.split(), placed, strict=False))
         former = {name: named.pop(name) for name in _FORMER_FIELDS if name in named}
         initialize(self, **named)
@@ -68,4 +67,6 @@ def keep_former_fields(record: type[T]) -> type[T]:
 
     for name, member in {**_FORMER_FIELDS, "__init__": take_former_arguments}.items():
         setattr(record, name, member)
-    return record
+
+
+keep_former_fields(ChildRecord)
