@@ -280,9 +280,9 @@ def describe_awaited_nodes(state: RunState, folder: Path, now: float) -> tuple[s
                     yield f"{name}, which {remark} (see its log){_format_limit([until])}"
         elif _goes_on_without(state, parent, [*(one.name for one in gone), *lines_below]):
             return
-        place = describe_address(config.address_of(parent.name))
         elif parent.min_children:
             gone = []
+        place = describe_address(config.address_of(parent.name))
         if parent.too_few_since is None:
             if long_gone := [child_state for child_state in gone if child_state.since <= cutoff]:
                 yield _describe_absence(long_gone, f"{parent.name}{place}", folder / "logs") + limit

@@ -16,6 +16,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.stored_reading import describe_release_changes
 from hierfl.datastats.facts import Facts
 from hierfl.deploy.launcher.in_process import can_devices_undo_rounds, run_with_loaded_data
+from hierfl.deploy.replay.gaps import iter_record_gaps
 from hierfl.deploy.replay.grid import (
     RecordedGrid,
     ReplayClusterGrid,
@@ -28,7 +29,7 @@ from hierfl.learning.inference.saved_model import load_model
 from hierfl.learning.training.node_data import load_cloud_and_device_data
 from hierfl.link.responder import RequestResponder
 from hierfl.runs.folder import format_resume_command
-from hierfl.runs.metric_keys import drop_shared_metrics
+from hierfl.runs.metric_keys import drop_shared_metrics, get_line_columns
 from hierfl.runs.placement_record import PlacementRecord, get_placement_record_path, read_placements
 from hierfl.runs.results import read_metrics, read_summary
 from hierfl.runs.step_record import (
@@ -70,7 +71,10 @@ def replay_run(config: Config, folder: Path) -> None:
     run = _RecordedRun.from_folder(config, folder)
     devices = run.collect_devices()
 
-    with _add_release_hint(folder):
+    with (
+        _add_release_hint(folder),
+        _warn_of_record_gap(run, drop_shared_metrics(summary).get("faults") or {}),
+    ):
         replayed_hash = _repeat_rounds(run, devices, saved.facts)
         recorded_hash = summary["model_sha256"]
         if replayed_hash != recorded_hash:
@@ -118,6 +122,7 @@ class _RecordedRun:
         records: the step records by edge and round; edges without a record are missing.
         reported: by round, the cloud's children whose results were aggregated.
         placements: with `failover`, where the devices were, by the edges' parent and by round.
+        absent: by round, the nodes whose work did not count.
     """
 
     config: Config
@@ -125,6 +130,7 @@ class _RecordedRun:
     records: Mapping[str, Mapping[int, RoundRecord]]
     reported: Mapping[int, list[str]]
     placements: Mapping[str, Mapping[int, PlacementRecord]]
+    absent: Mapping[int, set[str]]
 
     @classmethod
     def from_folder(cls, config: Config, folder: Path) -> _RecordedRun:
@@ -132,7 +138,8 @@ class _RecordedRun:
         lines, _ = read_metrics(folder / "metrics.jsonl")
         reported = {line["round"]: line["quorum"] for line in lines if line.get("quorum")}
         placements = _read_placement_records(config, folder)
-        return cls(config, folder, _read_step_records(config, folder), reported, placements)
+        absent = {line["round"]: {*get_line_columns(line).get("absent", ())} for line in lines}
+        return cls(config, folder, _read_step_records(config, folder), reported, placements, absent)
 
     def collect_devices(self) -> set[str]:
         """Return the devices whose data are needed; print a note for each edge without a record.
@@ -201,6 +208,25 @@ def _repeat_rounds(run: _RecordedRun, devices: set[str], facts: Facts) -> str:
             # A difference that was found explains any later failure better than the failure does.
             raise comparison.difference or error from None
     return comparison.model_sha256
+
+
+@contextmanager
+def _warn_of_record_gap(run: _RecordedRun, faults: Mapping[str, int]) -> Iterator[None]:
+    """Say beforehand if the records may not suffice, and blame that for a later difference."""
+    gaps = iter_record_gaps(run.config, run.records, run.absent, faults)
+    gap = "" if run.config.is_simulated else next(gaps, "")
+    if gap:
+        print(
+            f"warning: this run cannot be replayed with certainty: {gap}. The state that nodes had "
+            "afterwards is not recorded, so later steps may differ.",
+            flush=True,
+        )
+    try:
+        yield
+    except RunFailed as error:
+        if gap:
+            error.hint = f"This need not be a fault of the run: {gap}.\n{error.hint or ''}".strip()
+        raise
 
 
 @contextmanager

@@ -1,0 +1,85 @@
+"""Finds out, before a replay, whether a run's records can determine all of its steps.
+
+The records say whose ballots counted. A device's momentum and residuals also depend on the ballots
+that it computed but that did not count, and a fault can add or remove those: a restarted device
+returns to its checkpoint and computes missed ballots afterwards, and a request can be lost with its
+connection. This matters only once that device votes again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+from hierfl.config import CLOUD, Config
+from hierfl.runs.step_record import RoundRecord
+
+StepRecords = Mapping[str, Mapping[int, RoundRecord]]
+
+
+def iter_record_gaps(
+    config: Config,
+    records: StepRecords,
+    absent: Mapping[int, Collection[str]],
+    faults: Mapping[str, int],
+) -> Iterator[str]:
+    """Yield a phrase for each event whose effect on later steps was not recorded.
+
+    Args:
+        config: the run's configuration.
+        records: the step records, by edge and round.
+        absent: the nodes that were absent, for each round of the cloud.
+        faults: the counts of the summary.
+    """
+    has_restarts = bool(faults.get("restarts"))
+    for edge, rounds in records.items():
+        yield from _iter_edge_gaps(config, edge, rounds, absent, faults)
+    if has_restarts or faults.get("reconnects") or config.failover is not None:
+        yield from _iter_returning_devices(config, records, absent, has_restarts)
+    if has_restarts and faults.get("lost"):
+        yield "a node was started again, and a node has lost its state (`faults.lost`)"
+
+
+def _iter_edge_gaps(
+    config: Config,
+    edge: str,
+    rounds: Mapping[int, RoundRecord],
+    absent: Mapping[int, Collection[str]],
+    faults: Mapping[str, int],
+) -> Iterator[str]:
+    tree = config.tree
+    parent = tree.parent_of(edge)
+    per_round = tree.find(edge).rounds
+    for round_, names in absent.items():
+        own_rounds = range((round_ - 1) * per_round + 1, round_ * per_round + 1)
+        recorded = [one in rounds and bool(rounds[one].decisions) for one in own_rounds]
+        if edge not in names and not all(recorded):
+            yield f"the record of {edge} lacks steps of round {round_}"
+        # With `failover`, an edge and its devices undo such a round; a region does not.
+        is_undone = config.failover is not None and parent not in names
+        if edge in names and not is_undone and max(rounds, default=0) >= own_rounds[0]:
+            yield f"{edge} may have worked on round {round_}, which ended without it"
+    if parent != CLOUD and faults.get("late") and config.failover is None:
+        yield f"replies were late, and {parent} does not record whose reports have counted"
+
+
+def _iter_returning_devices(
+    config: Config, records: StepRecords, absent: Mapping[int, Collection[str]], has_restarts: bool
+) -> Iterator[str]:
+    tree = config.tree
+    first_missed: dict[str, int] = {}
+    last_edges: dict[str, tuple[str, int]] = {}
+    for round_, edge in sorted((one, name) for name in records for one in records[name]):
+        record = records[edge][round_]
+        if not record.decisions or edge in absent.get(-(-round_ // tree.find(edge).rounds), ()):
+            continue
+        for _, voters in sorted(record.voters_by_step.items()):
+            missing = {*voters.absent, *voters.late}
+            for name in missing:
+                first_missed.setdefault(name, round_)
+            for name in (name for name in voters.examples if name not in missing):
+                last_edge, last_round = last_edges.get(name, (edge, round_))
+                last_edges[name] = edge, round_
+                if has_restarts and (last_edge != edge or last_round < round_ - 1):
+                    first_missed.setdefault(name, last_round + 1)
+                if name in first_missed:
+                    yield f"{name} was away in round {first_missed.pop(name)}, and voted later"
