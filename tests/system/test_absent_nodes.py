@@ -144,7 +144,7 @@ def test_a_device_that_dozes_at_the_end_gets_the_model_or_says_so(
     nodes.start("cloud")
     nodes.wait_for("east.log", "the run is over")
     nodes.wake()
-    assert nodes.running["a"].wait(LIMIT_S) == 0
+    assert nodes.running["a"].wait(LIMIT_S) == (0 if stays else 1)
     assert nodes.has_model("a", "runs") == stays
     assert ("does not have its model" in nodes.text("a.log")) != stays
 

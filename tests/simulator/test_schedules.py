@@ -1,0 +1,39 @@
+"""Runs the simulator, which needs a process of its own."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.simulator.schedules import NAMED_SCHEDULES
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the simulator forks")
+
+
+def simulate(*arguments: str) -> str:
+    command = [sys.executable, "-m", "tests.simulator", *arguments]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.timeout(600)
+def test_known_faults_and_random_schedules() -> None:
+    assert f"{len(NAMED_SCHEDULES) + 60} schedules" in simulate(*NAMED_SCHEDULES, "0-59")
+
+
+@pytest.mark.slow
+def test_a_seed_repeats_exactly_whatever_ran_before() -> None:
+    alone, later = (simulate(seeds, "--timelines=all") for seeds in ("5-12", "0-12"))
+    timelines = alone.rpartition("8 schedules")[0]
+    assert "FAULT" in timelines and timelines in later
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("first", range(0, 10_000, 1000))
+def test_a_thousand_random_schedules(first: int) -> None:
+    assert "1000 schedules" in simulate(f"{first}-{first + 999}")
