@@ -58,6 +58,10 @@ def _iter_edge_gaps(
         is_undone = config.failover is not None and parent not in names
         if edge in names and not is_undone and max(rounds, default=0) >= own_rounds[0]:
             yield f"{edge} may have worked on round {round_}, which ended without it"
+    for record in rounds.values():
+        # A restarted edge repeats a round that has counted, with the devices that it has then.
+        if record.has_other_attempt:
+            yield f"{edge} has run its round {record.round} twice, with different votes"
     if parent != CLOUD and faults.get("late") and config.failover is None:
         yield f"replies were late, and {parent} does not record whose reports have counted"
 

@@ -343,6 +343,8 @@ class ParentMembership:
         if member.name in self._placed.behind:
             return -math.inf, "it is still not connected"
         is_known = member.presence is Presence.ENROLLED or member.last_heard_at > -math.inf
+        # After round 1, a device that is not behind has taken part, if only before a restart.
+        is_known |= self._placed.round > 1 and not self.policy.needs
         if member.name in self.policy.later and not is_known:
             return -math.inf, "it has not joined"
         devices = self._placed.by_edge.get(member.name)

@@ -9,7 +9,7 @@ import json
 import logging
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -51,12 +51,14 @@ class RoundRecord:
             step 0 has the voters without those devices.
         decisions: the CRC-32 of each step's decision; empty if the edge and its devices had the
             base, but were not asked to run the round.
+        has_other_attempt: whether the file has an earlier attempt at the round with another result.
     """
 
     round: int
     base: str
     voters_by_step: Mapping[int, StepVoters]
     decisions: Sequence[int]
+    has_other_attempt: bool = field(default=False, compare=False)
 
     @property
     def initial_voters(self) -> StepVoters:
@@ -138,7 +140,12 @@ def read_step_record(path: Path) -> dict[int, RoundRecord]:
         OSError: the file cannot be read.
     """
     lines = path.read_bytes().splitlines()
-    return {record.round: record for record in _parse_rounds(line for line in lines if line)}
+    rounds: dict[int, RoundRecord] = {}
+    for record in _parse_rounds(line for line in lines if line):
+        earlier = rounds.get(record.round, record)
+        differs = earlier.has_other_attempt or (bool(earlier.decisions) and earlier != record)
+        rounds[record.round] = replace(record, has_other_attempt=differs)
+    return rounds
 
 
 def _parse_rounds(lines: Iterable[bytes]) -> Iterator[RoundRecord]:

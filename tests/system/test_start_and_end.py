@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(4 * WAIT
 TOPOLOGY = """
 model: linear
 data: {root: "{name}", dataset: {csv: {target: y}}, partition: {kind: own}, validation: 0.2}
-algorithm: {rounds: 60, edge_steps: 5}
+algorithm: {rounds: 200, edge_steps: 5}
 hosts: {pis: [a, c]}
 edges:
 - {name: east, address: PORT, devices: [a, b]}
@@ -34,7 +34,7 @@ def test_a_device_that_is_off_at_the_start_is_taken_in_later(site):
     site.start("cloud", "east", "west", "pis")
     site.wait(lambda: "), until " in site.read("run/status.json"))
     site.wait_for_round(lambda line: line["quorum"] == {"east": 1, "west": 1})
-    site.restart("b")
+    site.start("b")
     site.wait_for_round(lambda line: line["quorum"] == {"east": 2, "west": 1})
     site.finish()
 
