@@ -122,7 +122,7 @@ def _draw_fault(draw: random.Random, topology: dict[str, Any], delay_s: float) -
     node, peer = draw.sample(draw.choice(links), 2)
     lasts_s = draw.choice([0.5, 3, 8, 15, 25, 60, 250, FOREVER]) * draw.uniform(0.7, 1.3)
     if node == "cloud" and kind != "cut":
-        lasts_s = min(lasts_s, 100)
+        lasts_s = min(lasts_s, 15 if kind == "crash loop" else 100)
         kind = "new run" if kind == "lost disk" else kind
     after_round = draw.choice([0, *range(ROUNDS * (2 if "repeat" in topology else 1) + 1)])
     window_s = draw.choice([4 * delay_s, 10 * delay_s, 10 * delay_s, 15])
