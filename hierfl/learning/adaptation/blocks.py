@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -14,30 +15,60 @@ from hierfl.learning.training.evaluation import choose_evaluation_batch_size, co
 from hierfl.learning.training.tasks import Task
 
 MAX_BLOCKS = 20
-MIN_GROUPS = 5
-CUT_BLOCKS = 10
-"""Fewer than `MIN_GROUPS` groups of held-out samples are cut into this many blocks."""
+FOLDS = 10
+
+SUBJECT_KINDS = ("series", "groups")
+"""The kinds of held-out groups that are different machines or persons."""
+MIN_SUBJECTS = 5
+MIN_SAMPLES = 30
 
 
-def cut_into_blocks(samples: SampleSet, groups: np.ndarray | None) -> list[SampleSet]:
-    """Return blocks of whole groups or, if these are few or unknown, of consecutive samples.
+class SampleBlock(NamedTuple):
+    """Some prepared samples, and their fold of the cross-validation; see `BlockSums`."""
+
+    samples: SampleSet
+    fold: int
+
+
+def cut_into_blocks(samples: SampleSet, groups: np.ndarray | None) -> list[SampleBlock]:
+    """Return blocks of whole groups or, if these are few, of their consecutive samples.
 
     Args:
         samples: n held-out samples.
         groups: the group of each, int64 [n]; None: unknown.
     """
-    count = len(samples)
-    names, numbers = np.unique(np.zeros(count) if groups is None else groups, return_inverse=True)
-    if len(names) < MIN_GROUPS:
-        blocks = np.array_split(np.argsort(numbers, kind="stable"), min(count, CUT_BLOCKS))
+    groups = np.zeros(len(samples)) if groups is None else groups
+    _, numbers, sizes = np.unique(groups, return_inverse=True, return_counts=True)
+    blocks: np.ndarray
+    folds: np.ndarray
+    ranks = np.argsort(np.argsort(numbers, kind="stable")) - (np.cumsum(sizes) - sizes)[numbers]
+    if len(sizes) == 1 or (samples.group_kind == "latest" and sizes.max() >= FOLDS):
+        # The ends of all series, or of all classes, are no random draw: that one of them gains more
+        # than another is not chance. So each block has a stretch of each.
+        blocks = ranks * FOLDS // sizes[numbers]
+        folds = blocks
     else:
-        size = min(len(names), MAX_BLOCKS)
-        blocks = [np.flatnonzero(numbers % size == block) for block in range(size)]
-    return [samples.take_subset(torch.from_numpy(block)) for block in blocks]
+        are_subjects = samples.group_kind in SUBJECT_KINDS and len(sizes) >= MIN_SUBJECTS
+        cuts = 1 if are_subjects else max(1, round(MAX_BLOCKS / len(sizes)))
+        blocks = numbers % MAX_BLOCKS * cuts + ranks * cuts // sizes[numbers]
+        folds = numbers % FOLDS
+    members = (np.flatnonzero(blocks == block) for block in np.unique(blocks))
+    return [
+        SampleBlock(samples.take_subset(torch.from_numpy(positions)), int(folds[positions[0]]))
+        for positions in members
+    ]
 
 
-def evaluate_blocks(task: Task, model: FlatModel, blocks: Sequence[SampleSet]) -> BlockSums:
-    """Return the sums of a model's metrics on each block of prepared samples."""
+def is_thin_evidence(samples: SampleSet, groups: np.ndarray | None) -> bool:
+    """Return whether held-out samples, or their subjects, are few enough for luck to decide."""
+    if samples.group_kind in SUBJECT_KINDS and groups is not None:
+        return len(np.unique(groups)) < MIN_SUBJECTS or len(samples) < MIN_SAMPLES
+    return len(samples) < MIN_SAMPLES
+
+
+def evaluate_blocks(task: Task, model: FlatModel, blocks: Sequence[SampleBlock]) -> BlockSums:
+    """Return the sums of a model's metrics on each block."""
     batch_size = choose_evaluation_batch_size(task.config.algorithm.batch_size)
-    results = (compute_metric_sums(task, model, block, batch_size) for block in blocks)
-    return BlockSums.stack([{name: sums[name].numpy() for name in sums} for sums in results])
+    results = (compute_metric_sums(task, model, block.samples, batch_size) for block in blocks)
+    arrays = [{name: sums[name].numpy() for name in sums} for sums in results]
+    return BlockSums.stack(arrays, np.array([block.fold for block in blocks]))

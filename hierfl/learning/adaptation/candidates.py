@@ -14,8 +14,9 @@ from hierfl.config import Config
 from hierfl.config.adapt_section import Adapt
 from hierfl.config.sections import METRIC_MODES
 from hierfl.errors import DataError
-from hierfl.learning.adaptation.blocks import MIN_GROUPS, cut_into_blocks, evaluate_blocks
+from hierfl.learning.adaptation.blocks import cut_into_blocks, evaluate_blocks, is_thin_evidence
 from hierfl.learning.adaptation.comparison import (
+    MIN_BLOCKS,
     ModelJudge,
     Stages,
     Sums,
@@ -100,13 +101,9 @@ class CandidateTrainer:
         self._on_progress = on_progress
         groups = trainer.held_out_groups
         self._blocks = cut_into_blocks(held_out, groups)
-        self._has_few_subjects = (
-            held_out.group_kind in ("series", "groups")
-            and groups is not None
-            and len(np.unique(groups)) < MIN_GROUPS
-        )
+        self._needs_check = is_thin_evidence(held_out, groups)
         self._steps_done = 0
-        self._total_steps = self._gradients + self._settings.steps * (1 + self._has_few_subjects)
+        self._total_steps = self._gradients + self._settings.steps * (1 + self._needs_check)
         self._model = build_model_like(config.model_copy(update={"personal": ()}), trainer)
 
     def choose_model(self) -> ChosenModel:
@@ -129,12 +126,12 @@ class CandidateTrainer:
             initial.load_into(self._model)
             stages["alone"], states["alone"] = self._train("alone", self._gradients, self._model)
 
+        judge = make_judge(self._task, stages["common"][0].add_blocks())
         eligible = dict(stages)
         if unfamiliar:
             eligible.pop("alone", None)
-        if unfamiliar != guarded or (self._has_few_subjects and not self._helps_elsewhere(model)):
+        if unfamiliar != guarded or (self._needs_check and not self._helps_elsewhere(model, judge)):
             eligible = {"common": stages["common"]}
-        judge = make_judge(self._task, stages["common"][0].add_blocks())
         kind = judge.choose_model(eligible)
         scores = {name: score_best_stage(stages[name]) for name in stages}
         scores["used"] = judge.score_choice(eligible)
@@ -165,19 +162,23 @@ class CandidateTrainer:
                 best = ModelState.from_model(self._model)
         return stages, best
 
-    def _helps_elsewhere(self, evaluated: FlatModel) -> bool:
+    def _helps_elsewhere(self, evaluated: FlatModel, judge: ModelJudge) -> bool:
         """Return whether adapting to each half of the training samples helps on the other half.
 
         One held-out machine or person can suit an adapted model by luck, in all of its blocks.
         """
         first, second = _split_in_halves(self._task, self._samples)
-        if not len(first):
+        if len(first) < MIN_BLOCKS:
             return False
         for seen, unseen in ((first, second), (second, first)):
+            blocks = cut_into_blocks(unseen, None)
             self._load_common_model()
-            for _ in self._iter_stages("half", seen, max(1, self._settings.steps // 2)):
-                pass
-            if not self._sum_loss(evaluated, unseen) < self._sum_loss(self._common, unseen):
+            pauses = self._iter_stages("half", seen, max(1, self._settings.steps // 2))
+            stages = {
+                "common": [evaluate_blocks(self._task, self._common, blocks)],
+                "adapted": [evaluate_blocks(self._task, evaluated, blocks) for _ in pauses],
+            }
+            if judge.choose_model(stages) == "common":
                 return False
         return True
 
@@ -189,9 +190,6 @@ class CandidateTrainer:
     def _count_step(self) -> None:
         self._steps_done += 1
         self._on_progress(min(1.0, self._steps_done / self._total_steps))
-
-    def _sum_loss(self, model: FlatModel, samples: SampleSet) -> float:
-        return float(evaluate_blocks(self._task, model, [samples]).add_blocks()["loss"])
 
 
 def build_model_like(config: Config, trainer: DeviceTrainer) -> FlatModel:

@@ -2,7 +2,7 @@
 
 Neighbouring rows of a log are nearly equal, so the unit of evidence is a block, not a sample. What
 is chosen on held-out samples is scored by cross-validation: each block with the model that the
-other blocks choose.
+other folds choose.
 """
 
 from __future__ import annotations
@@ -27,26 +27,34 @@ Sums = Mapping[str, Float64]
 
 @dataclass(frozen=True)
 class BlockSums:
-    """The sums of a model's metrics on each of k blocks, [k, ...] by name."""
+    """The sums of a model's metrics on each of k blocks.
+
+    Attributes:
+        arrays: the sums, [k, ...] by name.
+        folds: the fold of each block, int64 [k]. No block is scored with a model that a block of
+            its fold, such as another part of its recording, has helped to choose.
+    """
 
     arrays: Sums
+    folds: np.ndarray
 
     @classmethod
-    def stack(cls, blocks: Sequence[Sums]) -> BlockSums:
+    def stack(cls, blocks: Sequence[Sums], folds: np.ndarray) -> BlockSums:
         """Join the sums of single blocks; a sum that a block lacks is 0."""
         zeros = {name: np.zeros_like(value) for sums in blocks for name, value in sums.items()}
-        return cls({n: np.stack([sums.get(n, zeros[n]) for sums in blocks]) for n in zeros})
+        return cls({n: np.stack([sums.get(n, zeros[n]) for sums in blocks]) for n in zeros}, folds)
 
     def __len__(self) -> int:
-        return len(self.arrays["examples"])
+        return len(self.folds)
 
     def get_block(self, block: int) -> Sums:
         """Return the sums of one block."""
         return {name: array[block] for name, array in self.arrays.items()}
 
-    def drop_block(self, block: int) -> BlockSums:
-        """Return the sums of all other blocks."""
-        return BlockSums({name: np.delete(array, block, 0) for name, array in self.arrays.items()})
+    def drop_fold(self, fold: int) -> BlockSums:
+        """Return the sums of the blocks of all other folds."""
+        kept = self.folds != fold
+        return BlockSums({name: sums[kept] for name, sums in self.arrays.items()}, self.folds[kept])
 
     def add_blocks(self) -> Sums:
         """Return the sums over all blocks."""
@@ -57,18 +65,21 @@ Stages = Sequence[BlockSums]
 """The evaluations of one model at several stages of its training."""
 
 
-def find_best_stage(stages: Stages, without_block: int | None = None) -> int:
-    """Return the position of the first stage with the lowest loss."""
-    losses = np.stack([stage.arrays["loss"] for stage in stages])
-    if without_block is not None:
-        losses = np.delete(losses, without_block, 1)
-    return int(np.nan_to_num(losses.sum(1), nan=np.inf).argmin())
+def find_best_stage(stages: Stages, without_fold: int = -1) -> int:
+    """Return the position of the stage with the lowest loss; of equal ones, the last."""
+    kept = stages[0].folds != without_fold
+    losses = np.array([stage.arrays["loss"][kept].sum() for stage in reversed(stages)])
+    return len(stages) - 1 - int(np.where(np.isnan(losses), np.inf, losses).argmin())
 
 
 def score_best_stage(stages: Stages) -> BlockSums:
-    """Return each block's sums at the stage that is the best on the other blocks."""
-    blocks = range(len(stages[0]))
-    return BlockSums.stack([stages[find_best_stage(stages, i)].get_block(i) for i in blocks])
+    """Return each block's sums at the stage that is the best on the other folds."""
+    return _cross_validate(stages[0].folds, lambda fold: stages[find_best_stage(stages, fold)])
+
+
+def _cross_validate(folds: np.ndarray, choose: Callable[[int], BlockSums]) -> BlockSums:
+    chosen = {fold: choose(fold) for fold in np.unique(folds)}
+    return BlockSums.stack([chosen[fold].get_block(i) for i, fold in enumerate(folds)], folds)
 
 
 @dataclass(frozen=True)
@@ -107,13 +118,14 @@ class ModelJudge:
         return chosen
 
     def score_choice(self, models: Mapping[str, Stages]) -> BlockSums:
-        """Return each block's sums with the model and the stage that the other blocks choose."""
-        blocks = []
-        for block in range(len(next(iter(models.values()))[0])):
-            rest = {name: [one.drop_block(block) for one in models[name]] for name in models}
+        """Return each block's sums with the model and the stage that the other folds choose."""
+
+        def choose(fold: int) -> BlockSums:
+            rest = {name: [stage.drop_fold(fold) for stage in models[name]] for name in models}
             stages = models[self.choose_model(rest)]
-            blocks.append(stages[find_best_stage(stages, block)].get_block(block))
-        return BlockSums.stack(blocks)
+            return stages[find_best_stage(stages, fold)]
+
+        return _cross_validate(next(iter(models.values()))[0].folds, choose)
 
     def _measure_gains(self, first: BlockSums, second: BlockSums) -> tuple[Float64, Float64]:
         """Return by how much the first model is better, and how much chance explains.
@@ -122,20 +134,22 @@ class ModelJudge:
         standard error, which also exists for metrics that are no means, such as r2.
         """
         count = len(first)
+        if count < MIN_BLOCKS:
+            return np.zeros(2), np.zeros(2)
         with np.errstate(invalid="ignore", over="ignore"):  # NaN is never a gain
-            gains = self._rate(first) - self._rate(second)
-            if count < MIN_BLOCKS:
-                return gains, np.full(2, np.inf)
-            others = [
-                self._rate(first.drop_block(block)) - self._rate(second.drop_block(block))
-                for block in range(count)
-            ]
-            errors = np.std(others, axis=0) * math.sqrt(count - 1)
-        return gains, compute_t_quantile(count - 1) * errors
+            gains = self._rate_subsets(first) - self._rate_subsets(second)
+            errors = gains[1:].std(0) * math.sqrt(count - 1)
+        return gains[0], compute_t_quantile(count - 1) * errors
 
-    def _rate(self, sums: BlockSums) -> Float64:
-        """Return the metric and the loss, with signs that make higher values better."""
+    def _rate_subsets(self, sums: BlockSums) -> Float64:
+        """Return `_rate` of all k blocks, and then of all but one in turn, [1 + k, 2]."""
         total = sums.add_blocks()
+        blocks = map(sums.get_block, range(len(sums)))
+        subsets = ({name: np.asarray(total[name] - one[name]) for name in total} for one in blocks)
+        return np.stack([*map(self._rate, [total, *subsets])])
+
+    def _rate(self, total: Sums) -> Float64:
+        """Return the metric and the loss, with signs that make higher values better."""
         metrics = self.compute(total)
         value = metrics.get(self.metric, math.nan)
         loss = metrics.get("loss", total["loss"] / total["examples"])
@@ -153,4 +167,5 @@ def compute_t_quantile(degrees: int) -> float:
         + (z**3 + z) / (4 * degrees)
         + (5 * z**5 + 16 * z**3 + 3 * z) / (96 * degrees**2)
         + (3 * z**7 + 19 * z**5 + 17 * z**3 - 15 * z) / (384 * degrees**3)
+        + (79 * z**9 + 776 * z**7 + 1482 * z**5 - 1920 * z**3 - 945 * z) / (92160 * degrees**4)
     )

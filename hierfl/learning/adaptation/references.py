@@ -10,10 +10,9 @@ import torch
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.sections import Faults
-from hierfl.learning.adaptation.blocks import cut_into_blocks, evaluate_blocks
+from hierfl.learning.adaptation.blocks import SampleBlock, cut_into_blocks, evaluate_blocks
 from hierfl.learning.adaptation.comparison import score_best_stage
 from hierfl.learning.adaptation.local_training import ModelState, train_locally
-from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.training.evaluation import (
     compute_metrics_from_devices,
     should_evaluate_at_devices,
@@ -81,7 +80,7 @@ def train_references(
     gradients = count_gradients(config, initial.model.layout)
     start = ModelState.from_model(initial.model)
 
-    def train(name: str, trainer: DeviceTrainer, blocks: list[SampleSet]) -> EvaluationSums:
+    def train(name: str, trainer: DeviceTrainer, blocks: list[SampleBlock]) -> EvaluationSums:
         start.load_into(initial.model)
         rng = make_keyed_generator(config.seed, name, 0, 0, "alone")
         pauses = train_locally(trainer, gradients, rng)
