@@ -35,6 +35,11 @@ from hierfl.units import join_names
 
 TEMPLATE_FOLDER = files("hierfl.scaffold") / "templates"
 
+ADAPT_COMMENT = (
+    "After the run, each device adapts the model to its data, and uses the result if it is better. "
+    "`alone` also trains without the others, to show whether federating has helped."
+)
+
 SECURITY_COMMENTS = {
     "security": ["The certificates of `hierfl certs`. Replace the addresses by your own."],
     "failover": ["After 10 s without its edge, a device votes at another one."],
@@ -201,6 +206,8 @@ def _render_files(
     proposed = data.proposal.sections if isinstance(data, DetectedData) else {}
     values |= choose_training_sections(rounds, values["model"], proposed)
     values |= {"data": section, "edges": edges}
+    if section["partition"]["kind"] == "own":
+        values["adapt"] = {"alone": True}
     if project.hosts:
         values |= {
             "security": {"certs": "certs"},
@@ -210,7 +217,9 @@ def _render_files(
     hosts = [*_iter_host_entries(tree, isinstance(data, DetectedData))]
     return {
         "topology.yaml": fill_yaml_template(
-            _read_template("topology.yaml"), values, {"data": notes, **SECURITY_COMMENTS}
+            _read_template("topology.yaml"),
+            values,
+            {"data": notes, "adapt": [ADAPT_COMMENT], **SECURITY_COMMENTS},
         ),
         "hosts.yaml": fill_yaml_template(_read_template("hosts.yaml"), {"hosts": hosts}),
         "task.py": _read_template("task.py"),
