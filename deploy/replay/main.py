@@ -151,6 +151,8 @@ class _RecordedRun:
         never_joined: set[str] = set()
         if self.reported:
             never_joined = set(tree.children[CLOUD]).difference(*self.reported.values())
+        for record in self.placements.get(CLOUD, {}).values():
+            never_joined.intersection_update(record.missing)  # the others have received a base
         unrecorded = tree.clusters.keys() - self.records.keys() - never_joined
         if not self.config.is_simulated:
             for edge in unrecorded:

@@ -37,7 +37,7 @@ from hierfl.protocol.messages import (
     parse_round,
 )
 from hierfl.protocol.placement import DevicePlacement
-from hierfl.protocol.vectors import view_finite_vector
+from hierfl.protocol.vectors import hash_model, view_finite_vector
 
 log = logging.getLogger(__name__)
 
@@ -79,6 +79,13 @@ def decode_whole_model(base: Base) -> tuple[Layout, np.ndarray]:
     """
     layout = Layout.from_json(base.layout)
     return layout, view_finite_vector(base.model, layout.d).copy()
+
+
+def _is_other_model(base: Base, reply: BaseAck | OutOfSync) -> bool:
+    """Return whether a base has a whole model, and a reply acknowledges another one."""
+    if not base.model or not isinstance(reply, BaseAck):
+        return False
+    return reply.hash != hash_model(decode_whole_model(base)[1])
 
 
 def describe_lost_state(node: str, round_: int) -> str:
@@ -201,6 +208,11 @@ class RoundFollower(ABC):
         else:
             return OutOfSync(*self.position)
         reply = self._acknowledge_base(base.evaluate)
+        # A region that has lost its disk begins the round again from its parent's model, which
+        # differs from the copy that it has sent before.
+        if 1 < round_ <= current_round and _is_other_model(base, reply):
+            self._load_base(replace(self.start, lr=lr), base)
+            reply = self._acknowledge_base(base.evaluate)
         if isinstance(reply, BaseAck) and has_lost_state:
             reply = replace(reply, has_lost_state=True)
         if isinstance(reply, BaseAck) and self.parent_revision < REVISION_ACCEPTS_PRIVACY:
