@@ -32,7 +32,15 @@ from hierfl.learning.inference.model_folder import read_run_info
 from hierfl.runs.baseline_file import read_baseline_record
 from hierfl.runs.model_choice import choose_model
 
-COLUMN_FORMATS = {"test": "#.4g", "held out": "#.4g", "answered": ".0%", "CPU s": ".0f"}
+ADAPTATION_COLUMNS = {f"held out: {kind}": kind for kind in ("alone", "common", "adapted", "used")}
+
+COLUMN_FORMATS = {
+    "test": "#.4g",
+    "held out": "#.4g",
+    **dict.fromkeys(ADAPTATION_COLUMNS, "#.4g"),
+    "answered": ".0%",
+    "CPU s": ".0f",
+}
 """The figures of `measure_run`; a cell has their mean over the seeds."""
 
 
@@ -58,7 +66,7 @@ def predict_test_files(data: RealDataSet, run: Path) -> dict[Path, pd.DataFrame]
 
 
 def read_held_out_score(run: Path, metric: str) -> float:
-    """Return what a run has reported for the model that `predict` uses; NaN if nothing."""
+    """Return what a run has reported for its common model; NaN if nothing."""
     details = read_run_info(run, choose_model(run, best=True).file)
     reported = {name: value for name, value in details["metrics"].items() if value is not None}
     reported["rmse"] = math.sqrt(reported.get("mse", math.nan))
@@ -69,6 +77,17 @@ def read_held_out_score(run: Path, metric: str) -> float:
     return float(reported.get(metric, math.nan))
 
 
+def read_adaptation_scores(run: Path, metric: str) -> dict[str, float]:
+    """Return the figures of `adapt` by column; the plain accuracy stands for the balanced one."""
+    figures = (hierfl.load_run(run).summary or {}).get("adaptation", {}).get("metrics", {})
+    name = {"rmse": "mse", "balanced_accuracy": "accuracy"}.get(metric, metric)
+    scores = {}
+    for column, kind in ADAPTATION_COLUMNS.items():
+        value = figures.get(kind, {}).get(name)
+        scores[column] = math.nan if value is None else value ** (0.5 if metric == "rmse" else 1)
+    return scores
+
+
 def measure_run(data: RealDataSet, run: Path, overrides: Sequence[str]) -> dict[str, float]:
     """Train the topology beside the folder `run`, and return the figures by column."""
     config = load_config(run.with_name("topology.yaml"), overrides)
@@ -77,7 +96,8 @@ def measure_run(data: RealDataSet, run: Path, overrides: Sequence[str]) -> dict[
     cpu_s = time.process_time() - start
     score, answered = data.score_outputs(predict_test_files(data, run))
     held_out = read_held_out_score(run, data.metric)
-    return {"test": score, "held out": held_out, "answered": answered, "CPU s": cpu_s}
+    figures = {"test": score, "held out": held_out, "answered": answered, "CPU s": cpu_s}
+    return figures | read_adaptation_scores(run, data.metric)
 
 
 def measure_set(data: RealDataSet, seeds: Sequence[int], overrides: Sequence[str]) -> list[str]:
