@@ -4,7 +4,8 @@
     python -m benchmarks.real_data FOLDER heart --seeds 0 --set algorithm.name=hier-sgd
 
 FOLDER has a subfolder for each set; see `_real_data_sets`. Needs pandas and scikit-learn. `init`,
-`run` and `predict` all work in this process, so the CPU time of a run has no imports in it.
+`run` and `predict` all work in this process, so the time of a run has no imports in it. A run forks
+workers: start the command with `taskset -c 0` for the time on one core.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ COLUMN_FORMATS = {
     "held out": "#.4g",
     **dict.fromkeys(ADAPTATION_COLUMNS, "#.4g"),
     "answered": ".0%",
-    "CPU s": ".0f",
+    "seconds": ".0f",
 }
 """The figures of `measure_run`; a cell has their mean over the seeds."""
 
@@ -91,12 +92,12 @@ def read_adaptation_scores(run: Path, metric: str) -> dict[str, float]:
 def measure_run(data: RealDataSet, run: Path, overrides: Sequence[str]) -> dict[str, float]:
     """Train the topology beside the folder `run`, and return the figures by column."""
     config = load_config(run.with_name("topology.yaml"), overrides)
-    start = time.process_time()
+    start = time.perf_counter()
     hierfl.run(config, runtime="memory", out=run, progress=False)
-    cpu_s = time.process_time() - start
+    seconds = time.perf_counter() - start
     score, answered = data.score_outputs(predict_test_files(data, run))
     held_out = read_held_out_score(run, data.metric)
-    figures = {"test": score, "held out": held_out, "answered": answered, "CPU s": cpu_s}
+    figures = {"test": score, "held out": held_out, "answered": answered, "seconds": seconds}
     return figures | read_adaptation_scores(run, data.metric)
 
 
