@@ -38,13 +38,15 @@ def write_logs() -> None:
         folder.mkdir(parents=True, exist_ok=True)
         blocked = range(500, 530) if pump == "pump-4" else range(0)
         (folder / "log.csv").write_text(HEADER + "".join(measure(pump, 1, 1440, blocked)))
-    Path("check.csv").write_text(HEADER + "".join(measure("pump-2", 2, 1440, range(900, 1100))))
-    Path("live.csv").write_text(HEADER + "".join(measure("pump-2", 3, 5)))
+    Path("check.csv").write_text(
+        HEADER + "".join(measure("pump-2", 2, 1440, range(900, 1100))), encoding="utf-8"
+    )
+    Path("live.csv").write_text(HEADER + "".join(measure("pump-2", 3, 5)), encoding="utf-8")
 
 
 def play_logger() -> None:
     for line in measure("pump-2", 3, 65, range(35, 65))[5:]:
-        with Path("live.csv").open("a") as file:
+        with Path("live.csv").open("a", encoding="utf-8") as file:
             file.write(line)
         time.sleep(0.5)
 

@@ -32,8 +32,12 @@ def main() -> None:
     for device in ("house-1", "house-2", "house-3"):
         file = Path("data", device, "log.csv")
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(HEADER + "".join(make_lines(datetime(2026, 4, 1), 61, rng)))
-    Path("new.csv").write_text(HEADER + "".join(make_lines(datetime(2026, 6, 1), 2, rng)))
+        file.write_text(
+            HEADER + "".join(make_lines(datetime(2026, 4, 1), 61, rng)), encoding="utf-8"
+        )
+    Path("new.csv").write_text(
+        HEADER + "".join(make_lines(datetime(2026, 6, 1), 2, rng)), encoding="utf-8"
+    )
 
 
 if __name__ == "__main__":
