@@ -164,8 +164,8 @@ def test_equal_data_are_found_and_reported_to_the_parent(pool: ThreadPoolExecuto
         server.set_initial_reply(pb.EnrolReply(key=b"k"))
         EnrolmentCollector(server, NAMES).collect_facts(ALL)
         remarks, marks = told_by(server, NAMES)
-        assert remarks[:3] == [f"{name}: 3 files" for name in NAMES]
-        assert remarks[3].startswith("pi-1, pi-3 have the same data")
+        assert remarks[0] == "pi-1, pi-2, pi-3: 3 files"
+        assert remarks[1].startswith("pi-1, pi-3 have the same data")
         assert {*marks} == {*compute_data_marks(b"k", b"a"), *compute_data_marks(b"k", b"b")}
         assert "cloud, pi-2" in told_by(server, ["pi-2"], compute_data_marks(b"k", b"b"))[0][-1]
         publish_facts(server, FACTS["pi-2"])

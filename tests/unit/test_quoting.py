@@ -116,6 +116,8 @@ def check_project(text):
         "model",
         "data",
         "algorithm",
+        "evaluate",
+        "adapt",
         "edges",
         "security",
         "cloud",
