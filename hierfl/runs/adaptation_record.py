@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, ConfigDict, ValidationError
 
 from hierfl.quoting import escape_unprintable
 from hierfl.units import format_count, format_metric
@@ -31,7 +31,7 @@ _VERDICT_PHRASES = {
 }
 
 
-class AdaptationRecord(BaseModel, frozen=True):
+class AdaptationRecord(BaseModel):
     """The metrics of each kind of model on the held-out samples of one or all devices.
 
     Attributes:
@@ -43,6 +43,8 @@ class AdaptationRecord(BaseModel, frozen=True):
         versus_alone: the number of devices that are "better" off than alone, "level" or "worse".
         private: whether the figures have stayed on the devices because of `privacy`.
     """
+
+    model_config = ConfigDict(frozen=True)
 
     devices: int
     samples: int = 0
