@@ -31,6 +31,7 @@ SUMMARY_KEYS = frozenset(
 
 SHARED_LINE_KEYS = frozenset(
     {"float32", "node_costs", "edge_steps", "away", "evaluated_on", "absent", "quantities"}
+    | {"split"}
 )
 """The keys of a line that hierfl uses, but that may also be the name of a user's metric.
 
