@@ -259,7 +259,8 @@ class Regression(Task):
         return self._get_target_scale(torch.device("cpu"))
 
     def _compute_error(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        if self.config.loss.error == "absolute":
+        # A program can use the task by itself, without a configuration.
+        if hasattr(self, "config") and self.config.loss.error == "absolute":
             return functional.l1_loss(outputs, targets)
         return functional.mse_loss(outputs, targets)
 
