@@ -293,7 +293,8 @@ def test_the_label_is_found_and_what_is_no_feature(
         (folder / "rows.csv").write_text(rows(*head))
     made = topology_of("garden", monkeypatch=monkeypatch)
     assert made["edges"] == [{"name": "edge-1", "devices": ["pi-2", "pi-10"]}]
-    assert made["data"]["dataset"]["csv"].pop("missing") in ("mean", "previous-or-mean")
+    fillings = ("drop",) if task == "reconstruction" else ("mean", "previous-or-mean")
+    assert made["data"]["dataset"]["csv"].pop("missing") in fillings
     assert (made["task"], made["data"]["dataset"]) == (task, {"csv": csv})
     assert made["data"]["root"] == "data/{name}"
     text = Path("topology.yaml").read_text()

@@ -23,6 +23,8 @@ MIN_FILLED_SHARE = 0.1
 _NOTES = {
     "mean": "A missing number becomes the mean of its column.",
     "previous-or-mean": "A missing value becomes the last one of its series, or else the mean.",
+    "previous": "A missing value becomes the last one of its series.",
+    "drop": "Rows with missing values are left out.",
 }
 
 
@@ -33,6 +35,9 @@ def propose_filling(
     tables = [table for table in tables if table.sample_cells[0]] or tables
     settings = dict(proposal.settings)
     is_series = "window" in proposal.data or "long" in settings or _is_log(tables)
+    if proposal.task == "reconstruction":  # a mean does not fit its row, and could raise the alarm
+        missing = settings.setdefault("missing", "previous" if is_series else "drop")
+        return replace(proposal, settings=settings, notes=[*proposal.notes, _NOTES[missing]])
     missing = settings.setdefault("missing", "previous-or-mean" if is_series else "mean")
     proposal = replace(proposal, settings=settings, notes=[*proposal.notes, _NOTES[missing]])
     # Otherwise, a column that only some files have could be a label, or give a file's class away.

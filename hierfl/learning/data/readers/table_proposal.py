@@ -161,7 +161,7 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
     wanted = replace(found, target=None) if found.task == "reconstruction" else found
     proposal = propose_recordings(wanted, proposal, tables, _propose_target)
     if proposal.task == "reconstruction":
-        return propose_table_alarms(found, proposal, tables)
+        return propose_filling(found, propose_table_alarms(found, proposal, tables), tables)
     if proposal.task == "classification" and "class_from" not in proposal.settings:
         proposal = _exclude_label_copies(proposal, tables)
     if test_files and "class_from" not in proposal.settings:
