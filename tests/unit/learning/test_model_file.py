@@ -91,9 +91,13 @@ def test_states_that_are_no_tensors_are_left_to_the_module(
         monkeypatch.setattr(
             "hierfl.learning.inference.export.describe_exported_file", lambda *_: None
         )
-        export_model(
-            cast(SavedModel, SimpleNamespace(model=lambda standardizes: model.module)), path
+        monkeypatch.setattr("hierfl.learning.inference.export.read_run_info", lambda _: {})
+        run = SimpleNamespace(
+            model=lambda standardizes: model.module,
+            config=SimpleNamespace(evaluate=SimpleNamespace(false_alarms=None)),
+            folder=path.parent,
         )
+        export_model(cast(SavedModel, run), path)
         assert torch.load(path).keys() == model.module.state_dict().keys()
     else:
         path.write_bytes(b"".join(to_safetensors(model.module)))
