@@ -83,13 +83,13 @@ class RoundMetrics:
     epsilon: float | None = None
     float32: ByLink | None = None
     node_costs: Mapping[str, Any] | None = None
-    split: Mapping[str, int] | None = None
     edge_steps: Mapping[str, int] | None = None
     evaluated_on: Mapping[str, Any] | None = None
     absent: Sequence[str] | None = None
     missed_rounds: Mapping[str, int] | None = None
     away: Mapping[str, str] | None = None
     quantities: Figures | None = None
+    split: Mapping[str, int] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the round's entry of metrics.jsonl as a dict, without the fields that are None.
