@@ -91,7 +91,7 @@ class DeviceStates:
 
 @dataclass(frozen=True)
 class ChildrenAwaited:
-    """Progress message: whom a parent's membership waits for; sent on change, since 0.4.0.
+    """Progress message: whom a parent's membership waits for; sent on change.
 
     Attributes:
         waits: a child that holds the parent up, the end of that wait in seconds since 1970 (0: it

@@ -100,7 +100,7 @@ def test_the_help_lists_a_first_months_commands_and_all_others_on_request(hierfl
         return set(re.findall(r"^│ ([a-z]+) ", hierfl(*arguments).out, re.MULTILINE))
 
     assert len(listed("--help")) == 15 and "tune" not in listed("-h")
-    assert len(listed("--help", "--all")) == 32
+    assert len(listed("--help", "--all")) == 33
     assert listed("--help", "--all") == listed("--all") == listed("--all", "--help")
 
 

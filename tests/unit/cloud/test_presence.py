@@ -121,7 +121,7 @@ def test_a_device_that_was_not_started_is_named_everywhere(
             threads[name].start()
         while "still waiting for pi-2 since " not in (line := said.get(timeout=LIMIT)):
             pass
-        assert line.endswith(f"its log says why it cannot reach house at {lower})")
+        assert f"its log says why it cannot reach house at {lower}), until " in line
         told = line.removeprefix("still waiting for ")
         while read_status(out).get("awaited") != [told] or content.build_current_values(state)[
             "awaited"
