@@ -121,14 +121,20 @@ def test_a_device_that_was_not_started_is_named_everywhere(
             threads[name].start()
         while "still waiting for pi-2 since " not in (line := said.get(timeout=LIMIT)):
             pass
-        assert f"its log says why it cannot reach house at {lower}), until " in line
-        told = line.removeprefix("still waiting for ")
-        while read_status(out).get("awaited") != [told] or content.build_current_values(state)[
-            "awaited"
-        ] != (told,):
+        # The edge's deadline can arrive after this line, or move when pi-1 attaches.
+        told = line.removeprefix("still waiting for ").partition(", until ")[0]
+        assert told.endswith(f"its log says why it cannot reach house at {lower})")
+
+        def is_told(lines) -> bool:
+            return len(lines or ()) == 1 and lines[0].startswith(f"{told}, until ")
+
+        while not (
+            is_told(read_status(out).get("awaited"))
+            and is_told(content.build_current_values(state)["awaited"])
+        ):
             time.sleep(0.05)
         shown = format_status(read_status(out))
-        assert f"waiting for {told}" in shown
+        assert any(line.startswith(f"waiting for {told}, until ") for line in shown)
         assert [line.split(" since")[0] for line in shown[-3:]] == [
             "house        attached",
             "  pi-1         attached",

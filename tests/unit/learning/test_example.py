@@ -39,7 +39,8 @@ def test_a_day_of_the_sensors_is_learnt(tmp_path: Path, monkeypatch: pytest.Monk
     config = load_config(topology, [f"data.root={tmp_path}/days/{{name}}"])
     data = load_node_data(config, "pi-3")
     facts = require_facts(data)
-    assert data.test is not None and facts.examples + len(data.test) == 144  # a row in 10 minutes
+    # Of 144 rows, one in 10 minutes, 18 are in the gaps beside the held-out block.
+    assert data.test is not None and (facts.examples, len(data.test)) == (106, 20)
     assert facts.columns == ten_days.COLUMNS
     trainer = make_trainer(config, "pi-3", data, facts)
     before = trainer.evaluate("mse")
