@@ -124,7 +124,7 @@ def check_project(text):
         "failover",
     }
     assert topology["data"]["root"] == f"{root}/{{name}}"
-    keys = {"files": text, "target": label, "features": [feature], "missing": "drop"}
+    keys = {"files": text, "target": label, "features": [feature]}
     assert topology["data"]["dataset"] == {"csv": keys}
     assert len(yaml.safe_load(files["hosts.yaml"])["hosts"]) == 3
     assert markdown_texts(files["README.md"])[0] == escape_unprintable(file_name(text)).strip()
