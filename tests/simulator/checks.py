@@ -9,7 +9,6 @@ from __future__ import annotations
 import io
 import json
 import math
-import os
 import shutil
 from collections import Counter
 from collections.abc import Iterator
@@ -144,7 +143,7 @@ class Referee:
     def _check_regularly(self) -> None:
         now = self._scheduler.now
         federation = self.federation
-        self._date_run_folders()
+        self._note_run_starts()
         is_due = self._is_round_due()
         if not (is_due and self._can_work("cloud")):
             self._blocked_at = now
@@ -157,12 +156,10 @@ class Referee:
         if not self._is_over:
             self._scheduler.call_later(CHECK_INTERVAL_S, self._check_regularly)
 
-    def _date_run_folders(self) -> None:
-        """Give config.yaml the virtual date, from which `repeat` counts."""
+    def _note_run_starts(self) -> None:
         for run in self._list_runs() if self._config.repeat else ():
-            if (run / "config.yaml").exists():
-                date = EPOCH_S + self._run_starts.setdefault(run, self._scheduler.now)
-                os.utime(run / "config.yaml", (date, date))
+            if run not in self._run_starts and (run / "config.yaml").exists():
+                self._run_starts[run] = (run / "config.yaml").stat().st_mtime - EPOCH_S
 
     def _list_runs(self) -> list[Path]:
         folder = self._cloud.folder

@@ -7,6 +7,7 @@ import functools
 import os
 import socket
 import sys
+import time
 import zlib
 from collections.abc import Callable, Hashable
 from contextlib import nullcontext
@@ -15,11 +16,13 @@ from pkgutil import resolve_name
 from typing import Any
 
 import torch
+import yaml
 
 from hierfl import Data, Node
 from hierfl.cli import roles
 from hierfl.cloud.views.base import View
 from hierfl.config import Config
+from hierfl.config.yaml_dialect import TopologyDumper, TopologyLoader
 from hierfl.learning.training.tasks import Classification
 from tests.simulator.system import SYSTEM
 
@@ -74,22 +77,48 @@ def cache_pure_functions() -> None:
     def describe_data(config: Config, name: str = "cloud", *_: object) -> Hashable:
         return name, config.task, config.is_masked, config.repeat is None
 
+    get_tree = _memoize(Config.tree.fget, lambda config: (id(config.edges), id(config.cloud)))
+    Config.tree = property(get_tree)
     _cache("config.digest.shared_config_values", id)
     _cache("config.digest.compute_config_digest", id)
-    _cache("config.read.parse_yaml", lambda text, *_: text, copy.deepcopy)
     _cache("learning.training.node_data.load_node_data", describe_data)
     _cache("learning.training.setup.summarize_splits", lambda *_: "the one shared data set")
 
 
-def _cache(reference: str, make_key: Callable[..., Hashable], duplicate: Any = copy.copy) -> None:
-    function = resolve_name(f"hierfl.{reference}")
+def use_libyaml() -> None:
+    """Let C code read and write config.yaml; in Python, that takes a sixth of a schedule's time."""
+
+    class Loader(yaml.CSafeLoader):
+        yaml_implicit_resolvers = TopologyLoader.yaml_implicit_resolvers
+
+    class Dumper(yaml.CSafeDumper):
+        yaml_implicit_resolvers = TopologyDumper.yaml_implicit_resolvers
+
+    parse = functools.lru_cache(8)(functools.partial(yaml.load, Loader=Loader))
+    dump = yaml.dump
+    yaml.safe_load = yaml.load = lambda text, **_: copy.deepcopy(parse(text))
+    yaml.dump = lambda tree, **options: dump(tree, **{**options, "Dumper": Dumper})
+
+
+def _memoize(function: Callable[..., Any], make_key: Callable[..., Hashable]) -> Callable[..., Any]:
     results = {}
 
-    def cached(*arguments: Any, **options: Any) -> Any:
+    def memoized(*arguments: Any, **options: Any) -> Any:
         if (key := make_key(*arguments)) not in results:
             # With the arguments, so that their ids are not reused.
             results[key] = function(*arguments, **options), arguments
-        return duplicate(results[key][0])
+        return results[key][0]
+
+    return memoized
+
+
+def _cache(reference: str, make_key: Callable[..., Hashable]) -> None:
+    """Let all modules that use a function get copies of its earlier results."""
+    function = resolve_name(f"hierfl.{reference}")
+    memoized = _memoize(function, make_key)
+
+    def cached(*arguments: Any, **options: Any) -> Any:
+        return copy.copy(memoized(*arguments, **options))
 
     for name, module in [*sys.modules.items()]:
         if name.startswith("hierfl.") and vars(module).get(function.__name__) is function:
@@ -105,6 +134,11 @@ def detach_from_machine() -> None:
     def refuse_socket(*arguments: object) -> None:
         raise AssertionError("a simulated node has used a real socket")
 
+    def store_dated_config(config: Config, file: Path) -> None:
+        store_config(config, file)
+        os.utime(file, (time.time(), time.time()))  # `repeat` counts from this date
+
+    store_config = resolve_name("hierfl.runs.folder._store_config")
     # As a part of hierfl, the tasks are not searched for imports and fingerprinted at each start.
     sys.modules["hierfl.simulated_tasks"] = sys.modules[__name__]
     for reference in (
@@ -128,6 +162,7 @@ def detach_from_machine() -> None:
     for reference, value in {
         "cli.roles.load_resolved_config": lambda topology, sets: load_config(topology),
         "report.page.render_report": lambda runs: "",
+        "runs.folder._store_config": store_dated_config,
         "runs.folder.hold_lock": lambda *arguments, **options: nullcontext(),
         "cloud.views.factory.open_console_view": lambda *arguments: _NoConsole(),
         "edge.trained_model.run_in_subprocess": lambda name, *args: resolve_name(name)(*args),

@@ -14,7 +14,12 @@ from typing import Any
 
 from tests.simulator.checks import Referee, Violation
 from tests.simulator.federation import Federation
-from tests.simulator.nodes import cache_pure_functions, detach_from_machine, replace_attribute
+from tests.simulator.nodes import (
+    cache_pure_functions,
+    detach_from_machine,
+    replace_attribute,
+    use_libyaml,
+)
 from tests.simulator.schedules import NAMED_SCHEDULES, draw_schedule
 from tests.simulator.system import SYSTEM
 
@@ -39,6 +44,7 @@ class Simulator(logging.Handler):
         self._referees: list[Referee] = []  # all are kept; see `Scheduler`
         detach_from_machine()
         cache_pure_functions()
+        use_libyaml()
         logging.basicConfig(level=logging.INFO, handlers=[self], force=True)
         self._observe("edge.cluster.EdgeCluster._train_round", self._end_cluster_round)
         self._observe("rounds.runner.RoundRunner.collect_reports", self._end_round)
