@@ -179,12 +179,20 @@ class PreparedSamples(SampleSet):
             self.allows_nan,
         )
 
+    def find_made_up(self, where: torch.Tensor | slice) -> torch.Tensor | None:
+        is_made_up = self.samples.find_made_up(where)
+        return None if is_made_up is None else self._select_columns(is_made_up)
+
     def describe_sample(self, index: int) -> str:
         return self.samples.describe_sample(index)
 
+    def _select_columns(self, values: torch.Tensor) -> torch.Tensor:
+        if self.columns is None:
+            return values
+        return values[:, self.columns].masked_fill(self.columns == ABSENT_COLUMN, 0)
+
     def _prepare_inputs(self, inputs: torch.Tensor) -> torch.Tensor:
-        if self.columns is not None:
-            inputs = inputs[:, self.columns].where(self.columns != ABSENT_COLUMN, 0)
+        inputs = self._select_columns(inputs)
         if self.standard is not None:
             inputs = self.standard(inputs)
         elif inputs.dtype == torch.float64:

@@ -62,6 +62,13 @@ class SampleSet(ABC):
     def take_subset(self, indices: torch.Tensor) -> SampleSet:
         """Return the samples at `indices`, int64 [k]; the others can then be freed from memory."""
 
+    def find_made_up(self, where: torch.Tensor | slice) -> torch.Tensor | None:
+        """Return which inputs of `get_batch` are filled in or padded, bool and of their shape.
+
+        None stands for none. Only samples for a reconstruction keep track of this.
+        """
+        return None
+
     def describe_sample(self, index: int) -> str:
         """Return the name of a sample in error messages."""
         return f"sample {index}"
@@ -124,7 +131,12 @@ class TableSamples(TensorSamples):
             since 1970. Batches keep this dtype, so that they are standardized before being rounded.
         targets: [n, ...], or None.
         category_counts: the number of categories of each column; None for a numeric column.
+
+    Attributes:
+        is_made_up: which cells are filled in, bool [n, f]; None unless the reader sets it.
     """
+
+    is_made_up: torch.Tensor | None = None
 
     def __init__(
         self,
@@ -144,7 +156,15 @@ class TableSamples(TensorSamples):
 
     def take_subset(self, indices: torch.Tensor) -> TableSamples:
         inputs, *targets = (tensor[indices] for tensor in self.tensors)
-        return TableSamples(inputs, targets[0] if targets else None, self.category_counts)
+        subset = TableSamples(inputs, targets[0] if targets else None, self.category_counts)
+        subset.is_made_up = None if self.is_made_up is None else self.is_made_up[indices]
+        return subset
+
+    def find_made_up(self, where: torch.Tensor | slice) -> torch.Tensor | None:
+        if self.is_made_up is None:
+            return None
+        widths = torch.tensor([1 if count is None else count for count in self.category_counts])
+        return self.is_made_up[where].repeat_interleave(widths, 1)
 
 
 class TextSamples(SampleSet):
@@ -272,14 +292,23 @@ class WindowSamples(SampleSet):
 
     def get_batch(self, where: torch.Tensor | slice) -> Batch:
         ends = self.ends[where]
-        before = ends[:, None] + torch.arange(-self.length, 0)
-        if self.is_padded:
-            segments = torch.searchsorted(self._begins, ends.contiguous()) - 1
-            before = before.maximum(self._begins[segments, None])
-        rows = self.rows.get_batch(before.flatten())
+        rows = self.rows.get_batch(self._list_rows(ends).flatten())
         inputs = rows[0] if self.has_targets else rows
         inputs = inputs.reshape(len(ends), self.length, -1)
         return (inputs, self._select_targets(ends)) if self.has_targets else inputs
+
+    def find_made_up(self, where: torch.Tensor | slice) -> torch.Tensor | None:
+        rows = self._list_rows(self.ends[where])
+        cells = self.rows.find_made_up(rows.flatten())
+        return None if cells is None else cells.reshape(*rows.shape, -1)
+
+    def _list_rows(self, ends: torch.Tensor) -> torch.Tensor:
+        """Return the indices of the rows of the windows that end before `ends`, [k, length]."""
+        rows = ends[:, None] + torch.arange(-self.length, 0)
+        if not self.is_padded:
+            return rows
+        segments = torch.searchsorted(self._begins, ends.contiguous()) - 1
+        return rows.maximum(self._begins[segments, None])
 
     def take_subset(self, indices: torch.Tensor) -> WindowSamples:
         ends = self.ends[indices]

@@ -36,7 +36,7 @@ class PiecePreparation(nn.Module):
 
     def __init__(self, settings: Sound) -> None:
         super().__init__()
-        self._fills_padding = not settings.has_former_rules
+        self.fills_padding = not settings.has_former_rules
         self._is_relative = settings.levels == "relative"
         octaves = np.log2(list_band_corners(settings.bands, settings.max_frequency)[1:-1])
         lines = np.vander(octaves, 2)
@@ -53,7 +53,7 @@ class PiecePreparation(nn.Module):
             ends_in_zeros: whether each frame ends in digital silence, [k, frames]. Such frames at
                 the end of a piece are padding, whether hierfl or another program has added it.
         """
-        if self._fills_padding:
+        if self.fills_padding:
             levels = _fill_with_background(levels, ends_in_zeros)
         return self._make_relative(levels) if self._is_relative else levels
 
@@ -141,6 +141,12 @@ class SoundPieces(WindowSamples):
         subset = copy.copy(self)
         subset.ends = self.ends[indices]
         return subset
+
+    def find_made_up(self, where: torch.Tensor | slice) -> torch.Tensor | None:
+        if not self._prepare.fills_padding:  # a stored run keeps its metrics
+            return None
+        is_padding = torch.arange(self.length) > _find_last_recorded(self._get_marks(where))
+        return is_padding[:, :, None].expand(-1, -1, len(self.rows.category_counts))
 
     def measure_recorded_shares(self) -> torch.Tensor:
         """Return the share of each piece that is not padding, [n]."""

@@ -24,6 +24,7 @@ from hierfl.learning.training.tasks import (
     Regression,
     Segmentation,
     Task,
+    sum_mean_errors,
 )
 from hierfl.protocol.baseline_sums import MAX_CONFUSION_CLASSES, MAX_COUNTED_CLASSES, BaselineSums
 
@@ -138,9 +139,9 @@ class BaselineCounter:
         is_standardized = isinstance(samples, PreparedSamples) and samples.standard is not None
         has_usual_metrics = type(self._task).metrics is Reconstruction.metrics
         if is_standardized and has_usual_metrics:
-            errors = inputs.cpu().double().flatten(1)
-            self._add("zero_squared", errors.square().mean(1).sum())
-            self._add("zero_absolute", errors.abs().mean(1).sum())
+            squared, absolute = sum_mean_errors(inputs.cpu(), batch)
+            self._add("zero_squared", squared)
+            self._add("zero_absolute", absolute)
 
     def _add_naive_errors(self, metric_sums: MetricSums) -> None:
         """Add the errors of forecasts that repeat an earlier value of the target."""

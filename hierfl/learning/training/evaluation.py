@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from math import isfinite, nan
 from typing import Any
@@ -12,14 +12,14 @@ import torch
 from hierfl.config import Config
 from hierfl.config.sections import Evaluate
 from hierfl.errors import ConfigError
-from hierfl.learning.data.samples import SampleSet
+from hierfl.learning.data.samples import Batch, SampleSet
 from hierfl.learning.models.builder import use_eval_mode
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.learning.training.baseline_counter import BaselineCounter
-from hierfl.learning.training.tasks import MetricSums, Reconstruction, Task
+from hierfl.learning.training.tasks import MetricSums, PartlyMeasuredBatch, Reconstruction, Task
 from hierfl.protocol.evaluation_sums import EvaluationSums
 
 MetricValues = Mapping[str, float]
@@ -98,7 +98,7 @@ def compute_metric_sums(
         seeded_gpu_rng(0, model.device),
         guard_user_code("the metrics"),
     ):
-        for batch in samples.iter_batches(batch_size):
+        for batch in _iter_scored_batches(task, samples, batch_size):
             with counter.watch_batch(model.module, batch) if counter else nullcontext():
                 batch_sums = _compute_batch_sums(task, model, move_batch(batch, model.device))
             for name, value in batch_sums.items():
@@ -107,6 +107,19 @@ def compute_metric_sums(
                     raise ConfigError("task", f"the shape of the sum {name!r} changes")
                 total[name] = total[name] + part if name in total else part
     return total
+
+
+def _iter_scored_batches(task: Task, samples: SampleSet, size: int) -> Iterator[Batch]:
+    """Yield all samples in order; those of a reconstruction say which values are made up."""
+    # A user's `metrics` expects the batches of training.
+    scores_inputs = type(task).metrics is Reconstruction.metrics
+    for number, batch in enumerate(samples.iter_batches(size)):
+        where = slice(number * size, (number + 1) * size)
+        is_made_up = samples.find_made_up(where) if scores_inputs else None
+        if is_made_up is not None and isinstance(batch, torch.Tensor):
+            yield PartlyMeasuredBatch(batch, is_made_up)
+        else:
+            yield batch
 
 
 def check_metrics(

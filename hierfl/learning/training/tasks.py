@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import nn
@@ -275,6 +275,27 @@ class Regression(Task):
         )
 
 
+class PartlyMeasuredBatch(NamedTuple):
+    """The inputs of a reconstruction, [k, ...], and which of them are made up, bool [k, ...]."""
+
+    inputs: torch.Tensor
+    is_made_up: torch.Tensor
+
+
+def sum_mean_errors(errors: torch.Tensor, batch: Batch) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the sums of each sample's mean squared and mean absolute error, given [k, ...].
+
+    Made-up values do not count, unless a sample has no others.
+    """
+    errors = to_float64(errors).flatten(1)
+    if not isinstance(batch, PartlyMeasuredBatch):
+        return errors.square().mean(1).sum(), errors.abs().mean(1).sum()
+    is_made_up = batch.is_made_up.flatten(1).to(errors.device)
+    counts = ~is_made_up | is_made_up.all(1, keepdim=True)
+    weights = counts.to(errors.dtype) / counts.sum(1, keepdim=True)
+    return (weights * errors.square()).sum(), (weights * errors.abs()).sum()
+
+
 class Reconstruction(Task):
     """Reconstruction of the inputs by an autoencoder: anomalies have large errors."""
 
@@ -288,14 +309,9 @@ class Reconstruction(Task):
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """Return the sums of the squared errors, which are also the loss, and absolute errors."""
         inputs = _get_batch_inputs(batch)
-        error = to_float64(compute_output(model, inputs).reshape_as(inputs) - inputs).flatten(1)
-        squared = error.square().mean(1).sum()
-        return {
-            "examples": len(inputs),
-            "loss": squared,
-            "mse": squared,
-            "mae": error.abs().mean(1).sum(),
-        }
+        errors = compute_output(model, inputs).reshape_as(inputs) - inputs
+        squared, absolute = sum_mean_errors(errors, batch)
+        return {"examples": len(inputs), "loss": squared, "mse": squared, "mae": absolute}
 
     def scores(self, model: nn.Module, batch: Batch) -> dict[str, torch.Tensor]:
         """Return each sample's mean squared error and, for tables, its worst column's index."""

@@ -256,14 +256,7 @@ def read_csv(
         splits = read_splits(np.float64)
 
     tables = [split.rows for split in splits]
-    row_count = sum(map(len, tables))
-    categories = features.sort_categories(tables)
-    _check_undeclared_categories(source, settings, categories, row_count)
-    labels = None
-    if learns_classes:
-        label_columns = [rows[:, feature_count] for rows in tables]
-        labels = columns.encoders[feature_count].sort_and_renumber(label_columns)
-    data_warnings.warn_about_suspicious_categories(source, categories, labels or (), row_count)
+    categories, labels = _sort_words(source, settings, features, columns, tables)
 
     has_indicators = settings.missing == "mean" and not (window or scores_inputs)
     indicated = find_incomplete_columns(features, *tables) if has_indicators else []
@@ -284,6 +277,7 @@ def read_csv(
         input_columns, inputs = split.append_time_inputs(source, input_columns, inputs)
         table, feature_names = make_table_samples(input_columns, categories, inputs, target_values)
         if isinstance(table, TextSamples) or not window:
+            selection.mark_filled_inputs(table, split.order)
             samples.append(_arrange_samples(table, is_plain=not (categories or needs_float64)))
         else:
             if horizon is None:
@@ -316,6 +310,25 @@ def read_csv(
         remarks=remarks or (),
         notes=(*notes, *report_skipped_checks(root, [split.skipped_check for split in splits])),
     )
+
+
+def _sort_words(
+    source: Path,
+    settings: Csv,
+    features: TableColumns,
+    columns: TableColumns,
+    tables: Sequence[Array],
+) -> tuple[dict[str, tuple[str, ...]], list[str] | None]:
+    """Renumber the words in all splits' rows; return the features' categories, and any classes."""
+    row_count = sum(map(len, tables))
+    categories = features.sort_categories(tables)
+    _check_undeclared_categories(source, settings, categories, row_count)
+    target = len(features.names)
+    labels = None
+    if target in columns.encoders:
+        labels = columns.encoders[target].sort_and_renumber([rows[:, target] for rows in tables])
+    data_warnings.warn_about_suspicious_categories(source, categories, labels or (), row_count)
+    return categories, labels
 
 
 def _convert_targets(cells: Array, are_classes: bool) -> torch.Tensor | None:
@@ -367,7 +380,7 @@ def _arrange_samples(table: TableSamples | TextSamples, is_plain: bool) -> Batch
 
     A table is plain if it has only float32 numbers, so that a batch needs no conversion.
     """
-    if isinstance(table, TextSamples):
+    if isinstance(table, TextSamples) or table.is_made_up is not None:
         return table
     return table.get_batch(slice(None)) if is_plain else table
 
@@ -521,8 +534,9 @@ class _CsvSplitRows:
         high: the maximum, likewise.
         recordings: those of the rows that `clean_and_order_rows` has returned.
         row_origins: where each of these rows is from; empty with `window`.
-        order: the index that each of these rows had in `rows`, if they are grouped into series.
-        times: the time of each of these rows in seconds or NaN, likewise; None if none has one.
+        order: the index that each of these rows had in `rows`; empty if all have kept theirs.
+        times: the time of each of these rows in seconds or NaN, if they are grouped into series and
+            one has a time; else None.
         skipped_check: what is assumed about the order of the rows, but could not be checked.
     """
 
@@ -696,6 +710,9 @@ class _CsvSplitRows:
         if self._series and (fills_cells or (self._window or 0) > 1):
             self.skipped_check = self._series.skipped_check
         origins = self._classify_cells(series)
+        if selection.scores_inputs and settings.missing == "mean":
+            origins = np.zeros(rows.shape, np.uint8) if origins is None else origins
+            origins[np.isnan(rows) & (origins != CellOrigin.OUTAGE)] = CellOrigin.FILLED
         if fills_targets and self._fills_missing and origins is not None:
             self._fill_targets(series, origins)
         if fills_cells:
@@ -715,7 +732,8 @@ class _CsvSplitRows:
         is_complete = selection.select_rows(missing, origins, has_window=bool(self._window))
         if not (self._window or settings.series) or not series:
             self.row_origins.kept = is_complete
-            return _reorder_in_place(rows, np.flatnonzero(is_complete)), []
+            self.order = np.flatnonzero(is_complete)
+            return _reorder_in_place(rows, self.order), []
         # A gap in time or a dropped row starts a new segment, so that no window spans it.
         parts = (np.cumsum(after_gap[one] | ~is_complete[one])[is_complete[one]] for one in series)
         lengths = [np.unique(part, return_counts=True)[1].tolist() for part in parts]

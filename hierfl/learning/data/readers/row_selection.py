@@ -14,7 +14,7 @@ from hierfl.config.data_section import Csv
 from hierfl.datastats.data_notes import LOST_CLASS_PREFIX, DataNote
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.file_classes import parse_file_class
-from hierfl.learning.data.samples import WindowSamples
+from hierfl.learning.data.samples import SampleSet, TableSamples, WindowSamples
 from hierfl.learning.tabular.columns import Array
 from hierfl.learning.tabular.csv_file import CSV_KEY, warn_once_per_folder
 from hierfl.learning.tabular.left_out import LeftOutRows
@@ -54,6 +54,9 @@ class RowSelection:
         feature_count: the number of features.
         left_out: counts the rows, which are in the order in which they were read.
         scores_inputs: whether the metrics compare with the features, as in a reconstruction.
+
+    Attributes:
+        scores_inputs: as given.
     """
 
     def __init__(
@@ -68,9 +71,11 @@ class RowSelection:
         self._names = np.array(names, object)
         self._features = slice(feature_count)
         self._scored = self._features if scores_inputs else slice(feature_count, None)
-        self._scores_inputs = scores_inputs
+        self.scores_inputs = scores_inputs
         self._left_out = left_out
         self._has_filled_target = np.zeros(len(left_out.classes), bool)
+        self._filled_inputs: Array | None = None
+        self._keeps_filled_inputs = False
         self._sample_rows: Array | None = None
         self._scores_made_up_rows = False
         self._warnings: list[str] = []
@@ -108,7 +113,9 @@ class RowSelection:
         names = self._names[self._scored][is_out[~is_total].any(0)].tolist()
         self._skip_outage(is_out.any(1), join_names(names, 3))
         self._has_filled_target = np.asarray((scored == CellOrigin.FILLED).any(1))
-        if not self._scores_inputs:
+        if self.scores_inputs:
+            self._filled_inputs = np.isin(scored, (CellOrigin.FILLED, CellOrigin.OUTAGE))
+        else:
             self._check_classes(origins[:, self._features])
         if not has_window:
             kept = np.flatnonzero(self._left_out.is_kept)
@@ -134,17 +141,31 @@ class RowSelection:
         )
         ends = windows.ends.numpy()
         self._sample_rows = order[ends + windows.horizon - 1]
-        if self._scores_inputs:
+        if self.scores_inputs:
             filled_before = np.append(0, np.cumsum(self._has_filled_target[order]))
             is_filled = filled_before[ends] > filled_before[(ends - windows.length).clip(0)]
         elif windows.horizon or not self._left_out.labels:
             is_filled = self._has_filled_target[self._sample_rows]
         else:  # the class is that of all rows, not of a single reading
             return windows
-        if not self._skip_filled_samples(self._sample_rows, is_filled):
+        skips = self._skip_filled_samples(self._sample_rows, is_filled)
+        self.mark_filled_inputs(windows.rows, order)
+        if not skips:
             return windows
         self._sample_rows = self._sample_rows[~is_filled]
         return windows.take_subset(torch.from_numpy(np.flatnonzero(~is_filled)))
+
+    def mark_filled_inputs(self, table: SampleSet, order: Array) -> None:
+        """Mark the filled-in features that have stayed in a table for a reconstruction.
+
+        Args:
+            table: the kept rows.
+            order: for each of them, its index among the rows that were read.
+        """
+        filled = self._filled_inputs
+        if isinstance(table, TableSamples) and filled is not None and self._keeps_filled_inputs:
+            table.is_made_up = torch.zeros(table.tensors[0].shape, dtype=torch.bool)
+            table.is_made_up[:, self._features] = torch.from_numpy(filled[order])
 
     def add_skipped_classes(self, names: Sequence[str]) -> None:
         """Note the classes that a long table's readings have, but no row of its grid."""
@@ -175,7 +196,7 @@ class RowSelection:
         """Leave out the samples of `rows[is_filled]` if that is possible; return whether it is."""
         reason = "whose target only repeats an earlier reading"
         max_share = 1.0
-        if self._scores_inputs:
+        if self.scores_inputs:
             reason = "whose sample has a filled-in value to reconstruct"
             max_share = 0.5  # sensors that report at different times would leave hardly any
         if skips := self._may_skip(is_filled, reason, max_share):
@@ -183,11 +204,14 @@ class RowSelection:
         return skips
 
     def _may_skip(self, is_made_up: Array, reason: str, max_share: float = 1.0) -> bool:
-        """Return whether there are made-up samples to leave out; warn if they have to stay."""
+        """Return whether there are made-up samples to leave out; warn if they will be scored."""
         if not is_made_up.any():
             return False
         if self._settings.has_former_rules:
             remedy = f"set {CSV_KEY}.rules: current"
+        elif is_made_up.mean() >= max_share and self.scores_inputs:
+            self._keeps_filled_inputs = True
+            return False
         elif is_made_up.mean() >= max_share:
             remedy = f"they are {is_made_up.mean():.0%} of the samples, too many to leave out"
         else:

@@ -2,16 +2,23 @@
 
 import numpy as np
 import pytest
+import torch
+from scipy.io import wavfile
 
-from hierfl.config.data_section import Csv
+from hierfl.config.data_section import Csv, Sound
 from hierfl.config.sections import Privacy
 from hierfl.datastats.data_notes import condense_remarks
 from hierfl.datastats.facts import Facts
+from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.readers.base import ReadRequest
 from hierfl.learning.data.readers.csv_table import CsvReader, read_csv
+from hierfl.learning.data.readers.sound import SoundReader
 from hierfl.learning.data.samples import as_samples
 from hierfl.learning.inference.predict_tables import CsvScorer
+from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.training.evaluation import evaluate_model
 from hierfl.learning.training.node_data import load_node_data
+from hierfl.learning.training.tasks import Reconstruction
 from tests.unit.learning.test_missing_values import Last
 
 LONG = {"time": "time", "sensor": "sensor", "value": "value", "step": "1min"}
@@ -194,3 +201,45 @@ def test_predict_counts_the_rows_without_an_answer(tmp_path, caplog):
     assert np.isnan(np.concatenate(answers)).sum() == 10
     assert "no answer for 10 of 560 rows: 1 with a missing value in x; 3 with" in caplog.text
     assert "6 too soon" in caplog.text
+
+
+class HalvingModel(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.factor = torch.nn.Parameter(torch.tensor(0.5))
+
+    def forward(self, inputs):
+        return self.factor * inputs
+
+
+def score_reconstruction(data):
+    """Return the metrics of a model whose errors are half of the inputs."""
+    samples = PreparedSamples(as_samples(data.train), None, allows_nan=True)
+    subset = samples.take_subset(torch.arange(len(samples)))
+    return evaluate_model(Reconstruction(), FlatModel(HalvingModel()), subset)
+
+
+@pytest.mark.parametrize("window", [None, 3])
+@pytest.mark.parametrize("missing", ["previous", "mean", "previous-or-mean"])
+@pytest.mark.parametrize("period", [3, 40])
+def test_a_reconstruction_is_scored_on_measured_values(period, missing, window, tmp_path):
+    is_missing = (ALL % 3 > 0) if period == 3 else (ALL % period == 1)
+    table = np.column_stack([ALL, np.where(is_missing, np.nan, 3 * ALL)])
+    write_table(tmp_path / "a.csv", a=table[:, 0], b=table[:, 1])
+    data = CsvReader(Csv(missing=missing)).read(ReadRequest(tmp_path, "none", window=window))
+    samples = np.lib.stride_tricks.sliding_window_view(table, window or 1, axis=0)
+    if period > 3:  # so few that they are left out
+        samples = samples[np.isfinite(samples).all((1, 2))]
+    scores = score_reconstruction(data)
+    assert scores["mae"] == pytest.approx(np.nanmean(samples / 2, (1, 2)).mean())
+    assert scores["mse"] == pytest.approx(np.nanmean((samples / 2) ** 2, (1, 2)).mean())
+    assert "metrics count" not in get_remarks(data)
+
+
+def test_a_reconstruction_is_not_scored_on_the_padding_of_a_sound(tmp_path):
+    noise = np.random.default_rng(0).normal(0, 0.1, 8000) * np.geomspace(0.001, 1, 8000)
+    wavfile.write(tmp_path / "short.wav", 16000, noise.astype(np.float32))
+    data = SoundReader(Sound(seconds=2)).read(ReadRequest(tmp_path, "none"))
+    recorded_frames = (8000 - 512) // 320 + 1
+    levels = get_batch(data)[0, :recorded_frames].numpy()
+    assert score_reconstruction(data)["mae"] == pytest.approx(abs(levels).mean() / 2, rel=0.02)
