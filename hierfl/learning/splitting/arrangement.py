@@ -46,7 +46,7 @@ situation rather than duplicates, and a model must both learn it and be tested o
 
 
 @dataclass(frozen=True)
-class Arrangement:
+class SampleArrangement:
     """A node's n samples, series after series and by time. All arrays are [n], in that order.
 
     Attributes:
@@ -72,7 +72,7 @@ class Arrangement:
 
 def arrange_samples(
     config: Config, source: Data, samples: SampleSet, classes: Integers | None
-) -> tuple[Hashes, Arrangement]:
+) -> tuple[Hashes, SampleArrangement]:
     """Return the identity of each sample, [n], and the samples' arrangement.
 
     Args:
@@ -84,16 +84,16 @@ def arrange_samples(
     identities, sliding = _identify_node_samples(config, source, samples)
     given = np.arange(len(samples))
     if source.groups is not None:
-        return identities, Arrangement(given, identities, lot_kind="groups")
+        return identities, SampleArrangement(given, identities, lot_kind="groups")
     if isinstance(samples, WindowSamples):
         return identities, _arrange_windows(config, source, samples, classes)
     if sliding is not None:
         recordings = identities[sliding.recordings]
-        return identities, Arrangement(
+        return identities, SampleArrangement(
             given, recordings, classes, sliding, sliding.series, are_windows=True
         )
     rows = _arrange_rows(config, source, identities, classes)
-    return identities, rows or Arrangement(given, identities)
+    return identities, rows or SampleArrangement(given, identities)
 
 
 def are_inputs(names: Sequence[str] | None, source: Data) -> bool:
@@ -110,7 +110,7 @@ def _can_spare_series(config: Config, source: Data) -> bool:
 
 def _arrange_windows(
     config: Config, source: Data, windows: WindowSamples, classes: Integers | None
-) -> Arrangement:
+) -> SampleArrangement:
     order, layout, identities = locate_table_windows(windows, partial(draw_lots, config))
     if classes is not None:
         classes = classes[order]
@@ -123,12 +123,14 @@ def _arrange_windows(
         rank_window_series(windows, order, layout) if _can_spare_series(config, source) else None
     )
     resemblance = NeighbourResemblance(windows, order, classes)
-    return Arrangement(order, identities, classes, layout, series, resemblance, are_windows=True)
+    return SampleArrangement(
+        order, identities, classes, layout, series, resemblance, are_windows=True
+    )
 
 
 def _arrange_rows(
     config: Config, source: Data, identities: Hashes, classes: Integers | None
-) -> Arrangement | None:
+) -> SampleArrangement | None:
     """Arrange rows that have times or series, or resemble their neighbours; None for others."""
     csv = config.data.dataset.csv
     rows = as_samples(source.train)
@@ -141,7 +143,7 @@ def _arrange_rows(
         resemblance = NeighbourResemblance(rows, order, ordered_classes)
         if is_log or has_series or resemblance.is_log():
             series = layout.series if can_spare else None
-            return Arrangement(
+            return SampleArrangement(
                 order, identities[order], ordered_classes, layout, series, resemblance
             )
     return None

@@ -14,9 +14,9 @@ import torch
 from hierfl.config import Config
 from hierfl.learning.data.samples import SampleSet, WindowSamples
 from hierfl.learning.data.types import Node
-from hierfl.learning.splitting.arrangement import Arrangement
+from hierfl.learning.splitting.arrangement import SampleArrangement
 from hierfl.learning.splitting.groups import SampleGroups, group_by_identity, group_by_recording
-from hierfl.learning.splitting.hold_out import Sides, hold_out_groups, keep_all_for_training
+from hierfl.learning.splitting.hold_out import SplitSides, hold_out_groups, keep_all_for_training
 from hierfl.numerics.rng import make_keyed_generator
 
 log = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 _VALIDATION_RNG_STREAM = 0x76616C69  # separates these random numbers from others with the same seed
 
 
-def split_as_stable(config: Config, samples: Arrangement) -> tuple[SampleGroups, Sides]:
+def split_as_stable(config: Config, samples: SampleArrangement) -> tuple[SampleGroups, SplitSides]:
     """Return the groups and sides of `data.split: stable`."""
     if samples.layout is None or not samples.are_windows:
         groups = group_by_identity(config, samples.identities, samples.lot_kind)

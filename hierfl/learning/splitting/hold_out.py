@@ -37,7 +37,7 @@ DRIFT_WARNING = (
 
 
 @dataclass(frozen=True)
-class Sides:
+class SplitSides:
     """The sides of n samples; those in a gap are on neither.
 
     Attributes:
@@ -56,7 +56,7 @@ def hold_out_groups(
     layout: SeriesLayout | None = None,
     classes: Integers | None = None,
     resemblance: NeighbourResemblance | None = None,
-) -> Sides:
+) -> SplitSides:
     """Return the sides of n samples: drawn groups are held out, and their neighbours are left out.
 
     Args:
@@ -67,10 +67,10 @@ def hold_out_groups(
     """
     is_held_out = groups.is_drawn
     if layout is None:
-        return Sides(~is_held_out, is_held_out)
+        return SplitSides(~is_held_out, is_held_out)
     is_trained = ~layout.find_overlapping(is_held_out)
     if resemblance is None or not is_trained.any() or not is_held_out.any():
-        return Sides(is_trained, is_held_out)
+        return SplitSides(is_trained, is_held_out)
 
     # From here on, distances count samples, as those of `resemblance` do.
     counted = replace(layout, positions=np.arange(len(is_trained)))
@@ -85,9 +85,9 @@ def hold_out_groups(
     usual = np.median(counted.measure_distances(is_trained)[is_held_out])
     resembles = np.isfinite(usual) and resemblance.measure(int(usual)) > MIN_RESEMBLANCE
     if resembles and resemblance.has_targets:
-        return Sides(is_trained, is_held_out, SLOW_LOG_WARNING)
+        return SplitSides(is_trained, is_held_out, SLOW_LOG_WARNING)
     drifts = groups.kind == "blocks" and resemblance.has_drift(layout.series)
-    return Sides(is_trained, is_held_out, DRIFT_WARNING if drifts else "")
+    return SplitSides(is_trained, is_held_out, DRIFT_WARNING if drifts else "")
 
 
 def keep_all_for_training(config: Config, node: Node, samples: SampleSet) -> tuple[SampleSet, None]:

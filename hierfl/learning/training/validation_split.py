@@ -29,7 +29,7 @@ from hierfl.learning.data.types import Data, Node
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import is_user_reference
-from hierfl.learning.splitting.arrangement import Arrangement, are_inputs, arrange_samples
+from hierfl.learning.splitting.arrangement import SampleArrangement, are_inputs, arrange_samples
 from hierfl.learning.splitting.former import (
     split_as_stable,
     split_off_validation,
@@ -42,7 +42,7 @@ from hierfl.learning.splitting.groups import (
     group_by_series,
     group_by_time,
 )
-from hierfl.learning.splitting.hold_out import Sides, hold_out_groups, keep_all_for_training
+from hierfl.learning.splitting.hold_out import SplitSides, hold_out_groups, keep_all_for_training
 from hierfl.learning.splitting.layout import (
     Integers,
     Mask,
@@ -135,8 +135,8 @@ def split_node_samples(
 
 
 def _split_by_groups(
-    config: Config, source: Data, samples: Arrangement
-) -> tuple[SampleGroups, Sides]:
+    config: Config, source: Data, samples: SampleArrangement
+) -> tuple[SampleGroups, SplitSides]:
     """Choose the groups that stand for what the model will meet, and hold out some."""
     layout = samples.layout
     classes = samples.classes
