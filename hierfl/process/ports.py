@@ -84,11 +84,16 @@ def _has_address_conflict(one: IPv4Address | IPv6Address, other: IPv4Address | I
     )
 
 
+def is_port_listening(host: str, port: int) -> bool:
+    """Return whether a TCP port accepts a connection within a second."""
+    with suppress(OSError), socket.create_connection((host, port), timeout=1):
+        return True
+    return False
+
+
 def wait_until_listening(host: str, port: int, interval_s: float = 0.2) -> None:
     """Try to connect to a TCP port every `interval_s` seconds until that succeeds."""
-    while True:
-        with suppress(OSError), socket.create_connection((host, port), timeout=1):
-            return
+    while not is_port_listening(host, port):
         time.sleep(interval_s)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 import threading
@@ -14,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
+from hierfl.process.ports import is_port_listening
 from tests.system.harness import ENVIRONMENT, hierfl, started, summary, wait_gone
 
 PROGRAMS = Path(sys.executable).parent
@@ -116,8 +116,7 @@ class Engine:
     def is_listening(self, superlink: str) -> bool:
         """Return whether a SuperLink accepts connections."""
         host, _, port = self.address_of(superlink).rpartition(":")
-        with socket.socket() as probe:
-            return probe.connect_ex((host, int(port))) == 0
+        return is_port_listening(host, int(port))
 
     def status(self, superlink: str) -> list[str]:
         """Return the states of the runs at a SuperLink."""
