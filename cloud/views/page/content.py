@@ -73,6 +73,8 @@ def build_current_values(state: RunState) -> dict[str, Any]:
     forecast = state.forecast
     edges = nodes.serialize_edges()
     paces = [edge["steps_per_s"] for edge in edges if edge["steps_per_s"] is not None]
+    if state.summary:
+        paces = [state.summary.steps_per_s] if state.summary.steps_per_s else []
     sent = state.summary.bytes if state.summary else _get_last_metrics_line(state).get("bytes", {})
     full = state.summary.float32 if state.summary else _get_last_metrics_line(state).get("float32")
     if full is None:

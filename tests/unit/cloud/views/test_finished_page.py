@@ -52,6 +52,7 @@ def test_the_page_of_a_finished_run_has_result_report_and_model(run_folder, caps
     assert whole["summary"] == SUMMARY.to_json()
     now = whole["now"]
     assert (now["phase"], now["round"], now["seconds"]) == ("done", 10, 83.4)
+    assert now["steps_per_s"] == SUMMARY.steps_per_s > 0
     assert [device["name"] for device in now["edges"][0]["devices"]] == ["east-7"]
     assert [event["text"] for event in whole["events"]] == ["is here", "the run is done"]
     assert "report.html" in json.dumps(whole["downloads"])
