@@ -62,6 +62,8 @@ BASIC_COMMANDS = {
     "cloud",
     "edge",
     "device",
+    "certs",
+    "doctor",
     "deploy",
     "compare",
     "flower",

@@ -99,7 +99,8 @@ def test_the_help_lists_a_first_months_commands_and_all_others_on_request(hierfl
     def listed(*arguments: str) -> set[str]:
         return set(re.findall(r"^│ ([a-z]+) ", hierfl(*arguments).out, re.MULTILINE))
 
-    assert len(listed("--help")) == 15 and "tune" not in listed("-h")
+    assert len(listed("--help")) == 17 and "tune" not in listed("-h")
+    assert {"certs", "doctor"} <= listed("--help"), "the first recipe for machines uses them"
     assert len(listed("--help", "--all")) == 33
     assert listed("--help", "--all") == listed("--all") == listed("--all", "--help")
 
