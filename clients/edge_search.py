@@ -13,7 +13,7 @@ from hierfl.errors import HierflError, PeerRefused, RunAlreadyFinished
 from hierfl.link.child_driver import classify_error
 from hierfl.link.connector import CallCanceller
 from hierfl.link.options import ChildOptions
-from hierfl.membership.child import ChildMembership, Command, LinkEvent, News
+from hierfl.membership.child import ChildMembership, LinkCommand, LinkEvent, LinkNews
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class EdgeSearch(Generic[T]):
             HierflError: the error of the device's own edge, or the news that the run is over.
         """
         try:
-            self._report(News.TICK)
+            self._report(LinkNews.TICK)
             while True:
                 seconds = min(self._machine.next_deadline - time.monotonic(), self._after_s)
                 try:
@@ -75,8 +75,8 @@ class EdgeSearch(Generic[T]):
         working = {edge: self._is_working(self._options_by_edge[edge]) for edge in self._open_calls}
         # Good news first, since any event can start the next call.
         for edge in sorted(working, key=working.__getitem__, reverse=True):
-            self._report(News.WELCOMED if working[edge] else News.LOST, edge)
-        self._report(News.TICK)
+            self._report(LinkNews.WELCOMED if working[edge] else LinkNews.LOST, edge)
+        self._report(LinkNews.TICK)
 
     def _handle_error(self, edge: str, error: Exception) -> None:
         # A refusal concerns the device or its data, so its own edge would say the same.
@@ -89,13 +89,13 @@ class EdgeSearch(Generic[T]):
         self._report(classify_error(error), edge)
         log.warning("%s: %s", edge, error.message)
 
-    def _report(self, news: News, parent: str = "") -> None:
+    def _report(self, news: LinkNews, parent: str = "") -> None:
         for command, edge in self._machine.handle(LinkEvent(news, parent), time.monotonic()):
-            if command is Command.CALL:
+            if command is LinkCommand.CALL:
                 self._open_calls[edge] = CallCanceller()
                 arguments = (edge, self._open_calls[edge])
                 threading.Thread(target=self._call_edge, args=arguments, daemon=True).start()
-            elif command is Command.HANG_UP:
+            elif command is LinkCommand.HANG_UP:
                 self._open_calls.pop(edge).cancel()
             else:
                 raise self._errors[edge]

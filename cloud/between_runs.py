@@ -10,7 +10,7 @@ from hierfl.cloud.views.base import EdgeProgress
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config
 from hierfl.membership import events
-from hierfl.membership.parent import ParentMembership, Phase
+from hierfl.membership.parent import ParentMembership, ParentPhase
 from hierfl.membership.policy import ExpectedNodes, MembershipPolicy, StartPolicy
 from hierfl.planning.privacy import check_new_run_budget
 from hierfl.process.periodic import PeriodicThread
@@ -77,10 +77,10 @@ def _wait_for_clusters(
     while True:
         present = waiting.get_names()
         for edge, devices in clusters.items():
-            news = events.Withdrew if present.isdisjoint(devices) else events.Enrolled
+            news = events.ChildWithdrew if present.isdisjoint(devices) else events.ChildEnrolled
             membership.handle(news(edge), seen_at)
-        membership.handle(events.Tick(), seen_at)
-        if membership.phase is not Phase.GATHERING:
+        membership.handle(events.ClockTick(), seen_at)
+        if membership.phase is not ParentPhase.GATHERING:
             return present
         time.sleep(POLL_S)
         seen_at = time.monotonic()

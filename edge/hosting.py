@@ -9,7 +9,7 @@ from hierfl.link import frames
 from hierfl.link.child_driver import ChildDriver
 from hierfl.link.client import LinkClient
 from hierfl.link.link_grid import LinkGrid
-from hierfl.membership.child import ChildMembership, Command, News
+from hierfl.membership.child import ChildMembership, LinkCommand, LinkNews
 from hierfl.telemetry.connected_devices import encode_connected_devices
 
 log = logging.getLogger(__name__)
@@ -41,9 +41,9 @@ class DeviceHost:
         )
         self._report_timer: asyncio.TimerHandle | None = None
 
-    def handle_news(self, news: News) -> None:
+    def handle_news(self, news: LinkNews) -> None:
         """Note what has happened at the link to the parent."""
-        self._driver.report(News.TICK)
+        self._driver.report(LinkNews.TICK)
         self._driver.report(news, _PARENT)
         self.plan_report()
 
@@ -67,9 +67,9 @@ class DeviceHost:
         self._report_timer = None
         self.plan_report(REPORT_INTERVAL_S)
 
-    def _execute(self, command: Command, parent: str) -> None:
-        if command is Command.ADMIT_CHILDREN:
+    def _execute(self, command: LinkCommand, parent: str) -> None:
+        if command is LinkCommand.ADMIT_CHILDREN:
             self._grid.admit_children()
-        elif command is Command.RELEASE_CHILDREN and self._grid.is_open:
+        elif command is LinkCommand.RELEASE_CHILDREN and self._grid.is_open:
             log.warning("no parent for %g s: the devices may go to other edges", self._after_s)
             self._grid.release_children(frames.RELEASED)

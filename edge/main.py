@@ -34,7 +34,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options, make_parent_options
 from hierfl.link.pause import wait_for_run
-from hierfl.membership.child import News
+from hierfl.membership.child import LinkNews
 from hierfl.membership.deadlines import GOODBYE_DURATION_S
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import ExpectedNodes, get_min_children
@@ -207,9 +207,9 @@ class EdgeProcess:
         )
         self._resources.enter_context(cost_reporter)
 
-    def _handle_news(self, news: News) -> None:
+    def _handle_news(self, news: LinkNews) -> None:
         """Handle a change of the link to the parent, in the event loop: a round may be stuck."""
-        if news is News.WELCOMED:
+        if news is LinkNews.WELCOMED:
             # The parent may have restarted, and progress is lost while it is disconnected.
             self._forwarder.resend_latest()
             self._presence.force_next_report()

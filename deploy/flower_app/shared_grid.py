@@ -23,7 +23,7 @@ from hierfl.link.exchange import MessageExchange
 from hierfl.link.flower_compat import set_message_id
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.traffic import TrafficDirection, TrafficLedger
-from hierfl.membership.states import Standing
+from hierfl.membership.states import MemberStanding
 
 MAX_SHOWN_ERRORS = 3
 """The maximum number of nodes whose errors are shown when a ServerApp fails."""
@@ -92,7 +92,7 @@ class FlowerAppGrid(LinkGrid):
             node_id
             for node_id, name in self.names.items()
             if not roster[name].is_banned
-            and (node_id in attached or roster[name].member.standing is Standing.AWAITED)
+            and (node_id in attached or roster[name].member.standing is MemberStanding.AWAITED)
         ]
 
     def start_exchange(

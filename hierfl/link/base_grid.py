@@ -38,7 +38,7 @@ from hierfl.link.roster import ChildRecord, ChildRoster, ExclusionLevel
 from hierfl.link.steps import StepExchange, StepRound, StepTransport
 from hierfl.link.strategy_loop import adapt_strategy_start
 from hierfl.link.traffic import FaultCounts
-from hierfl.membership.states import Standing
+from hierfl.membership.states import MemberStanding
 
 log = logging.getLogger(__name__)
 
@@ -192,7 +192,7 @@ class BaseGrid(Grid, StepTransport):
 
     def stop_awaiting(self, name: str) -> None:
         """Let the open wait for messages go on without a child; may be called from any thread."""
-        if self.roster[name].member.standing is not Standing.RELEASED:
+        if self.roster[name].member.standing is not MemberStanding.RELEASED:
             log.warning("%s is not waited for until it replies again", name)
             self.roster.stop_awaiting(name)
             self._inbox.call(lambda: None)  # wakes the waiting thread

@@ -8,19 +8,21 @@ from collections.abc import Callable
 
 from hierfl.errors import HierflError, ParentFailed, RunFailed
 from hierfl.link import frames
-from hierfl.membership.child import ChildMembership, Command, LinkEvent, News
+from hierfl.membership.child import ChildMembership, LinkCommand, LinkEvent, LinkNews
 
 
 class ChildDriver:
     """Passes events and ticks to a machine, and its actions to `execute(command, parent)`."""
 
-    def __init__(self, machine: ChildMembership, execute: Callable[[Command, str], None]) -> None:
+    def __init__(
+        self, machine: ChildMembership, execute: Callable[[LinkCommand, str], None]
+    ) -> None:
         self.machine = machine
         self._execute = execute
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
-    def report(self, news: News, parent: str = "") -> None:
+    def report(self, news: LinkNews, parent: str = "") -> None:
         """Handle an event; call this in the event loop."""
         if self._is_closed:
             return
@@ -30,15 +32,15 @@ class ChildDriver:
         for action in self.machine.handle(LinkEvent(news, parent), loop.time()):
             self._execute(*action)
         if self.machine.next_deadline < math.inf:
-            self._timer = loop.call_at(self.machine.next_deadline, self.report, News.TICK)
+            self._timer = loop.call_at(self.machine.next_deadline, self.report, LinkNews.TICK)
 
     def close(self) -> None:
         """Ignore all further events."""
         self._is_closed = True
 
 
-def classify_error(error: HierflError) -> News:
+def classify_error(error: HierflError) -> LinkNews:
     """Return what the error that has ended a call says about the parent."""
     if isinstance(error, ParentFailed) and error.reason == frames.BETWEEN_RUNS:
-        return News.NO_RUN
-    return News.FAILED if isinstance(error, RunFailed) else News.REFUSED
+        return LinkNews.NO_RUN
+    return LinkNews.FAILED if isinstance(error, RunFailed) else LinkNews.REFUSED

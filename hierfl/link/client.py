@@ -33,7 +33,7 @@ from hierfl.link.responder import (
     VoteHandler,
     parse_request,
 )
-from hierfl.membership.child import News
+from hierfl.membership.child import LinkNews
 from hierfl.membership.deadlines import UNFINISHED_WORK_S
 
 log = logging.getLogger(__name__)
@@ -124,7 +124,7 @@ class LinkClient:
         self._on_welcome = on_welcome
         self._position = position
         self.run_id = ""
-        self.on_news: Callable[[News], None] = lambda news: None
+        self.on_news: Callable[[LinkNews], None] = lambda news: None
         self._interrupt = interrupt
         self._work: asyncio.Future[Any] | None = None  # the last call in the serving thread
         self._open_stream: tuple[ChildStream, asyncio.AbstractEventLoop] | None = None
@@ -175,7 +175,7 @@ class LinkClient:
     async def _serve_streams(self, inbox: CallInbox) -> None:
         retry_policy = RetryPolicy(self._connector, log.warning)
         name_taken = frames.ALREADY_CONNECTED.format(name=self.name)
-        news = {name_taken: News.NAME_TAKEN, frames.RELEASED: News.RELEASED}
+        news = {name_taken: LinkNews.NAME_TAKEN, frames.RELEASED: LinkNews.RELEASED}
         while True:
             try:
                 await self._serve_stream(inbox, retry_policy)
@@ -187,7 +187,7 @@ class LinkClient:
             except ParentProtocolError as error:
                 raise LinkError(f"the parent at {self._connector.address} sent {error}") from error
             self.last_problem = reason
-            self.on_news(news.get(reason, News.LOST))
+            self.on_news(news.get(reason, LinkNews.LOST))
             await asyncio.sleep(retry_policy.compute_delay(reason))
 
     async def _serve_stream(self, inbox: CallInbox, retry_policy: RetryPolicy) -> None:
@@ -223,7 +223,7 @@ class LinkClient:
                     self.missed_end = False
                     self.last_problem = ""
                     retry_policy.was_admitted = True
-                    self.on_news(News.WELCOMED)
+                    self.on_news(LinkNews.WELCOMED)
                     joining = _call_in_inbox_thread(inbox, self._handle_welcome, frame.welcome)
                     await self._wait_for_work(joining, stream)
                 elif not frame.HasField("goodbye"):

@@ -11,7 +11,7 @@ from hierfl.errors import HierflError, ParentUnreachable
 from hierfl.link.child_driver import ChildDriver, classify_error
 from hierfl.link.client import LinkClient
 from hierfl.link.loop import CallInbox
-from hierfl.membership.child import ChildMembership, Command, News
+from hierfl.membership.child import ChildMembership, LinkCommand, LinkNews
 from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
@@ -67,7 +67,9 @@ class FailoverClient:
         if parent != self._followed and parent in self._clients:
             log.info("%s follows %s now", self.name, parent)
             self._followed = parent
-            self._end.get_loop().call_soon_threadsafe(self._driver.report, News.FOLLOWED, parent)
+            self._end.get_loop().call_soon_threadsafe(
+                self._driver.report, LinkNews.FOLLOWED, parent
+            )
 
     async def serve_until_done(self, inbox: CallInbox) -> FailoverClient:
         """Serve streams until the run is done; see `LinkClient.serve` for the errors."""
@@ -76,7 +78,7 @@ class FailoverClient:
         self._end = loop.create_future()
         self._driver = ChildDriver(self._make_machine(loop.time()), self._execute)
         try:
-            self._driver.report(News.TICK)
+            self._driver.report(LinkNews.TICK)
             self.last_parent = await self._end
         finally:
             self._driver.close()
@@ -86,18 +88,18 @@ class FailoverClient:
         self.missed_end = self._clients[self.last_parent].missed_end
         return self
 
-    def _execute(self, command: Command, parent: str) -> None:
+    def _execute(self, command: LinkCommand, parent: str) -> None:
         if self._end.done():
             return
-        if command is Command.CALL:
+        if command is LinkCommand.CALL:
             if parent != self._followed and self._clients[self._followed].last_problem:
                 log.warning("%s has no edge: trying %s", self.name, parent)
             self._tasks[parent] = asyncio.create_task(self._call(parent))
-        elif command is Command.HANG_UP:
+        elif command is LinkCommand.HANG_UP:
             self._tasks.pop(parent).cancel()
-        elif command is Command.FINISH:
+        elif command is LinkCommand.FINISH:
             self._end.set_result(parent)
-        elif command is Command.FAIL:
+        elif command is LinkCommand.FAIL:
             self._end.set_exception(self._errors[parent])
         else:
             problem = self._clients[parent].last_problem
@@ -121,10 +123,10 @@ class FailoverClient:
             if not self._end.done():
                 self._end.set_exception(error)
         else:
-            self._driver.report(News.FINISHED, parent)
+            self._driver.report(LinkNews.FINISHED, parent)
 
-    def _handle_news(self, parent: str, news: News) -> None:
-        if news is News.WELCOMED:  # so that a parent in another run never counts as connected
+    def _handle_news(self, parent: str, news: LinkNews) -> None:
+        if news is LinkNews.WELCOMED:  # so that a parent in another run never counts as connected
             for client in self._clients.values():
                 client.run_id = self._clients[parent].run_id
         self._driver.report(news, parent)

@@ -195,7 +195,7 @@ class LinkGrid(BaseGrid, StreamHandler):
     def _review_members(self) -> None:
         """Apply the membership's deadlines that have passed, and set a timer for the next."""
         self._is_review_queued = False
-        for child in self.roster.handle(events.Tick()):
+        for child in self.roster.handle(events.ClockTick()):
             self._withdraw_requests(child)
         deadline = self.roster.ask(ParentMembership.find_next_deadline)
         self._inbox.set_timer(deadline, self._review_members)
@@ -240,7 +240,7 @@ class LinkGrid(BaseGrid, StreamHandler):
             same_process = child.streamed == hello.instance
             self.roster.faults.add("reconnects" if same_process else "restarts")
             if not same_process:
-                self.roster.handle(events.Restarted(child.name))
+                self.roster.handle(events.ChildRestarted(child.name))
         child.streamed = hello.instance
         child.outbox = outbox  # first, because other threads act on the event
         self.roster.readmit(child.name, hello.revision)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from flwr.app import Message
 
 from hierfl.link.roster import ChildRecord, ChildRoster
-from hierfl.membership.states import Standing
+from hierfl.membership.states import MemberStanding
 
 STRAGGLER_GRACE_S = 0.02
 STRAGGLER_GRACE_FACTOR = 3.0
@@ -56,7 +56,7 @@ class ExchangePace:
 
     def awaits(self, child: ChildRecord) -> bool:
         """Return whether the exchange waits for a connected child beyond the quorum."""
-        return child.member.standing is Standing.AWAITED
+        return child.member.standing is MemberStanding.AWAITED
 
     def awaits_disconnected(self, child: ChildRecord) -> bool:
         """Return whether the exchange waits beyond the quorum for a child to connect again."""
@@ -149,7 +149,7 @@ class QuorumWaiter:
         return [
             node_id
             for node_id in self._awaited
-            if self._roster.of(node_id).member.standing is not Standing.RELEASED
+            if self._roster.of(node_id).member.standing is not MemberStanding.RELEASED
         ]
 
     def is_over(self, now: float = -math.inf) -> bool:
@@ -158,7 +158,7 @@ class QuorumWaiter:
             return False
         # This is asked after every answer, so it must not go through all children.
         has_late_child = any(
-            self._roster.of(node_id).member.standing is not Standing.RELEASED
+            self._roster.of(node_id).member.standing is not MemberStanding.RELEASED
             for node_id in self._awaited
         )
         return not (self.missing and has_late_child) or now >= self.due_at

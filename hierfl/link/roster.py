@@ -26,7 +26,7 @@ from hierfl.link.traffic import FaultCounter, TrafficLedger
 from hierfl.membership import events
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import MAX_MISSED, MembershipPolicy
-from hierfl.membership.states import Member, Standing
+from hierfl.membership.states import MemberStanding, MemberState
 from hierfl.process.log_throttle import WINDOW_S, LogThrottle
 from hierfl.units import join_names
 
@@ -34,7 +34,12 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_EVENTS_WITHOUT_DEADLINE = (events.Tick, events.Acknowledged, events.Missed, events.RoundClosed)
+_EVENTS_WITHOUT_DEADLINE = (
+    events.ClockTick,
+    events.BaseAcknowledged,
+    events.ReplyMissed,
+    events.RoundClosed,
+)
 
 MAX_VIOLATIONS = 3
 """After this number of protocol violations, a child's process may not connect again."""
@@ -116,10 +121,10 @@ class ChildRecord:
     overdue: set[str] = field(default_factory=set)
     replied_at: float = -math.inf
 
-    member: Member = field(init=False)
+    member: MemberState = field(init=False)
 
     def __post_init__(self) -> None:
-        self.member = Member(self.name)
+        self.member = MemberState(self.name)
 
     @property
     def is_used(self) -> bool:
@@ -322,13 +327,15 @@ class ChildRoster:
         if not self.membership.unawaited_count:
             return {*node_ids}
         return {
-            node_id for node_id in node_ids if self.of(node_id).member.standing is Standing.AWAITED
+            node_id
+            for node_id in node_ids
+            if self.of(node_id).member.standing is MemberStanding.AWAITED
         }
 
     @property
     def unawaited(self) -> set[str]:
         """The names of the children for which steps and rounds do not wait beyond their quorum."""
-        return {child.name for child in self if child.member.standing is not Standing.AWAITED}
+        return {child.name for child in self if child.member.standing is not MemberStanding.AWAITED}
 
     @property
     def banned(self) -> dict[str, str]:
@@ -340,13 +347,13 @@ class ChildRoster:
     def handle(self, event: events.ParentEvent) -> list[ChildRecord]:
         """Pass an event to the membership; return the children whose requests must be withdrawn.
 
-        Only a `Tick` returns any.
+        Only a `ClockTick` returns any.
         """
         with self._lock:
             actions = self.membership.handle(event, time.monotonic())
         dismissed = []
         for action in actions:
-            if isinstance(action, events.Log):
+            if isinstance(action, events.LogLine):
                 log.log(action.level, "%s", action.text)
             else:
                 dismissed.append(self[action.child])
@@ -379,7 +386,7 @@ class ChildRoster:
 
     def dismiss(self, child: ChildRecord, reason: str, level: int = logging.WARNING) -> None:
         """End a child's membership in the open round; log this unless it was absent already."""
-        self.handle(events.Dismissed(child.name, sanitize_peer_message(reason), level))
+        self.handle(events.ChildDismissed(child.name, sanitize_peer_message(reason), level))
 
     def count_needed_answers(self, asked: int) -> int:
         """Return how many of `asked` children that are waited for must answer."""
@@ -425,11 +432,11 @@ class ChildRoster:
 
     def disconnected(self, name: str) -> None:
         """Record that a child has disconnected; if children may leave, stop awaiting it."""
-        self.handle(events.Disconnected(name))
+        self.handle(events.ChildDisconnected(name))
 
     def stop_awaiting(self, name: str) -> None:
         """Wait for a child only if the quorum needs it, until it replies in time again."""
-        self.handle(events.Left(name))
+        self.handle(events.ChildLeft(name))
 
     def joins(self, name: str) -> None:
         """If children may join late, do not wait for this one until it first replies in time."""
@@ -438,13 +445,15 @@ class ChildRoster:
 
     def missed(self, name: str) -> None:
         """Record that a child did not reply in time; after `max_missed`, stop awaiting it."""
-        self.handle(events.Missed(name))
+        self.handle(events.ReplyMissed(name))
 
     def in_time(self, name: str) -> None:
         """Record that a child replied in time, so that steps and rounds await it again."""
         member = self[name].member
-        if member.missed or member.standing is not Standing.AWAITED:  # the usual case needs no lock
-            self.handle(events.Answered(name))
+        if (
+            member.missed or member.standing is not MemberStanding.AWAITED
+        ):  # the usual case needs no lock
+            self.handle(events.ChildAnswered(name))
 
     # -- violations of the protocol --------------------------------------------------------------
 
@@ -460,7 +469,7 @@ class ChildRoster:
             child.exclusion = exclusion
             child.reason = reason
             if exclusion is ExclusionLevel.RUN:
-                self.handle(events.Banned(name))
+                self.handle(events.ChildBanned(name))
         self.faults.add("rejected")
         self._throttle.log(log.warning, name, f"{name} {exclusion.value}: {reason}")
         return exclusion
@@ -484,7 +493,7 @@ class ChildRoster:
         with self._lock:
             self[name].exclusion = None
             self[name].revision = revision
-        self.handle(events.Connected(name))
+        self.handle(events.ChildConnected(name))
 
     def status(self, name: str) -> tuple[str, str]:
         """Return a child's problem ("turned away", "late" or "") and its reason."""
@@ -493,4 +502,7 @@ class ChildRoster:
             return "turned away", child.reason
         if not child.member.missed:  # a child that has just joined is not awaited, but not late
             return "", ""
-        return "late", "" if child.member.standing is Standing.AWAITED else "it is not waited for"
+        return (
+            "late",
+            "" if child.member.standing is MemberStanding.AWAITED else "it is not waited for",
+        )

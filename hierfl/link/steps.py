@@ -28,7 +28,7 @@ from hierfl.link.child_state import PendingStepRequest
 from hierfl.link.loop import CallInbox, GridLoop
 from hierfl.link.quorum_waiter import QuorumTimeAverage, QuorumWaiter
 from hierfl.link.roster import ChildRoster
-from hierfl.membership.states import Standing
+from hierfl.membership.states import MemberStanding
 
 log = logging.getLogger(__name__)
 
@@ -327,7 +327,7 @@ class StepExchange:
         child.answer_s += elapsed
         # Steps close without a child that is not awaited, so its answers are nearly always late.
         # Judge the child by its response time, or it would never be awaited again.
-        was_late = child.member.missed or child.member.standing is not Standing.AWAITED
+        was_late = child.member.missed or child.member.standing is not MemberStanding.AWAITED
         if was_late and elapsed <= self._pace.compute_wait_limit(self._timeout):
             roster.in_time(child.name)
         if pending.step_token is self._waiter:

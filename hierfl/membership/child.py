@@ -30,7 +30,7 @@ class LinkState(Enum):
     FINISHED = "the parent has announced the end of the run"
 
 
-class News(Enum):
+class LinkNews(Enum):
     """What has happened at a link."""
 
     WELCOMED = "the parent has admitted the child"
@@ -45,7 +45,7 @@ class News(Enum):
     TICK = "time has passed"
 
 
-class Command(Enum):
+class LinkCommand(Enum):
     """What the child must do."""
 
     CALL = "call the parent, and retry until the call ends"
@@ -60,37 +60,37 @@ class Command(Enum):
 class LinkEvent(NamedTuple):
     """An event of `ChildMembership`; a tick has no parent."""
 
-    news: News
+    news: LinkNews
     parent: str = ""
 
 
 class LinkAction(NamedTuple):
     """An action of `ChildMembership`."""
 
-    command: Command
+    command: LinkCommand
     parent: str
 
 
 _DURING_CALL = {
-    News.WELCOMED: LinkState.CONNECTED,
-    News.LOST: LinkState.CALLING,
-    News.NAME_TAKEN: LinkState.DUPLICATE,
-    News.RELEASED: LinkState.RELEASED,
-    News.NO_RUN: LinkState.RESTING,
-    News.REFUSED: LinkState.RESTING,
-    News.FAILED: LinkState.RESTING,
-    News.FINISHED: LinkState.FINISHED,
-    Command.HANG_UP: LinkState.IDLE,
+    LinkNews.WELCOMED: LinkState.CONNECTED,
+    LinkNews.LOST: LinkState.CALLING,
+    LinkNews.NAME_TAKEN: LinkState.DUPLICATE,
+    LinkNews.RELEASED: LinkState.RELEASED,
+    LinkNews.NO_RUN: LinkState.RESTING,
+    LinkNews.REFUSED: LinkState.RESTING,
+    LinkNews.FAILED: LinkState.RESTING,
+    LinkNews.FINISHED: LinkState.FINISHED,
+    LinkCommand.HANG_UP: LinkState.IDLE,
 }
 
 LINK_TRANSITIONS: dict[LinkState, dict[Enum, LinkState]] = {
     # News from a call that the child has ended is not listed, and so ignored.
-    LinkState.IDLE: {Command.CALL: LinkState.CALLING},
+    LinkState.IDLE: {LinkCommand.CALL: LinkState.CALLING},
     LinkState.CALLING: _DURING_CALL,
     LinkState.CONNECTED: _DURING_CALL,
     LinkState.DUPLICATE: _DURING_CALL,
     LinkState.RELEASED: _DURING_CALL,
-    LinkState.RESTING: {Command.CALL: LinkState.CALLING},
+    LinkState.RESTING: {LinkCommand.CALL: LinkState.CALLING},
     LinkState.FINISHED: {},
 }
 
@@ -158,7 +158,7 @@ class ChildMembership:
     def _has_parent(self) -> bool:
         return LinkState.CONNECTED in self.links.values()
 
-    def _apply_table(self, parent: str, cause: News | Command) -> bool:
+    def _apply_table(self, parent: str, cause: LinkNews | LinkCommand) -> bool:
         """Change the state of a link, which no other method does; False if no entry applies."""
         state = LINK_TRANSITIONS[self.links[parent]].get(cause)
         self.links[parent] = state or self.links[parent]
@@ -170,8 +170,8 @@ class ChildMembership:
             self.next_deadline = min(self.next_deadline, deadline)
         return now >= deadline
 
-    def _apply_news(self, news: News, parent: str, now: float) -> LinkAction | None:
-        if news is News.FOLLOWED:
+    def _apply_news(self, news: LinkNews, parent: str, now: float) -> LinkAction | None:
+        if news is LinkNews.FOLLOWED:
             self.followed = parent
             self._called_count = self._parents.index(parent) + 1
         if not parent or not self._apply_table(parent, news):
@@ -179,14 +179,14 @@ class ChildMembership:
         if self.links[parent] is not LinkState.RESTING:
             return None
         self._failed_at[parent] = now
-        if news is News.NO_RUN and len(self._parents) > 1:
+        if news is LinkNews.NO_RUN and len(self._parents) > 1:
             # An edge without its uplink has not heard of the run that the others may be in.
             self._without_run = self._without_run or (parent, now)
             return None
         # While the followed parent is connected, only that parent can end the run.
-        is_decisive = news is News.FAILED or parent in (self.followed, self._parents[0])
+        is_decisive = news is LinkNews.FAILED or parent in (self.followed, self._parents[0])
         if is_decisive and self.links[self.followed] is not LinkState.CONNECTED:
-            return LinkAction(Command.FAIL, parent)
+            return LinkAction(LinkCommand.FAIL, parent)
         return None
 
     def _find_end(self, now: float) -> LinkAction | None:
@@ -194,16 +194,16 @@ class ChildMembership:
             return None
         for parent in (self.followed, *self._parents):
             if self.links[parent] is LinkState.FINISHED:
-                return LinkAction(Command.FINISH, parent)
+                return LinkAction(LinkCommand.FINISH, parent)
         if self._has_parent:
             return None
         if self._without_run is not None:
             parent, since = self._without_run
             is_unanimous = {*self.links.values()} == {LinkState.RESTING}
             if is_unanimous or self._is_due(max(since, self._searched_at) + self._after_s, now):
-                return LinkAction(Command.FAIL, parent)
+                return LinkAction(LinkCommand.FAIL, parent)
         if self._is_due(self._any_seen_at + self._patience_s, now):
-            return LinkAction(Command.GIVE_UP, self.followed)
+            return LinkAction(LinkCommand.GIVE_UP, self.followed)
         return None
 
     def _choose_parents(self, now: float) -> None:
@@ -226,7 +226,7 @@ class ChildMembership:
         rest_s = min(self._after_s, DEVICE_STARTUP_S)
         for rank, parent in enumerate(self._parents):
             is_wanted = self._calls_all or rank < self._called_count
-            command = Command.CALL if is_wanted else Command.HANG_UP
+            command = LinkCommand.CALL if is_wanted else LinkCommand.HANG_UP
             has_rested = self._is_due(self._failed_at.get(parent, -math.inf) + rest_s, now)
             if has_rested and self._apply_table(parent, command):
                 yield LinkAction(command, parent)
@@ -237,5 +237,5 @@ class ChildMembership:
         is_cut_off = not self._has_parent and self._is_due(self._any_seen_at + self._after_s, now)
         if is_cut_off != self._has_released:
             self._has_released = is_cut_off
-            command = Command.RELEASE_CHILDREN if is_cut_off else Command.ADMIT_CHILDREN
+            command = LinkCommand.RELEASE_CHILDREN if is_cut_off else LinkCommand.ADMIT_CHILDREN
             yield LinkAction(command, self.followed)

@@ -16,35 +16,35 @@ class ChildEvent:
     child: str
 
 
-class Preparing(ChildEvent):
+class ChildPreparing(ChildEvent):
     """The child has called, but is still loading its data or waiting for its own children."""
 
 
-class Enrolled(ChildEvent):
+class ChildEnrolled(ChildEvent):
     """The child is ready for the run to begin."""
 
 
-class Withdrew(ChildEvent):
+class ChildWithdrew(ChildEvent):
     """Before the run, the child has no open call."""
 
 
-class Refused(ChildEvent):
+class ChildRefused(ChildEvent):
     """The child was not admitted; it may be corrected and started again."""
 
 
-class Excused(ChildEvent):
+class ChildExcused(ChildEvent):
     """The child takes no part in this run."""
 
 
-class Connected(ChildEvent):
+class ChildConnected(ChildEvent):
     """The child has opened its stream."""
 
 
-class Restarted(ChildEvent):
+class ChildRestarted(ChildEvent):
     """The child's next stream comes from another process than its last."""
 
 
-class Disconnected(ChildEvent):
+class ChildDisconnected(ChildEvent):
     """The child's stream has ended."""
 
 
@@ -52,11 +52,11 @@ class KeptCrashing(ChildEvent):
     """The child has died several times without finishing a round."""
 
 
-class Answered(ChildEvent):
+class ChildAnswered(ChildEvent):
     """The child has replied in time."""
 
 
-class Missed(ChildEvent):
+class ReplyMissed(ChildEvent):
     """A step or a round has ended without the child's reply."""
 
 
@@ -64,16 +64,16 @@ class FellBehind(ChildEvent):
     """The child is too slow, or has to catch up first."""
 
 
-class Left(ChildEvent):
+class ChildLeft(ChildEvent):
     """No reply can be expected from the child."""
 
 
-class Banned(ChildEvent):
+class ChildBanned(ChildEvent):
     """The child is excluded from the rest of the run."""
 
 
 @dataclass(frozen=True)
-class Acknowledged(ChildEvent):
+class BaseAcknowledged(ChildEvent):
     """The child has the model from which a round starts; an edge without devices takes no part."""
 
     round: int
@@ -81,7 +81,7 @@ class Acknowledged(ChildEvent):
 
 
 @dataclass(frozen=True)
-class Dismissed(ChildEvent):
+class ChildDismissed(ChildEvent):
     """The child takes no further part in the open round; `level` is that of the log line."""
 
     reason: str
@@ -155,7 +155,7 @@ class AdmissionChanged:
     is_open: bool
 
 
-class Tick:
+class ClockTick:
     """Time has passed; due after other events, and at the machine's next deadline."""
 
 
@@ -168,12 +168,12 @@ ParentEvent = (
     | RoundOpened
     | RoundClosed
     | AdmissionChanged
-    | Tick
+    | ClockTick
 )
 
 
 @dataclass(frozen=True)
-class Log:
+class LogLine:
     """Action: write a line to the log."""
 
     level: int
@@ -187,4 +187,4 @@ class WithdrawRequests:
     child: str
 
 
-ParentAction = Log | WithdrawRequests
+ParentAction = LogLine | WithdrawRequests

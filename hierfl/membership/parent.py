@@ -10,21 +10,27 @@ from typing import NamedTuple
 
 from hierfl.membership import events
 from hierfl.membership.deadlines import CALL_GAP_S, DEVICE_STARTUP_S, GOODBYE_DURATION_S
-from hierfl.membership.events import ChildEvent, Log, ParentAction, ParentEvent, WithdrawRequests
+from hierfl.membership.events import (
+    ChildEvent,
+    LogLine,
+    ParentAction,
+    ParentEvent,
+    WithdrawRequests,
+)
 from hierfl.membership.policy import MembershipPolicy, compute_quorum_size
 from hierfl.membership.states import (
     PRESENCE_TRANSITIONS,
     STANDING_TRANSITIONS,
-    Member,
-    Presence,
-    Standing,
+    MemberPresence,
+    MemberStanding,
+    MemberState,
 )
 
 MAX_RESTARTS = 2
 """A child that dies after so many restarts without a finished round counts as crashing."""
 
 
-class Phase(Enum):
+class ParentPhase(Enum):
     """What a parent is doing."""
 
     IDLE = "nothing has a deadline"
@@ -32,7 +38,7 @@ class Phase(Enum):
     RUNNING = "it runs rounds"
 
 
-class Wait(NamedTuple):
+class ChildWait(NamedTuple):
     """A parent's wait for one child: its end (infinite: it has none), and a remark for users."""
 
     child: str
@@ -52,7 +58,7 @@ class ParentMembership:
 
     Attributes:
         members: the children and guests, by name.
-        phase: see `Phase`. A `Tick` ends `GATHERING`, also if too few children have come.
+        phase: a `ClockTick` ends `GATHERING`, also if too few children have come.
         quorum: the number of children whose replies close a step or a round.
         min_members: the fewest children with which a round is possible, if devices can move.
         unawaited_count: the number of children whose standing is not `AWAITED`.
@@ -62,11 +68,11 @@ class ParentMembership:
         self, children: Sequence[str], policy: MembershipPolicy, guests: Sequence[str] = ()
     ) -> None:
         self.policy = policy
-        standing = Standing.AWAITED if policy.least is None else Standing.OPTIONAL
-        self._children = [Member(name, standing=standing) for name in children]
-        visitors = [Member(name, True, standing=standing, in_round=False) for name in guests]
+        standing = MemberStanding.AWAITED if policy.least is None else MemberStanding.OPTIONAL
+        self._children = [MemberState(name, standing=standing) for name in children]
+        visitors = [MemberState(name, True, standing=standing, in_round=False) for name in guests]
         self.members = {member.name: member for member in (*self._children, *visitors)}
-        self.phase = Phase.IDLE
+        self.phase = ParentPhase.IDLE
         self.min_members: int | None = None
         self.unawaited_count = 0 if policy.least is None else len(self.members)
         self.quorum = self._count_quorum()
@@ -87,9 +93,9 @@ class ParentMembership:
         match event:
             case ChildEvent(child):
                 return [*self._handle_child(self.members[child], event, now)]
-            case events.Tick() if self.phase is Phase.GATHERING:
+            case events.ClockTick() if self.phase is ParentPhase.GATHERING:
                 self._review_gathering(now)
-            case events.Tick() if self.phase is Phase.RUNNING:
+            case events.ClockTick() if self.phase is ParentPhase.RUNNING:
                 return [*self._review_round(now)]
             case events.GatheringBegan():
                 self._begin_gathering(event, now)
@@ -109,69 +115,71 @@ class ParentMembership:
                 self._admits_since = now if is_open else None
         return []
 
-    def _handle_child(self, member: Member, event: ChildEvent, now: float) -> Iterator[Log]:
-        was_awaited = member.standing is Standing.AWAITED
+    def _handle_child(
+        self, member: MemberState, event: ChildEvent, now: float
+    ) -> Iterator[LogLine]:
+        was_awaited = member.standing is MemberStanding.AWAITED
         self._apply_tables(member, type(event), now)
         match event:
-            case events.Preparing():
+            case events.ChildPreparing():
                 member.first_call_at = min(member.first_call_at, now)
                 member.last_heard_at = now
-            case events.Connected():
+            case events.ChildConnected():
                 self._missing_below.pop(member.name, None)  # it reports anew
                 member.stalled_since = None
-                if self.phase is not Phase.GATHERING:
+                if self.phase is not ParentPhase.GATHERING:
                     self._note_arrival(member, now)
-            case events.Restarted():
+            case events.ChildRestarted():
                 member.restarts += 1
                 member.bases = range(0)  # it may have lost its disk
-            case events.Disconnected():
+            case events.ChildDisconnected():
                 yield from self._lose_child(member, now)
-            case events.Answered():
+            case events.ChildAnswered():
                 member.missed = 0
-                if not was_awaited and member.standing is Standing.AWAITED:
-                    yield Log(logging.INFO, f"{member.name} is back")
-            case events.Missed():
+                if not was_awaited and member.standing is MemberStanding.AWAITED:
+                    yield LogLine(logging.INFO, f"{member.name} is back")
+            case events.ReplyMissed():
                 member.missed += 1
                 if was_awaited and member.missed >= self.policy.max_missed:
                     self._apply_tables(member, events.FellBehind, now)
                     text = "is late: steps do not wait for it until it replies in time"
-                    yield Log(logging.WARNING, f"{member.name} {text}")
-            case events.Acknowledged(_, round_, takes_part):
+                    yield LogLine(logging.WARNING, f"{member.name} {text}")
+            case events.BaseAcknowledged(_, round_, takes_part):
                 first = member.bases.start if round_ - 1 in member.bases else round_
                 member.bases = range(first, round_ + 1)
                 member.absence = "" if takes_part else member.absence
-            case events.Dismissed(_, reason, level):
+            case events.ChildDismissed(_, reason, level):
                 yield from self._dismiss(member, reason, level)
             case events.ReportedDevices(_, devices):
                 member.devices = devices
 
-    def _apply_tables(self, member: Member, event: type, now: float) -> None:
+    def _apply_tables(self, member: MemberState, event: type, now: float) -> None:
         """Change a child's presence and standing; no other method does."""
         presence = PRESENCE_TRANSITIONS[member.presence].get(event, member.presence)
         if presence is not member.presence:
-            if member.presence in (Presence.CONNECTED, Presence.ENROLLED):
+            if member.presence in (MemberPresence.CONNECTED, MemberPresence.ENROLLED):
                 member.last_heard_at = now
             member.presence = presence
             member.since = now
         standing = STANDING_TRANSITIONS[member.standing].get(event, member.standing)
         if standing is not member.standing:
-            self.unawaited_count += member.standing is Standing.AWAITED
-            self.unawaited_count -= standing is Standing.AWAITED
+            self.unawaited_count += member.standing is MemberStanding.AWAITED
+            self.unawaited_count -= standing is MemberStanding.AWAITED
             member.standing = standing
             if self.policy.least:
                 self.quorum = self._count_quorum()
 
-    def _lose_child(self, member: Member, now: float) -> Iterator[Log]:
+    def _lose_child(self, member: MemberState, now: float) -> Iterator[LogLine]:
         member.devices = frozenset()
         if self.policy.least:
-            self._apply_tables(member, events.Left, now)
+            self._apply_tables(member, events.ChildLeft, now)
         # A child that is back before each deadline would otherwise hold up its round for ever.
         is_crashing = member.restarts >= MAX_RESTARTS and self._admits_since is not None
-        if is_crashing and self.policy.suspends_crashing and self.phase is Phase.RUNNING:
+        if is_crashing and self.policy.suspends_crashing and self.phase is ParentPhase.RUNNING:
             self._apply_tables(member, events.KeptCrashing, now)
-            yield Log(logging.WARNING, self.explain_suspension(member, now))
+            yield LogLine(logging.WARNING, self.explain_suspension(member, now))
 
-    def _note_arrival(self, member: Member, now: float) -> None:
+    def _note_arrival(self, member: MemberState, now: float) -> None:
         # Only a first arrival prolongs a wait, so that a crashing child cannot.
         if member.name not in self._arrived and not member.is_guest:
             self._arrived.add(member.name)
@@ -196,7 +204,7 @@ class ParentMembership:
         missing = self._missing_below[node]
         return sum(not (one in missing or self._is_stalled(one)) for one in children) < needed
 
-    def _lacks_devices(self, member: Member) -> bool:
+    def _lacks_devices(self, member: MemberState) -> bool:
         """With `failover`, return whether a child is an edge with too few devices and guests."""
         children, needed = self.policy.needs.get(member.name, ((), 0))
         return self.policy.needs.keys().isdisjoint(children) and len(member.devices) < needed
@@ -208,21 +216,21 @@ class ParentMembership:
     # -- before the run --------------------------------------------------------------------------
 
     def _begin_gathering(self, event: events.GatheringBegan, now: float) -> None:
-        self.phase = Phase.GATHERING
+        self.phase = ParentPhase.GATHERING
         self._gathering = event
         self._has_gathered = True
         self._began_at = now
         self._enough_since = None
         self._arrived.clear()
 
-    def _is_ready(self, member: Member) -> bool:
+    def _is_ready(self, member: MemberState) -> bool:
         if not self._gathering.needs_streams:
-            return member.presence is Presence.ENROLLED
+            return member.presence is MemberPresence.ENROLLED
         return member.is_connected and not (self.policy.fails_over and self._lacks_devices(member))
 
-    def _may_come(self, member: Member) -> bool:
+    def _may_come(self, member: MemberState) -> bool:
         """Return False for a child that is known to add nothing to the start of the run."""
-        if member.presence in (Presence.EXCUSED, Presence.REFUSED):
+        if member.presence in (MemberPresence.EXCUSED, MemberPresence.REFUSED):
             return False
         below = self.policy.needs.get(member.name)
         return not (below and self._are_elsewhere(below[0]))
@@ -232,26 +240,26 @@ class ParentMembership:
         ready = [member for member in self._children if self._is_ready(member)]
         for member in ready:
             self._note_arrival(member, now)
-        possible = sum(member.presence is not Presence.EXCUSED for member in self._children)
+        possible = sum(member.presence is not MemberPresence.EXCUSED for member in self._children)
         if len(ready) < min(start.target_children, possible):
             self._enough_since = None  # if a child leaves during the grace, the timeout applies
         elif self._enough_since is None:
             self._enough_since = now
         if all(wait.until <= now for wait in self._iter_start_waits()):
-            self.phase = Phase.IDLE
+            self.phase = ParentPhase.IDLE
             self._arrived.clear()
 
-    def _iter_start_waits(self) -> Iterator[Wait]:
+    def _iter_start_waits(self) -> Iterator[ChildWait]:
         start = self._gathering.policy
         missing = [member for member in self._children if not self._is_ready(member)]
         has_minimum = len(self._children) - len(missing) >= start.min_children
         for member in missing:
-            if member.presence is not Presence.EXCUSED and (
+            if member.presence is not MemberPresence.EXCUSED and (
                 not has_minimum or self._may_come(member)
             ):
                 yield self._plan_start_wait(member)
 
-    def _plan_start_wait(self, member: Member) -> Wait:
+    def _plan_start_wait(self, member: MemberState) -> ChildWait:
         start = self._gathering.policy
         until = self._began_at + start.timeout
         if self._enough_since is not None:
@@ -262,36 +270,38 @@ class ParentMembership:
             if self.policy.fails_over or member.name in start.expected:
                 since = max(since, self._last_arrival_at)
             until = min(until, since + grace)
-        is_preparing = member.presence is Presence.PREPARING and not self._gathering.needs_streams
+        is_preparing = (
+            member.presence is MemberPresence.PREPARING and not self._gathering.needs_streams
+        )
         if is_preparing and member.stalled_since is None:
             # The child's own wait ends first, so one missing device does not cost its whole edge.
             until = max(until, member.first_call_at + self.policy.deadlines.preparation)
             if member.name not in self.policy.needs:
-                return Wait(member.name, until, "is loading its data")
-        elif member.presence is Presence.UNSEEN and member.first_call_at < math.inf:
+                return ChildWait(member.name, until, "is loading its data")
+        elif member.presence is MemberPresence.UNSEEN and member.first_call_at < math.inf:
             # A child has no call for a moment, between its preparation and its enrolment.
             limits = self.policy.deadlines
             until = max(
                 until, min(member.since + CALL_GAP_S, member.first_call_at + limits.preparation)
             )
-        return Wait(member.name, until)
+        return ChildWait(member.name, until)
 
     def _begin_run(self, awaited: Collection[str], now: float) -> None:
-        self.phase = Phase.RUNNING
+        self.phase = ParentPhase.RUNNING
         for member in self._children:
             if member.is_connected:
                 if member.name in awaited:
-                    self._apply_tables(member, events.Answered, now)
+                    self._apply_tables(member, events.ChildAnswered, now)
             elif self._has_missed_start(member):
-                self._apply_tables(member, events.Disconnected, now)
+                self._apply_tables(member, events.ChildDisconnected, now)
                 if self.policy.has_partial_quorum:
                     self._apply_tables(member, events.FellBehind, now)
 
-    def _has_missed_start(self, member: Member) -> bool:
+    def _has_missed_start(self, member: MemberState) -> bool:
         """Return whether a child that is not connected has had its time to come."""
         if not self._has_gathered:
             return False
-        return self._gathering.needs_streams or member.presence is not Presence.ENROLLED
+        return self._gathering.needs_streams or member.presence is not MemberPresence.ENROLLED
 
     # -- during the run --------------------------------------------------------------------------
 
@@ -301,9 +311,11 @@ class ParentMembership:
         self.min_members = min_members
         self.quorum = self._count_quorum()
 
-    def _dismiss(self, member: Member, reason: str, level: int = logging.WARNING) -> Iterator[Log]:
+    def _dismiss(
+        self, member: MemberState, reason: str, level: int = logging.WARNING
+    ) -> Iterator[LogLine]:
         if not member.absence:
-            yield Log(level, f"going on without {member.name}: {reason}")
+            yield LogLine(level, f"going on without {member.name}: {reason}")
         member.absence = reason or "it takes no part"
         member.in_round = False
         self.quorum = self._count_quorum()
@@ -316,25 +328,25 @@ class ParentMembership:
                 yield from self._dismiss(self.members[name], reason)
                 yield WithdrawRequests(name)
             else:
-                self._apply_tables(self.members[name], events.Left, now)
-                yield Log(logging.WARNING, f"{name} is not waited for until it replies again")
+                self._apply_tables(self.members[name], events.ChildLeft, now)
+                yield LogLine(logging.WARNING, f"{name} is not waited for until it replies again")
 
-    def _iter_round_deadlines(self) -> Iterator[Wait]:
+    def _iter_round_deadlines(self) -> Iterator[ChildWait]:
         """Yield when and why the open round goes on without each child that cannot work."""
         policy = self.policy
         if policy.fails_over:  # an edge with too few devices says so itself
             for member in self.members.values():
                 if member.in_round and not member.is_connected:
-                    yield Wait(member.name, *self._plan_dismissal(member))
+                    yield ChildWait(member.name, *self._plan_dismissal(member))
         elif (policy.least or policy.has_partial_quorum) and self.min_members is None:
             limits = policy.deadlines
             for member in self._children if policy.needs else ():
-                is_covered = member.standing in (Standing.AWAITED, Standing.OPTIONAL)
+                is_covered = member.standing in (MemberStanding.AWAITED, MemberStanding.OPTIONAL)
                 if is_covered and member.stalled_since is not None:
                     limit = limits.stall if member.has_worked else limits.first_stall
-                    yield Wait(member.name, max(member.stalled_since, member.since) + limit)
+                    yield ChildWait(member.name, max(member.stalled_since, member.since) + limit)
 
-    def _plan_dismissal(self, member: Member) -> tuple[float, str]:
+    def _plan_dismissal(self, member: MemberState) -> tuple[float, str]:
         """With `failover`, return when and why a round goes on without a disconnected child."""
         limits = self.policy.deadlines
         since = self._admits_since
@@ -342,7 +354,7 @@ class ParentMembership:
             return -math.inf, "this edge has released it"
         if member.name in self._placed.behind:
             return -math.inf, "it is still not connected"
-        is_known = member.presence is Presence.ENROLLED or member.last_heard_at > -math.inf
+        is_known = member.presence is MemberPresence.ENROLLED or member.last_heard_at > -math.inf
         # After round 1, a device that is not behind has taken part, if only before a restart.
         is_known |= self._placed.round > 1 and not self.policy.needs
         if member.name in self.policy.later and not is_known:
@@ -359,7 +371,7 @@ class ParentMembership:
         else:
             since = max(since, self._last_arrival_at)
             limit = max(limit, limits.arrival)
-            if member.presence is Presence.ENROLLED:  # it is building its model
+            if member.presence is MemberPresence.ENROLLED:  # it is building its model
                 limit = max(limit, min(DEVICE_STARTUP_S, limits.start))
         return since + limit, f"it has not been connected for {limit:g} s"
 
@@ -379,25 +391,23 @@ class ParentMembership:
         return max(self.min_members, compute_quorum_size(self.policy.quorum, asked))
 
     def find_next_deadline(self, now: float) -> float:
-        """Return when the next `Tick` is due, unless another event comes first."""
-        if self.phase is Phase.GATHERING:
+        """Return when the next `ClockTick` is due, unless another event comes first."""
+        if self.phase is ParentPhase.GATHERING:
             return max([now, *(wait.until for wait in self._iter_start_waits())])
-        waits = self._iter_round_deadlines() if self.phase is Phase.RUNNING else ()
+        waits = self._iter_round_deadlines() if self.phase is ParentPhase.RUNNING else ()
         return max(now, min((wait.until for wait in waits), default=math.inf))
-        waits = self._iter_round_deadlines() if self.phase is Phase.RUNNING else ()
-        return min((wait.until for wait in waits), default=math.inf)
 
-    def explain_absence(self, member: Member, now: float) -> str:
+    def explain_absence(self, member: MemberState, now: float) -> str:
         """Return why a round that begins now leaves a child out; "" if it does not."""
         if member.is_connected or not self.policy.fails_over:
             return ""
         at, reason = self._plan_dismissal(member)
         return reason if at <= now else ""
 
-    def explain_suspension(self, member: Member, now: float) -> str:
+    def explain_suspension(self, member: MemberState, now: float) -> str:
         """Return why a child may not open a stream now; "" if it may."""
         seconds = self.policy.deadlines.suspension
-        if member.presence is not Presence.SUSPENDED or now >= member.since + seconds:
+        if member.presence is not MemberPresence.SUSPENDED or now >= member.since + seconds:
             return ""
         return f"{member.name} {_describe_restarts(member)}, and is left out for {seconds:g} s"
 
@@ -417,30 +427,30 @@ class ParentMembership:
                 absences[member.name] = min(waited, now - member.since)
         return absences
 
-    def list_waits(self, now: float) -> list[Wait]:
+    def list_waits(self, now: float) -> list[ChildWait]:
         """Return the children that hold this parent up because they cannot work, for users."""
-        if self.phase is Phase.GATHERING:
+        if self.phase is ParentPhase.GATHERING:
             return [wait for wait in self._iter_start_waits() if wait.until > now]
-        if self.phase is Phase.IDLE:
+        if self.phase is ParentPhase.IDLE:
             return []
         policy = self.policy
         ends = {name: until for name, until, _ in self._iter_round_deadlines() if until > now}
         unable = [member for member in self.members.values() if self._is_unable(member)]
         is_blocked = len(self.members) - len(unable) < self._count_fewest_members()
         for member in unable:
-            is_awaited = policy.waits_for_slow and member.standing is Standing.AWAITED
+            is_awaited = policy.waits_for_slow and member.standing is MemberStanding.AWAITED
             if not member.is_guest and (is_blocked or (is_awaited and not policy.fails_over)):
                 ends[member.name] = member.since + policy.patience if member.is_lost else math.inf
-        waits = {name: Wait(name, until) for name, until in ends.items()}
+        waits = {name: ChildWait(name, until) for name, until in ends.items()}
         for name, member in self.members.items():
             is_covered = name in ends or (member.is_connected and member.in_round)
             if member.restarts >= MAX_RESTARTS and is_covered:
-                waits[name] = Wait(name, ends.get(name, math.inf), _describe_restarts(member))
+                waits[name] = ChildWait(name, ends.get(name, math.inf), _describe_restarts(member))
         return [*waits.values()]
 
     def list_spared_children(self, now: float) -> list[str]:
         """Return the edges and regions that cannot work, and without which this parent goes on."""
-        if self.phase is not Phase.RUNNING or not self.policy.needs:
+        if self.phase is not ParentPhase.RUNNING or not self.policy.needs:
             return []
         awaited = {wait.child for wait in self.list_waits(now)}
         unable = (one.name for one in self._children if self._is_unable(one))
@@ -454,13 +464,13 @@ class ParentMembership:
             if round_ not in member.bases and self._may_call(member, now)
         ]
 
-    def _may_call(self, member: Member, now: float) -> bool:
+    def _may_call(self, member: MemberState, now: float) -> bool:
         if member.is_connected:  # with `mobility`, a device is connected to all of its edges
             return member.in_round or self.policy.fails_over
         was_just_here = not member.is_guest and now - member.last_heard_at < GOODBYE_DURATION_S
         return was_just_here or bool(self.explain_suspension(member, now))
 
-    def _is_unable(self, member: Member) -> bool:
+    def _is_unable(self, member: MemberState) -> bool:
         if not member.is_connected:
             return True
         if self.policy.fails_over:
@@ -473,5 +483,5 @@ class ParentMembership:
         return self.policy.least or self.quorum
 
 
-def _describe_restarts(member: Member) -> str:
+def _describe_restarts(member: MemberState) -> str:
     return f"was started again {member.restarts} times without finishing a round"

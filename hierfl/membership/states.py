@@ -1,8 +1,8 @@
 """The states in which a parent sees a child, and the tables of their transitions.
 
-A child has two states that change independently. Its `Presence` follows its calls and streams. Its
-`Standing` follows its replies. An event that a table does not list leaves the state as it is:
-events come from the network, so any of them can be late.
+A child has two states that change independently. Its presence follows its calls and streams. Its
+standing follows its replies. An event that a table does not list leaves the state as it is: events
+come from the network, so any of them can be late.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from enum import Enum
 from hierfl.membership import events
 
 
-class Presence(Enum):
+class MemberPresence(Enum):
     """Where a child is."""
 
     UNSEEN = "it has not called"
@@ -27,7 +27,7 @@ class Presence(Enum):
     SUSPENDED = "it keeps crashing, and is turned away for a while"
 
 
-class Standing(Enum):
+class MemberStanding(Enum):
     """Whether a step or a round that has its quorum still waits for a child."""
 
     AWAITED = "it does, until its deadline"
@@ -36,53 +36,56 @@ class Standing(Enum):
     BANNED = "none ever will again"
 
 
-_BEFORE_RUN: dict[type, Presence] = {
-    events.Withdrew: Presence.UNSEEN,
-    events.Preparing: Presence.PREPARING,
-    events.Enrolled: Presence.ENROLLED,
-    events.Refused: Presence.REFUSED,
-    events.Excused: Presence.EXCUSED,
-    events.Connected: Presence.CONNECTED,
-    events.Disconnected: Presence.LOST,
+_BEFORE_RUN: dict[type, MemberPresence] = {
+    events.ChildWithdrew: MemberPresence.UNSEEN,
+    events.ChildPreparing: MemberPresence.PREPARING,
+    events.ChildEnrolled: MemberPresence.ENROLLED,
+    events.ChildRefused: MemberPresence.REFUSED,
+    events.ChildExcused: MemberPresence.EXCUSED,
+    events.ChildConnected: MemberPresence.CONNECTED,
+    events.ChildDisconnected: MemberPresence.LOST,
 }
 
-PRESENCE_TRANSITIONS: dict[Presence, dict[type, Presence]] = {
+PRESENCE_TRANSITIONS: dict[MemberPresence, dict[type, MemberPresence]] = {
     # Until it has a stream, a child can be restarted with other data, so all ways are open.
-    Presence.UNSEEN: _BEFORE_RUN,
-    Presence.PREPARING: _BEFORE_RUN,
-    Presence.ENROLLED: _BEFORE_RUN,
-    Presence.REFUSED: _BEFORE_RUN,
-    Presence.EXCUSED: _BEFORE_RUN,
+    MemberPresence.UNSEEN: _BEFORE_RUN,
+    MemberPresence.PREPARING: _BEFORE_RUN,
+    MemberPresence.ENROLLED: _BEFORE_RUN,
+    MemberPresence.REFUSED: _BEFORE_RUN,
+    MemberPresence.EXCUSED: _BEFORE_RUN,
     # A refusal under the name of a connected child concerns a second process.
-    Presence.CONNECTED: {events.Disconnected: Presence.LOST},
-    Presence.LOST: {events.Connected: Presence.CONNECTED, events.KeptCrashing: Presence.SUSPENDED},
-    Presence.SUSPENDED: {events.Connected: Presence.CONNECTED},
+    MemberPresence.CONNECTED: {events.ChildDisconnected: MemberPresence.LOST},
+    MemberPresence.LOST: {
+        events.ChildConnected: MemberPresence.CONNECTED,
+        events.KeptCrashing: MemberPresence.SUSPENDED,
+    },
+    MemberPresence.SUSPENDED: {events.ChildConnected: MemberPresence.CONNECTED},
 }
 
-_FROM_ANY_STANDING: dict[type, Standing] = {
-    events.Answered: Standing.AWAITED,
-    events.Left: Standing.RELEASED,
-    events.Banned: Standing.BANNED,
+_FROM_ANY_STANDING: dict[type, MemberStanding] = {
+    events.ChildAnswered: MemberStanding.AWAITED,
+    events.ChildLeft: MemberStanding.RELEASED,
+    events.ChildBanned: MemberStanding.BANNED,
 }
 
-STANDING_TRANSITIONS: dict[Standing, dict[type, Standing]] = {
-    Standing.AWAITED: {**_FROM_ANY_STANDING, events.FellBehind: Standing.OPTIONAL},
-    Standing.OPTIONAL: _FROM_ANY_STANDING,
+STANDING_TRANSITIONS: dict[MemberStanding, dict[type, MemberStanding]] = {
+    MemberStanding.AWAITED: {**_FROM_ANY_STANDING, events.FellBehind: MemberStanding.OPTIONAL},
+    MemberStanding.OPTIONAL: _FROM_ANY_STANDING,
     # A child that is back may need long to catch up, so only a reply makes it awaited.
-    Standing.RELEASED: {**_FROM_ANY_STANDING, events.Connected: Standing.OPTIONAL},
-    Standing.BANNED: {},
+    MemberStanding.RELEASED: {**_FROM_ANY_STANDING, events.ChildConnected: MemberStanding.OPTIONAL},
+    MemberStanding.BANNED: {},
 }
 
 
 @dataclass(eq=False, slots=True)
-class Member:
+class MemberState:
     """One child in a `ParentMembership`, which alone changes it. Times are on the machine's clock.
 
     Attributes:
         name: the child's name.
         is_guest: whether the child is a device of another edge, which may move to this one.
-        presence: see `Presence`.
-        standing: see `Standing`.
+        presence: see `MemberPresence`.
+        standing: see `MemberStanding`.
         in_round: whether the child belongs to the open round; always, unless devices can move.
         absence: why the child was last dismissed from a round; "" if it has taken part since.
         since: when `presence` last changed.
@@ -98,8 +101,8 @@ class Member:
 
     name: str
     is_guest: bool = False
-    presence: Presence = Presence.UNSEEN
-    standing: Standing = Standing.AWAITED
+    presence: MemberPresence = MemberPresence.UNSEEN
+    standing: MemberStanding = MemberStanding.AWAITED
     in_round: bool = True
     absence: str = ""
     since: float = -math.inf
@@ -115,9 +118,9 @@ class Member:
     @property
     def is_connected(self) -> bool:
         """Whether the child's stream is open."""
-        return self.presence is Presence.CONNECTED
+        return self.presence is MemberPresence.CONNECTED
 
     @property
     def is_lost(self) -> bool:
         """Whether the child should be connected by now, but is not."""
-        return self.presence in (Presence.LOST, Presence.SUSPENDED)
+        return self.presence in (MemberPresence.LOST, MemberPresence.SUSPENDED)

@@ -10,9 +10,9 @@ from hierfl.config import CLOUD, Config
 from hierfl.errors import RunFailed
 from hierfl.link.link_grid import LinkGrid
 from hierfl.membership import events
-from hierfl.membership.parent import Phase
+from hierfl.membership.parent import ParentPhase
 from hierfl.membership.policy import ExpectedNodes, StartPolicy
-from hierfl.membership.states import Presence
+from hierfl.membership.states import MemberPresence
 from hierfl.process.program import RUN_SECRET_VARIABLE
 from hierfl.units import join_names
 
@@ -40,11 +40,11 @@ class AttendancePolicy(StartPolicy):
         """
         roster = grid.roster
         roster.handle(events.GatheringBegan(self, needs_streams=True))
-        while roster.membership.phase is Phase.GATHERING:
+        while roster.membership.phase is ParentPhase.GATHERING:
             if not grid.requests.inbox.run_one(grid.now() + ATTENDANCE_POLL_S):
                 for child in roster:
-                    if child.refused and child.member.presence is not Presence.EXCUSED:
-                        roster.handle(events.Refused(child.name))
+                    if child.refused and child.member.presence is not MemberPresence.EXCUSED:
+                        roster.handle(events.ChildRefused(child.name))
         return [one.name for one in roster if one.member.is_connected and not one.member.is_guest]
 
 

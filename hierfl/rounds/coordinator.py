@@ -268,7 +268,7 @@ class RoundCoordinator:
                 reason = from_record_dict(AbsenceReply, reply.content).reason
                 self.grid.roster.dismiss(child, reason, logging.INFO)  # usual with `mobility`
                 if not self.children_build_model:  # an edge keeps the base; a device declines it
-                    self.grid.roster.handle(events.Acknowledged(child.name, self.round, False))
+                    self.grid.roster.handle(events.BaseAcknowledged(child.name, self.round, False))
             except PayloadError as error:
                 # A child that may reconnect gets another try.
                 if not self.grid.suspend(node_id, f"it sent {error}"):
@@ -310,7 +310,7 @@ class RoundCoordinator:
             self.grid.roster.faults.add("lost")
         self.sample_weights.set_devices(node_id, ack.devices)
         state.ack = ack
-        self.grid.roster.handle(events.Acknowledged(self.grid.names[node_id], self.round))
+        self.grid.roster.handle(events.BaseAcknowledged(self.grid.names[node_id], self.round))
         return (
             iter(())
             if self._request is None

@@ -30,7 +30,7 @@ from hierfl.link.channel_options import MAX_CALL_BYTES
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.membership import events
-from hierfl.membership.parent import ParentMembership, Phase
+from hierfl.membership.parent import ParentMembership, ParentPhase
 from hierfl.rounds.attendance import AttendancePolicy
 from hierfl.secure import MIN_MASKED_BALLOTS
 from hierfl.secure.keys import positions_to_bitmap
@@ -87,7 +87,7 @@ class EnrolmentCollector:
             refused = self.enrolment.get_refusals()
             compatible = self._select_compatible(summaries)
             self._call_roll(compatible, received)
-            if roster.membership.phase is not Phase.GATHERING:
+            if roster.membership.phase is not ParentPhase.GATHERING:
                 break
             seconds = roster.ask(ParentMembership.find_next_deadline) - time.monotonic()
             has_changed = self._wait_for_change(received, refused, min(seconds, STAND_IN_POLL_S))
@@ -117,14 +117,14 @@ class EnrolmentCollector:
         refused = self.enrolment.get_refusals()
         for name in self.names:
             if name in ready:
-                roster.handle(events.Enrolled(name))
+                roster.handle(events.ChildEnrolled(name))
             elif name in refused and self.skips_incompatible:
-                roster.handle(events.Excused(name))
+                roster.handle(events.ChildExcused(name))
             elif name in calling and name not in received:
-                roster.handle(events.Preparing(name))
+                roster.handle(events.ChildPreparing(name))
             else:
-                roster.handle(events.Withdrew(name))
-        roster.handle(events.Tick())
+                roster.handle(events.ChildWithdrew(name))
+        roster.handle(events.ClockTick())
 
     def list_missing_children(self) -> list[str]:
         """Return the names of the children that have not yet sent a summary of their data."""

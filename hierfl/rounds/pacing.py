@@ -18,7 +18,7 @@ from flwr.app import Message
 
 from hierfl.link.quorum_waiter import STRAGGLER_GRACE_S, ExchangePace, QuorumTimeAverage
 from hierfl.link.roster import ChildRecord, ChildRoster
-from hierfl.membership.states import Standing
+from hierfl.membership.states import MemberStanding
 
 INNER_NODE_GRACE_S = 0.1
 """`STRAGGLER_GRACE_S` for edges and regions, whose late reply costs a whole cluster its round."""
@@ -44,7 +44,7 @@ class BasePace(ExchangePace):
         return not (child.is_busy or self.is_slow(child))
 
     def awaits_disconnected(self, child: ChildRecord) -> bool:
-        return self._waits_until_timeout and child.member.standing is Standing.AWAITED
+        return self._waits_until_timeout and child.member.standing is MemberStanding.AWAITED
 
     def record_reply(self, child: ChildRecord, reply: Message, is_quick: bool) -> None:
         self._late_replies[child.name] = 0 if is_quick else self._late_replies[child.name] + 1
@@ -59,13 +59,13 @@ class ReportPace(ExchangePace):
         self._roster = roster
 
     def awaits(self, child: ChildRecord) -> bool:
-        return child.member.standing is Standing.AWAITED and not child.is_busy
+        return child.member.standing is MemberStanding.AWAITED and not child.is_busy
 
     def awaits_disconnected(self, child: ChildRecord) -> bool:
         # A child without the base has had its time in this round, in the wait for the base.
         return (
             self._waits_until_timeout
-            and child.member.standing is Standing.AWAITED
+            and child.member.standing is MemberStanding.AWAITED
             and child.place.ack is not None
         )
 

@@ -10,7 +10,7 @@ from dataclasses import astuple, dataclass
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRoster
-from hierfl.membership.parent import ParentMembership, Phase
+from hierfl.membership.parent import ParentMembership, ParentPhase
 from hierfl.process.periodic import PeriodicThread
 from hierfl.telemetry.progress import (
     MAX_TIMESTAMP_S,
@@ -138,7 +138,7 @@ def _iter_refused_children(
 
 def _describe_waits(membership: ParentMembership, now: float) -> tuple[ChildrenAwaited, ...]:
     """Return the message on a parent's waits; none before its membership has begun to wait."""
-    if membership.phase is Phase.IDLE:
+    if membership.phase is ParentPhase.IDLE:
         return ()
     to_date_s = round(time.time() - now)  # rounded, so that an unchanged wait causes no new report
     waits = tuple(

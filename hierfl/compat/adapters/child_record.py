@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from hierfl.link.roster import ChildRecord
-from hierfl.membership.states import Presence, Standing
+from hierfl.membership.states import MemberPresence, MemberStanding
 
 _POSITIONS = """name node_id process host calls kept_until refused enrolment outbox streamed
 revision lost_at _messages is_awaited has_left missed place voter lacks_base asked answers answer_s
@@ -22,15 +22,15 @@ def _make_alias(name: str) -> property:
     )
 
 
-def _make_flag(standing: Standing) -> property:
+def _make_flag(standing: MemberStanding) -> property:
     def write(child: Any, value: bool) -> None:
         if value or child.member.standing is standing:
-            child.member.standing = standing if value else Standing.OPTIONAL
+            child.member.standing = standing if value else MemberStanding.OPTIONAL
 
     return property(lambda child: child.member.standing is standing, write)
 
 
-def _make_time(presence: Presence, default: float | None) -> property:
+def _make_time(presence: MemberPresence, default: float | None) -> property:
     def write(child: Any, value: float | None) -> None:
         if value != default:
             child.member.presence = presence
@@ -42,10 +42,10 @@ def _make_time(presence: Presence, default: float | None) -> property:
 
 
 _FORMER_FIELDS = {
-    "lost_at": _make_time(Presence.LOST, None),
-    "connected_at": _make_time(Presence.CONNECTED, -math.inf),
-    "is_awaited": _make_flag(Standing.AWAITED),
-    "has_left": _make_flag(Standing.RELEASED),
+    "lost_at": _make_time(MemberPresence.LOST, None),
+    "connected_at": _make_time(MemberPresence.CONNECTED, -math.inf),
+    "is_awaited": _make_flag(MemberStanding.AWAITED),
+    "has_left": _make_flag(MemberStanding.RELEASED),
     "missed": _make_alias("missed"),
     "is_guest": _make_alias("is_guest"),
     "is_member": _make_alias("in_round"),

@@ -10,9 +10,9 @@ from hierfl.config import load_config
 from hierfl.link.roster import ChildRecord
 from hierfl.membership import events
 from hierfl.membership.deadlines import ParentDeadlines
-from hierfl.membership.parent import ParentMembership, Phase, Wait
+from hierfl.membership.parent import ChildWait, ParentMembership, ParentPhase
 from hierfl.membership.policy import MembershipPolicy, StartPolicy
-from hierfl.membership.states import Standing
+from hierfl.membership.states import MemberStanding
 
 FAILOVER = "failover={after: 10}"
 
@@ -25,39 +25,41 @@ def make_machine(parent, *settings, gathers=False):
         start = StartPolicy.from_topology(config, parent, None, is_launched=False)
         play(machine, 0, events.GatheringBegan(start))
     else:
-        play(machine, 0, events.AdmissionChanged(True), *map(events.Connected, children))
+        play(machine, 0, events.AdmissionChanged(True), *map(events.ChildConnected, children))
         play(machine, 0, events.RunBegan(children))
     return machine
 
 
 def play(machine, now, *happened):
-    return [action for one in (*happened, events.Tick()) for action in machine.handle(one, now)]
+    return [
+        action for one in (*happened, events.ClockTick()) for action in machine.handle(one, now)
+    ]
 
 
 def test_with_failover_a_run_begins_half_a_minute_after_the_last_arrival():
     edge = make_machine("east", FAILOVER, gathers=True)
     assert edge.find_next_deadline(0) == 600
-    play(edge, 100, events.Enrolled("east-0"))
-    play(edge, 120, events.Enrolled("east-1"))
-    play(edge, 125, events.Withdrew("east-1"))
-    play(edge, 130, events.Enrolled("east-1"))
-    assert edge.list_waits(130) == [Wait("east-2", 150)]
+    play(edge, 100, events.ChildEnrolled("east-0"))
+    play(edge, 120, events.ChildEnrolled("east-1"))
+    play(edge, 125, events.ChildWithdrew("east-1"))
+    play(edge, 130, events.ChildEnrolled("east-1"))
+    assert edge.list_waits(130) == [ChildWait("east-2", 150)]
     play(edge, 150)
-    assert edge.phase is Phase.IDLE
+    assert edge.phase is ParentPhase.IDLE
 
 
 def test_a_device_that_is_loading_its_data_is_waited_for():
     edge = make_machine("east", FAILOVER, gathers=True)
-    play(edge, 5, events.Enrolled("east-0"), events.Preparing("east-1"))
-    assert edge.list_waits(200) == [Wait("east-1", 605, "is loading its data")]
+    play(edge, 5, events.ChildEnrolled("east-0"), events.ChildPreparing("east-1"))
+    assert edge.list_waits(200) == [ChildWait("east-1", 605, "is loading its data")]
 
 
 @pytest.mark.parametrize(("missing", "deadline"), [(1, 630), (3, 40)])
 def test_the_cloud_outwaits_an_edge_only_if_that_edge_can_begin(missing, deadline):
     cloud = make_machine("cloud", FAILOVER, gathers=True)
-    play(cloud, 10, events.Enrolled("west"))
+    play(cloud, 10, events.ChildEnrolled("west"))
     off = frozenset(f"east-{i}" for i in range(missing))
-    play(cloud, 20, events.Preparing("east"), events.ReportedMissing("east", off))
+    play(cloud, 20, events.ChildPreparing("east"), events.ReportedMissing("east", off))
     assert cloud.find_next_deadline(20) == deadline
 
 
@@ -75,17 +77,20 @@ def test_an_edge_without_enough_devices_is_released_after_a_heartbeat():
     play(cloud, 1, events.ReportedMissing("west", frozenset()))
     for edge in ("east", "west"):
         play(cloud, 50, events.ReportedMissing(edge, frozenset([f"{edge}-0"])))
-    assert cloud.list_waits(59) == [Wait("west", 60)]
+    assert cloud.list_waits(59) == [ChildWait("west", 60)]
     play(cloud, 60)
-    assert [one.standing for one in cloud.members.values()] == [Standing.AWAITED, Standing.RELEASED]
+    assert [one.standing for one in cloud.members.values()] == [
+        MemberStanding.AWAITED,
+        MemberStanding.RELEASED,
+    ]
     assert (cloud.list_waits(60), cloud.list_spared_children(60)) == ([], ["west"])
-    play(cloud, 70, events.ReportedMissing("west", frozenset()), events.Answered("west"))
+    play(cloud, 70, events.ReportedMissing("west", frozenset()), events.ChildAnswered("west"))
     assert (cloud.quorum, cloud.find_next_deadline(70)) == (2, math.inf)
 
 
 def test_a_lost_edge_is_dismissed_as_soon_as_its_devices_are_elsewhere():
     cloud = make_machine("cloud", FAILOVER)
-    play(cloud, 5, events.DevicesPlaced(2, {"east": ["east-0"]}), events.Disconnected("east"))
+    play(cloud, 5, events.DevicesPlaced(2, {"east": ["east-0"]}), events.ChildDisconnected("east"))
     assert cloud.find_next_deadline(5) == 25
     actions = play(cloud, 16, events.ReportedDevices("west", frozenset(["east-0"])))
     assert events.WithdrawRequests("east") in actions
@@ -94,7 +99,10 @@ def test_a_lost_edge_is_dismissed_as_soon_as_its_devices_are_elsewhere():
 @pytest.mark.parametrize("settings", [[], [FAILOVER]])
 def test_a_crashing_edge_is_named_and_if_possible_suspended(settings):
     cloud = make_machine("cloud", *settings)
-    crash = [kind("east") for kind in (events.Disconnected, events.Restarted, events.Connected)]
+    crash = [
+        kind("east")
+        for kind in (events.ChildDisconnected, events.ChildRestarted, events.ChildConnected)
+    ]
     play(cloud, 1, *crash, *crash, events.RoundClosed(["east"]), *crash)
     assert cloud.list_waits(1) == []
     play(cloud, 2, *crash)
@@ -107,8 +115,8 @@ def test_a_crashing_edge_is_named_and_if_possible_suspended(settings):
 def test_a_device_that_came_after_the_best_round_lacks_that_model():
     edge = make_machine("east")
     for name, rounds in {"east-0": (1, 2, 3), "east-1": (3,)}.items():
-        play(edge, 1, *(events.Acknowledged(name, round_) for round_ in rounds))
-    play(edge, 1, events.Disconnected("east-2"))
+        play(edge, 1, *(events.BaseAcknowledged(name, round_) for round_ in rounds))
+    play(edge, 1, events.ChildDisconnected("east-2"))
     assert edge.list_children_without_model(3, 5) == ["east-2"]
     assert edge.list_children_without_model(2, 50) == ["east-1"]
 
