@@ -118,7 +118,7 @@ class EdgeCluster(InnerNodeFollower):
         self._own_devices = config.tree.clusters[name]
         self._selector = DeviceSelector(config, name) if config.algorithm.selection else None
         self._evaluation_history = EvaluationHistory(has_devices=True)
-        self._paces = RoundPaces(grid.roster, has_devices=True)
+        self._paces = RoundPaces(grid.roster.membership.policy, has_devices=True)
         self._coordinator: RoundCoordinator  # in this round
         self._skipped_round_record: RoundRecord  # the record of this round, if the cloud skips it
         # Counts in addition to the grid's: those of earlier processes, and abstentions.

@@ -32,11 +32,11 @@ from hierfl.link.base_grid import MessageBatch, PendingReplies
 from hierfl.link.frames import WireFrame
 from hierfl.link.loop import CallInbox, QueuedCall
 from hierfl.link.memory_grid import MemoryGrid
-from hierfl.link.quorum_waiter import ExchangePace
 from hierfl.link.responder import RequestResponder
 from hierfl.link.roster import ChildRecord
 from hierfl.planning.cost import MEASURED_CPU_COSTS
 from hierfl.planning.link_timing import OneWayLinkModel
+from hierfl.rounds.pacing import ExchangePace
 
 T = TypeVar("T")
 

@@ -12,10 +12,10 @@ from flwr.app import Message
 from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import PendingReplies, StepEventIterator
 from hierfl.link.memory_grid import MemoryGrid
-from hierfl.link.quorum_waiter import ExchangePace
 from hierfl.link.responder import RequestResponder
 from hierfl.link.steps import AnswerOutcome, EncodedStepRequest, StepRound
 from hierfl.protocol.messages import parse_round
+from hierfl.rounds.pacing import ExchangePace
 from hierfl.runs.placement_record import PlacementRecord
 from hierfl.runs.step_record import RoundRecord
 

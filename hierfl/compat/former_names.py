@@ -1500,11 +1500,11 @@ hierfl.link.caller hierfl.link.connector
 hierfl.link.caller:Busy hierfl.link.connector:ParentBusy
 hierfl.link.caller:Caller hierfl.link.connector:ParentConnector
 hierfl.link.caller:CallerOptions hierfl.link.connector:ConnectorOptions
-hierfl.link.caller:EAGERNESS hierfl.link.connector:FIRST_CONNECT_SPEEDUP
+hierfl.link.caller:EAGERNESS hierfl.membership.retries:FIRST_CONNECT_SPEEDUP
 hierfl.link.caller:HANDSHAKE_S hierfl.link.connector:HANDSHAKE_TIMEOUT_S
 hierfl.link.caller:LONGEST_PAUSE_S hierfl.link.connector:MAX_RETRY_DELAY_S
 hierfl.link.caller:NotServed hierfl.link.connector:MethodNotServed
-hierfl.link.caller:SHORTEST_PAUSE_S hierfl.link.connector:MIN_RETRY_DELAY_S
+hierfl.link.caller:SHORTEST_PAUSE_S hierfl.membership.retries:MIN_RETRY_DELAY_S
 hierfl.link.caller:Tries hierfl.link.connector:RetryPolicy
 hierfl.link.caller:handshake hierfl.link.connector:fetch_server_certificate
 hierfl.link.caller:speaks_tls hierfl.link.connector:is_tls_server
@@ -1616,6 +1616,7 @@ hierfl.link.pause:model_hash_in hierfl.link.pause:read_model_hash
 hierfl.link.pause:wait_for_end hierfl.link.pause:wait_for_run_end
 hierfl.link.pending hierfl.link.base_grid
 hierfl.link.pending:REMINDER_S hierfl.link.quorum_waiter:MIN_REMINDER_INTERVAL_S
+hierfl.link.quorum_waiter:ExchangePace hierfl.rounds.pacing:ExchangePace
 hierfl.link.rendezvous:LOOK_S hierfl.link.rendezvous:REGISTRATION_POLL_S
 hierfl.link.rendezvous:METHOD hierfl.link.joining:ENTER_METHOD
 hierfl.link.rendezvous:Rendezvous hierfl.link.rendezvous:RendezvousServer

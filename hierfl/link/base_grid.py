@@ -33,12 +33,12 @@ from hierfl.link.flower_compat import (
 )
 from hierfl.link.frames import WireFrame
 from hierfl.link.loop import CallInbox, GridLoop
-from hierfl.link.quorum_waiter import ExchangePace, QuorumWaiter
 from hierfl.link.roster import ChildRecord, ChildRoster, ExclusionLevel
 from hierfl.link.steps import StepExchange, StepRound, StepTransport
 from hierfl.link.strategy_loop import adapt_strategy_start
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership.states import MemberStanding
+from hierfl.rounds.pacing import ExchangePace
 
 log = logging.getLogger(__name__)
 
@@ -539,7 +539,8 @@ class RequestTracker:
             average = pace.average
             limit = average.compute_wait_limit(timing.timeout) if average else timing.timeout
             is_usual = average is not None and not average.has_samples
-            pace.record_reply(child, reply, is_usual or seconds <= limit)
+            if pace.record_reply(child, reply, is_usual or seconds <= limit):
+                self.roster.in_time(child.name)
         elif is_counted or arrived_at <= timing.sent_at + timing.timeout:
             self.roster.in_time(child.name)
         child.replied_at = arrived_at
@@ -578,8 +579,8 @@ class PendingReplies(Iterator[Message]):
         self._requests = requests
         self._pace = pace
         self._timeout = math.inf if timeout is None else timeout
-        self._waiter = QuorumWaiter(
-            requests.roster, self._timeout, requests.inbox.now(), pace.average if pace else None
+        self._waiter = requests.roster.start_wait(
+            self._timeout, requests.inbox.now(), pace.average if pace else None
         )
         self._last_replier: int | None = None
         self._replies: deque[Message] = deque()
@@ -661,7 +662,7 @@ class PendingReplies(Iterator[Message]):
             if not inbox.run_one(waiter.due_at if wait else _NO_WAIT):
                 if may_end and waiter.is_over(inbox.now()):
                     break
-                waiter.remind_if_due(inbox.now())
+                self._requests.roster.remind_if_due(waiter, inbox.now())
                 if not wait:
                     return None
         self.close()

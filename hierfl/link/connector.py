@@ -32,21 +32,13 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import HEARTBEAT_S, MAX_CALL_BYTES, make_channel_options
 from hierfl.link.proxy import parse_proxy_url, warn_of_unusable_proxy
 from hierfl.membership.deadlines import MAX_RETRY_DELAY_S
+from hierfl.membership.retries import RetrySchedule, RetryVerdict
 from hierfl.process.log_throttle import LogThrottle, RepeatedLineFilter
 from hierfl.tls.identity import NOT_YET_VALID_TEXT, ParentCredentials, open_channel
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-MIN_RETRY_DELAY_S = 0.05
-"""The shortest delay between two attempts, which is half the time without a parent so far."""
-
-FIRST_CONNECT_SPEEDUP = 10
-"""A child that was never admitted retries this many times as often: its parent may be starting."""
-
-DUPLICATE_TIMEOUT_S = 20.0
-"""Seconds after which a process whose name was taken by another stops calling a vanished parent."""
 
 HANDSHAKE_TIMEOUT_S = 2.0
 
@@ -208,7 +200,7 @@ class ParentConnector:
 
 
 class RetryPolicy:
-    """Explains a child's failed attempts to reach its parent, spaces them, and gives up in time.
+    """Explains a child's failed attempts to reach its parent, and follows their `RetrySchedule`.
 
     Args:
         connector: the child's connection settings.
@@ -228,13 +220,13 @@ class RetryPolicy:
         # The filter lets each change through, and gRPC words the same fault in several ways.
         throttle = LogThrottle()
         self._lines = RepeatedLineFilter(lambda line: throttle.log(report, "parent", line))
-        self.reset_timeout()
+        self._schedule = RetrySchedule(
+            time.monotonic(), connector.patience, connector.max_retry_delay
+        )
 
     def reset_timeout(self) -> None:
         """Restart the timeout for giving up on the parent, which was reachable until now."""
-        self._last_contact_at = time.monotonic()
-        self._failing_since = self._last_contact_at
-        self._name_taken_at: float | None = None  # the last "already connected" goodbye
+        self._schedule.record_contact(time.monotonic())
 
     def explain_error(self, error: grpc.RpcError) -> str:
         """Return why a call has failed; this may block for `HANDSHAKE_TIMEOUT_S` seconds.
@@ -259,7 +251,7 @@ class RetryPolicy:
         if reason and reason.endswith(NOT_YET_VALID_TEXT):
             # A Raspberry Pi's clock is wrong until a time server answers, so keep waiting.
             # The delays still grow, since each attempt costs both machines a TLS handshake.
-            self._last_contact_at = time.monotonic()
+            self._schedule.renew_patience(time.monotonic())
         elif reason and not self.was_admitted:
             raise LinkError(
                 f"{connector.name} does not trust {connector.address}: {reason}",
@@ -286,30 +278,25 @@ class RetryPolicy:
         address = self.connector.address
         now = time.monotonic()
         name_taken_reason = frames.ALREADY_CONNECTED.format(name=name)
-        waited = now - self._last_contact_at
-        if reason == name_taken_reason and not self.was_admitted:
-            self._name_taken_at = now
-        is_late = waited > self.connector.patience
-        if self._name_taken_at is not None:
-            is_gone = now - self._name_taken_at > DUPLICATE_TIMEOUT_S
-            if is_late or is_gone:
-                rest = ", and the parent is gone" if is_gone else f" to {address}"
-                raise RunFailed(
-                    f"{name} did not take part: {name_taken_reason}{rest}",
-                    "Another process with this name takes part. Start only one.",
-                )
-        if is_late:
+        is_duplicate = reason == name_taken_reason and not self.was_admitted
+        verdict = self._schedule.judge_failure(now, is_duplicate)
+        if verdict in (RetryVerdict.NAME_TAKEN, RetryVerdict.PARENT_GONE):
+            is_gone = verdict is RetryVerdict.PARENT_GONE
+            rest = ", and the parent is gone" if is_gone else f" to {address}"
+            raise RunFailed(
+                f"{name} did not take part: {name_taken_reason}{rest}",
+                "Another process with this name takes part. Start only one.",
+            )
+        if verdict is RetryVerdict.UNREACHABLE:
             raise ParentUnreachable(
                 f"{name} has no parent at {address}: {reason}",
                 "Is the parent running? Is its address right, and reachable from this machine?\n"
                 "Is security.certs set at both nodes, or at neither?",
             )
         self._lines.submit_line(format_retry_message(self.connector, reason))
-        speedup = 1 if self.was_admitted else FIRST_CONNECT_SPEEDUP
-        delay = min((now - self._failing_since) / 2, MAX_RETRY_DELAY_S) / speedup
-        delay = min(delay, self.connector.max_retry_delay)
+        delay = self._schedule.compute_delay(now, self.was_admitted)
         # Jitter keeps nodes from reconnecting all at once. It needs no seed: no result uses it.
-        return max(delay, MIN_RETRY_DELAY_S) * random.Random().uniform(0.5, 1.0)
+        return delay * random.Random().uniform(0.5, 1.0)
 
 
 def format_retry_message(connector: ParentConnector, reason: str) -> str:

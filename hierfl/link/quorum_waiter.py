@@ -6,13 +6,11 @@ The same rule serves base models, reports, the messages of Flower apps and the s
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from flwr.app import Message
-
-from hierfl.link.roster import ChildRecord, ChildRoster
-from hierfl.membership.states import MemberStanding
+from hierfl.membership.parent import ParentMembership
+from hierfl.membership.states import MemberStanding, MemberState
 
 STRAGGLER_GRACE_S = 0.02
 STRAGGLER_GRACE_FACTOR = 3.0
@@ -41,40 +39,16 @@ class QuorumTimeAverage:
         return min(timeout, self.grace_s + STRAGGLER_GRACE_FACTOR * self.mean_s)
 
 
-class ExchangePace:
-    """The rule for a recurring exchange of messages: whom it waits for, and how long.
-
-    An exchange without a pace waits until its timeout, and each reply within the timeout makes the
-    child awaited again. With this base class, replies have no such effect.
-
-    Attributes:
-        average: the usual time until the quorum, which makes the deadline earlier; None: the
-            deadline is the timeout.
-    """
-
-    average: QuorumTimeAverage | None = None
-
-    def awaits(self, child: ChildRecord) -> bool:
-        """Return whether the exchange waits for a connected child beyond the quorum."""
-        return child.member.standing is MemberStanding.AWAITED
-
-    def awaits_disconnected(self, child: ChildRecord) -> bool:
-        """Return whether the exchange waits beyond the quorum for a child to connect again."""
-        return False
-
-    def record_reply(self, child: ChildRecord, reply: Message, is_quick: bool) -> None:
-        """Note a reply, also a late one; `is_quick`: it took the child less than the deadline."""
-
-
 class QuorumWaiter:
     """Decides when a wait for children's answers is over; it neither blocks nor reads a clock.
 
     The wait is over when all children have answered. With a quorum, it is also over at the
-    deadline, or as soon as no missing child is awaited (see `ChildRoster`). Without a quorum, the
-    wait goes on, and `remind_if_due` logs who is missing.
+    deadline, or as soon as no missing child is awaited (see `MemberStanding`). Without a quorum,
+    the wait goes on, and `list_overdue_children` says when to warn of it.
 
     Args:
-        roster: all children.
+        membership: the parent's quorum and policy; it is only read.
+        members: the members of `membership` by node id.
         timeout: seconds until the deadline, and between two reminders.
         now: the start of the wait, in seconds.
         pace: the usual time until the quorum, which makes the deadline earlier.
@@ -82,33 +56,41 @@ class QuorumWaiter:
 
     Attributes:
         missing: the node ids of the children that were asked and have not answered.
+        started_at: the start of the wait.
     """
 
     def __init__(
         self,
-        roster: ChildRoster,
+        membership: ParentMembership,
+        members: Mapping[int, MemberState],
         timeout: float,
         now: float,
         pace: QuorumTimeAverage | None = None,
         patient: bool = False,
     ) -> None:
         self.missing: set[int] = set()
-        self._roster = roster
+        self._membership = membership
+        self._members = members
         self._timeout = timeout
-        self._started_at = now
+        self.started_at = now
         self._pace = pace
         self._is_timed = pace is None or patient  # True: add no sample to `pace`
         self._patient = patient
         self._asked: set[int] = set()
         self._awaited: set[int] = set()  # missing children that are awaited beyond the quorum
-        self._remind_at = now + min(timeout, roster.patience)
+        self._remind_at = now + min(timeout, membership.policy.patience)
 
     def expect_answers(self, node_ids: Iterable[int]) -> None:
         """Wait for answers from these children, even if they have answered before."""
         new = {*node_ids}
         self._asked |= new
         self.missing |= new
-        self._awaited |= new if self._patient else self._roster.awaited(new)
+        if self._patient or not self._membership.unawaited_count:
+            self._awaited |= new
+        else:
+            self._awaited.update(
+                one for one in new if self._members[one].standing is MemberStanding.AWAITED
+            )
 
     def set_awaited(self, node_id: int, is_awaited: bool) -> None:
         """Decide for this wait alone whether it covers a missing child beyond the quorum."""
@@ -123,7 +105,7 @@ class QuorumWaiter:
         self._awaited.discard(node_id)
         if not self._is_timed and self._pace is not None and self.has_quorum:
             self._is_timed = True
-            self._pace.add(now - self._started_at)
+            self._pace.add(now - self.started_at)
 
     def drop_child(self, node_id: int) -> None:
         """Go on without a child that will not answer."""
@@ -141,7 +123,7 @@ class QuorumWaiter:
         """Whether the minimum number of children that is needed to continue has answered."""
         if self._patient:
             return not self._awaited
-        needed = self._roster.count_needed_answers(len(self._asked))
+        needed = self._membership.count_needed_answers(len(self._asked))
         return not self.missing or len(self._asked) - len(self.missing) >= needed
 
     def list_late_children(self) -> list[int]:
@@ -149,7 +131,7 @@ class QuorumWaiter:
         return [
             node_id
             for node_id in self._awaited
-            if self._roster.of(node_id).member.standing is not MemberStanding.RELEASED
+            if self._members[node_id].standing is not MemberStanding.RELEASED
         ]
 
     def is_over(self, now: float = -math.inf) -> bool:
@@ -158,7 +140,7 @@ class QuorumWaiter:
             return False
         # This is asked after every answer, so it must not go through all children.
         has_late_child = any(
-            self._roster.of(node_id).member.standing is not MemberStanding.RELEASED
+            self._members[node_id].standing is not MemberStanding.RELEASED
             for node_id in self._awaited
         )
         return not (self.missing and has_late_child) or now >= self.due_at
@@ -168,15 +150,23 @@ class QuorumWaiter:
         """When to check again: the deadline with a quorum, else when to log who is missing."""
         if not self.has_quorum:
             return self._remind_at
-        return self._started_at + (
+        return self.started_at + (
             self._pace.compute_wait_limit(self._timeout) if self._pace else self._timeout
         )
 
-    def remind_if_due(self, now: float) -> None:
-        """If a reminder is due, log the missing children or fail; see `ChildRoster.remind`."""
-        if now >= self._remind_at and not self.has_quorum:
-            names = sorted(self._roster.names[node_id] for node_id in self.missing)
-            remaining = self._roster.remind(names, now - self._started_at)
-            # A simulated wait needs no regular reminders: check it only when it may fail.
-            pause = remaining if self._roster.is_simulated else min(self._timeout, remaining)
-            self._remind_at = now + max(pause, MIN_REMINDER_INTERVAL_S)
+    def list_overdue_children(self, now: float) -> list[str]:
+        """Return the sorted names of the missing children if a reminder is due, else none."""
+        if now < self._remind_at or self.has_quorum:
+            return []
+        return sorted(self._members[node_id].name for node_id in self.missing)
+
+    def postpone_reminder(self, now: float, patience_left: float, is_regular: bool = True) -> None:
+        """Plan the next reminder, after one that was given now.
+
+        Args:
+            now: the time.
+            patience_left: the seconds until the wait may fail, when a reminder is always due.
+            is_regular: whether one is also due after each `timeout`.
+        """
+        pause = min(self._timeout, patience_left) if is_regular else patience_left
+        self._remind_at = now + max(pause, MIN_REMINDER_INTERVAL_S)

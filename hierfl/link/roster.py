@@ -22,6 +22,7 @@ from hierfl.link.child_state import (
     VoterState,
 )
 from hierfl.link.frames import FrameOutbox, WireFrame
+from hierfl.link.quorum_waiter import QuorumTimeAverage, QuorumWaiter
 from hierfl.link.traffic import FaultCounter, TrafficLedger
 from hierfl.membership import events
 from hierfl.membership.parent import ParentMembership
@@ -135,6 +136,11 @@ class ChildRecord:
     def is_busy(self) -> bool:
         """Whether the child still works on a step or a message whose wait has ended without it."""
         return self.asked is not None or bool(self.overdue)
+
+    @property
+    def has_acknowledged_base(self) -> bool:
+        """Whether the child has confirmed that it has the model from which the round starts."""
+        return self.place.ack is not None
 
     @property
     def is_banned(self) -> bool:
@@ -307,6 +313,7 @@ class ChildRoster:
         self.of = {child.node_id: child for child in self}.__getitem__
         for child in self:
             child.member = self.membership.members[child.name]
+        self._members = {child.node_id: child.member for child in self}
         self._lock = threading.RLock()
         self._throttle = LogThrottle()
         self._allows_restarts = restarts
@@ -324,13 +331,7 @@ class ChildRoster:
 
     def awaited(self, node_ids: Collection[int]) -> set[int]:
         """Return the subset of `node_ids` that steps still wait for once they have a quorum."""
-        if not self.membership.unawaited_count:
-            return {*node_ids}
-        return {
-            node_id
-            for node_id in node_ids
-            if self.of(node_id).member.standing is MemberStanding.AWAITED
-        }
+        return {one for one in node_ids if self._members[one].standing is MemberStanding.AWAITED}
 
     @property
     def unawaited(self) -> set[str]:
@@ -398,6 +399,19 @@ class ChildRoster:
         Without this call, a child that may join late is awaited only after its first reply.
         """
         self.handle(events.RunBegan(names))
+
+    def start_wait(
+        self, timeout: float, now: float, pace: QuorumTimeAverage | None, patient: bool = False
+    ) -> QuorumWaiter:
+        """Return a new wait for answers of these children; see `QuorumWaiter` for the arguments."""
+        return QuorumWaiter(self.membership, self._members, timeout, now, pace, patient)
+
+    def remind_if_due(self, waiter: QuorumWaiter, now: float) -> None:
+        """Call `remind` if a wait lacks its quorum for long; `now` is on the wait's clock."""
+        if names := waiter.list_overdue_children(now):
+            remaining = self.remind(names, now - waiter.started_at)
+            # A simulated wait needs no regular reminders: check it only when it may fail.
+            waiter.postpone_reminder(now, remaining, is_regular=not self.is_simulated)
 
     def remind(self, names: Sequence[str], waited: float) -> float:
         """Log the children still missing for a quorum; return the seconds until the run may fail.

@@ -266,8 +266,8 @@ class StepExchange:
 
     def _open_step(self) -> QuorumWaiter:
         """Open a step, and send its requests."""
-        step = QuorumWaiter(
-            self._roster, self._timeout, self._clock(), self._pace, self._round.patient
+        step = self._roster.start_wait(
+            self._timeout, self._clock(), self._pace, self._round.patient
         )
         step.expect_answers(self._round.voters())
         self._waiter = step
@@ -369,7 +369,7 @@ class StepExchange:
     def _on_timer(self) -> None:
         self._timer_due_at = math.inf
         if self._waiter is not None:
-            self._waiter.remind_if_due(self._clock())
+            self._roster.remind_if_due(self._waiter, self._clock())
             self._close_finished_steps(self._clock())
 
     def _end_round(self, error: Exception | None) -> None:

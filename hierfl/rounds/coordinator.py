@@ -29,7 +29,6 @@ from hierfl.link.frames import (
     REVISION_FIRST_BY_HASH,
     REVISION_KEEPS_BEST,
 )
-from hierfl.link.quorum_waiter import ExchangePace
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership import events
 from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
@@ -55,7 +54,7 @@ from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.protocol.vectors import is_still_finite, vector_from_bytes
 from hierfl.rounds.evaluation_history import GroupEvaluation
 from hierfl.rounds.follower import describe_lost_state
-from hierfl.rounds.pacing import RoundPaces
+from hierfl.rounds.pacing import ExchangePace, RoundPaces
 from hierfl.runs.participation import check_absent_nodes
 from hierfl.telemetry.tier_traffic import TierTraffic
 
@@ -164,7 +163,7 @@ class RoundCoordinator:
         pace = paces.choose_base_pace(self.base.evaluate, is_final) if paces else None
         if paces is not None and is_final:
             # The whole model takes these children less time than all the bases that they lack.
-            slow = paces.list_slow_followers()
+            slow = filter(paces.is_slow_follower, self.grid.roster)
             self.grid.drop({message_id for child in slow for message_id in child.overdue})
         max_backlog = 0
         if pace is not None and self.base.change:

@@ -132,7 +132,9 @@ class RoundRunner:
 
     def __post_init__(self) -> None:
         self._paces = RoundPaces(
-            self.grid.roster, has_devices=False, waits_until_timeout=self.waits_until_timeout
+            self.grid.roster.membership.policy,
+            has_devices=False,
+            waits_until_timeout=self.waits_until_timeout,
         )
 
     # -- a round ---------------------------------------------------------------------------------

@@ -290,7 +290,7 @@ def test_a_welcome_renews_patience(clock: Clock) -> None:
             yield WELCOME
 
     with RawParent(script) as parent, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(hierfl.link.connector, "MAX_RETRY_DELAY_S", 0.0)
+        patch.setattr("hierfl.membership.retries.MAX_RETRY_DELAY_S", 0.0)
         with pytest.raises(ParentUnreachable):
             LinkClient(parent.address, "a", echo_app("a"), patience=100.0).serve()
     assert welcomes == [False]

@@ -266,7 +266,9 @@ def test_the_devices_of_a_step_are_recorded_when_they_change() -> None:
 @pytest.mark.parametrize("waits_until_timeout", [False, True])
 def test_only_with_a_fixed_deadline_a_disconnected_edge_is_waited_for(waits_until_timeout) -> None:
     roster = sync_of({"a": Node(), "b": Node()}, quorum=0.5).grid.roster
-    paces = RoundPaces(roster, has_devices=False, waits_until_timeout=waits_until_timeout)
+    paces = RoundPaces(
+        roster.membership.policy, has_devices=False, waits_until_timeout=waits_until_timeout
+    )
     assert paces.choose_base_pace(evaluate=False, is_final=False) is None
     base_pace = paces.choose_base_pace(evaluate=False, is_final=False)
     assert base_pace.awaits_disconnected(roster["b"]) == waits_until_timeout
