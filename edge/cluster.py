@@ -32,6 +32,7 @@ from hierfl.errors import CheckpointError, PayloadError, RunFailed, TooFewMember
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.traffic import FaultCounts, TwoWayTraffic
 from hierfl.membership import events
+from hierfl.membership.pacing import RoundPaces
 from hierfl.membership.parent import ParentMembership
 from hierfl.numerics.client_sampling import encode_positions, sample_devices
 from hierfl.numerics.layout import Layout
@@ -45,7 +46,6 @@ from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory
 from hierfl.rounds.follower import InnerNodeFollower, decode_whole_model
-from hierfl.rounds.pacing import RoundPaces
 from hierfl.runs.participation import encode_absent_nodes
 from hierfl.runs.step_record import RoundRecord, StepVoters, compute_decision_crc
 from hierfl.telemetry.progress import NodeProgress, StepDone

@@ -34,9 +34,9 @@ from hierfl.link.loop import CallInbox, QueuedCall
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 from hierfl.link.roster import ChildRecord
+from hierfl.membership.pacing import ExchangePace
 from hierfl.planning.cost import MEASURED_CPU_COSTS
 from hierfl.planning.link_timing import OneWayLinkModel
-from hierfl.rounds.pacing import ExchangePace
 
 T = TypeVar("T")
 

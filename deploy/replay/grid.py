@@ -14,8 +14,8 @@ from hierfl.link.base_grid import PendingReplies, StepEventIterator
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 from hierfl.link.steps import AnswerOutcome, EncodedStepRequest, StepRound
+from hierfl.membership.pacing import ExchangePace
 from hierfl.protocol.messages import parse_round
-from hierfl.rounds.pacing import ExchangePace
 from hierfl.runs.placement_record import PlacementRecord
 from hierfl.runs.step_record import RoundRecord
 

@@ -166,8 +166,8 @@ hierfl.link.frames:FrameReader add=feed
 hierfl.link.joining:FreeNamePool holder=get_holder keep=reserve_name take=assign_name
 hierfl.link.memory_grid:StreamlessGrid frame_received=receive_frame protocol_violated=handle_violation
 hierfl.link.pause:PauseServer again=request_reconnect end=release_children waiting=get_waiting_children
-hierfl.link.quorum_waiter:QuorumTimeAverage known=has_samples limit=compute_wait_limit usual=mean_s
-hierfl.link.quorum_waiter:QuorumWaiter answer=mark_answered ask=expect_answers disconnected=mark_disconnected due=due_at late=list_late_children lose=drop_child remind=list_overdue_children
+hierfl.membership.quorum_waiter:QuorumTimeAverage known=has_samples limit=compute_wait_limit usual=mean_s
+hierfl.membership.quorum_waiter:QuorumWaiter answer=mark_answered ask=expect_answers disconnected=mark_disconnected due=due_at late=list_late_children lose=drop_child remind=list_overdue_children
 hierfl.link.rendezvous:RendezvousServer answer=publish_config names=get_registered_names wait=wait_for_entries
 hierfl.link.steps:StepExchange attached=handle_connect detached=handle_disconnect has_base=resume_child lose=drop_child
 hierfl.link.stream_server:StreamServer end=end_stream

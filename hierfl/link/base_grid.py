@@ -37,8 +37,8 @@ from hierfl.link.roster import ChildRecord, ChildRoster, ExclusionLevel
 from hierfl.link.steps import StepExchange, StepRound, StepTransport
 from hierfl.link.strategy_loop import adapt_strategy_start
 from hierfl.link.traffic import FaultCounts
+from hierfl.membership.pacing import ExchangePace
 from hierfl.membership.states import MemberStanding
-from hierfl.rounds.pacing import ExchangePace
 
 log = logging.getLogger(__name__)
 

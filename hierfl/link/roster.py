@@ -22,11 +22,11 @@ from hierfl.link.child_state import (
     VoterState,
 )
 from hierfl.link.frames import FrameOutbox, WireFrame
-from hierfl.link.quorum_waiter import QuorumTimeAverage, QuorumWaiter
 from hierfl.link.traffic import FaultCounter, TrafficLedger
 from hierfl.membership import events
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import MAX_MISSED, MembershipPolicy
+from hierfl.membership.quorum_waiter import QuorumTimeAverage, QuorumWaiter
 from hierfl.membership.states import MemberStanding, MemberState
 from hierfl.process.log_throttle import WINDOW_S, LogThrottle
 from hierfl.units import join_names

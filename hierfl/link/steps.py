@@ -26,8 +26,8 @@ from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.child_state import PendingStepRequest
 from hierfl.link.loop import CallInbox, GridLoop
-from hierfl.link.quorum_waiter import QuorumTimeAverage, QuorumWaiter
 from hierfl.link.roster import ChildRoster
+from hierfl.membership.quorum_waiter import QuorumTimeAverage, QuorumWaiter
 from hierfl.membership.states import MemberStanding
 
 log = logging.getLogger(__name__)

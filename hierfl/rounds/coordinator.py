@@ -31,6 +31,7 @@ from hierfl.link.frames import (
 )
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership import events
+from hierfl.membership.pacing import ExchangePace, RoundPaces
 from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
 from hierfl.protocol.messages import (
     AbsenceReply,
@@ -54,7 +55,6 @@ from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.protocol.vectors import is_still_finite, vector_from_bytes
 from hierfl.rounds.evaluation_history import GroupEvaluation
 from hierfl.rounds.follower import describe_lost_state
-from hierfl.rounds.pacing import ExchangePace, RoundPaces
 from hierfl.runs.participation import check_absent_nodes
 from hierfl.telemetry.tier_traffic import TierTraffic
 

@@ -33,6 +33,7 @@ from hierfl.errors import PayloadError, TooFewMembers
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership import events
+from hierfl.membership.pacing import RoundPaces
 from hierfl.planning.plan import RunPlan
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.messages import Base, Report, RequestContent, Round
@@ -47,7 +48,6 @@ from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.protocol.vectors import hash_model, vector_from_bytes
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory, GroupEvaluation
-from hierfl.rounds.pacing import RoundPaces
 from hierfl.rounds.placer import DevicePlacer
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.participation import decode_absent_nodes

@@ -260,7 +260,7 @@ def test_an_algorithm_without_all_methods_is_refused() -> None:
 def test_no_device_is_late_in_one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """All answers are there when the deadline is looked at, however slow the machine is."""
     monkeypatch.setattr(
-        "hierfl.link.quorum_waiter.QuorumTimeAverage.compute_wait_limit",
+        "hierfl.membership.quorum_waiter.QuorumTimeAverage.compute_wait_limit",
         lambda self, timeout: 0.0,
     )
     federation = toy(["quorum.devices=0.6"])

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from hierfl.errors import PayloadError, RunFailed
-from hierfl.link import frames, quorum_waiter
+from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.responder import VoteHandler
 from hierfl.link.steps import AnswerOutcome, EncodedStepRequest
+from hierfl.membership import quorum_waiter
 from tests.link.conftest import Grow
 from tests.link.trees import (
     LIMIT_S,

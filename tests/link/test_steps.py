@@ -11,9 +11,9 @@ import pytest
 
 from hierfl.errors import PayloadError
 from hierfl.link import link_pb2 as pb
-from hierfl.link.quorum_waiter import STRAGGLER_GRACE_FACTOR, STRAGGLER_GRACE_S
 from hierfl.link.roster import ChildRoster
 from hierfl.link.steps import AnswerOutcome, EncodedStepRequest, StepExchange
+from hierfl.membership.quorum_waiter import STRAGGLER_GRACE_FACTOR, STRAGGLER_GRACE_S
 
 TIMEOUT_S = 30.0
 

@@ -23,6 +23,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 from hierfl.link.roster import MAX_VIOLATIONS, ChildRoster, ExclusionLevel
+from hierfl.membership.pacing import RoundPaces
 from hierfl.numerics.layout import Layout
 from hierfl.protocol.messages import (
     Base,
@@ -36,7 +37,6 @@ from hierfl.protocol.messages import (
 )
 from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.rounds.coordinator import RoundCoordinator
-from hierfl.rounds.pacing import RoundPaces
 from hierfl.runs.step_record import StepVoters
 from tests.link.trees import LIMIT_S, Leaf
 

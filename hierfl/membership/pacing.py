@@ -15,8 +15,8 @@ import math
 from collections import Counter
 from typing import Any, Protocol
 
-from hierfl.link.quorum_waiter import STRAGGLER_GRACE_S, QuorumTimeAverage
 from hierfl.membership.policy import MembershipPolicy
+from hierfl.membership.quorum_waiter import STRAGGLER_GRACE_S, QuorumTimeAverage
 from hierfl.membership.states import MemberStanding, MemberState
 
 INNER_NODE_GRACE_S = 0.1
