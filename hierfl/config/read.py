@@ -192,9 +192,10 @@ def _apply_set_option(tree: dict[str, Any], text: str) -> str:
     container: Any = tree
     for step in steps[:-1]:
         slot = _resolve_key_or_index(container, step, path, text)
-        container = (
-            container.setdefault(slot, {}) if isinstance(container, dict) else container[slot]
-        )
+        # A section can be missing, null, or a switch for its defaults, such as `adapt: true`.
+        if isinstance(container, dict) and isinstance(container.get(slot), bool | None):
+            container[slot] = {}
+        container = container[slot]
         path.append(str(slot))
     slot = _resolve_key_or_index(container, steps[-1], path, text)
     container[slot] = _parse_option_value(value, text)

@@ -47,7 +47,6 @@ def make_new_device_config(config: Config, data: Path, overrides: Sequence[str])
         "homes": None,
         "validation": config.data.validation or DEFAULT_VALIDATION,
     }
-    tree["adapt"] = tree.get("adapt") or {}  # --set needs the section, which the run may lack
     given = apply_set_options(tree, overrides)
     return make_config(tree, None, given)
 

@@ -273,6 +273,14 @@ def test_set_reaches_every_key(option: str, read: Callable[[Config], object]) ->
     assert read(load_config(None, [option]))
 
 
+@pytest.mark.parametrize("empty", ["null", "true", "false"])
+def test_set_fills_a_section_that_is_null_or_a_switch(empty: str) -> None:
+    config = load_config(
+        None, [f"adapt={empty}", "failover=null", "adapt.steps=7", "failover.after=3"]
+    )
+    assert (config.adapt.steps, config.adapt.alone, config.failover.after) == (7, True, 3)
+
+
 def test_the_last_set_wins_and_beats_the_file(write: Write) -> None:
     path = write("seed: 5\n" + EDGES)
     assert load_config(path).seed == 5
