@@ -9,7 +9,7 @@ from pydantic import Field
 from hierfl.config.types import Bool, ConfigSection, Int
 
 
-class Adapt(ConfigSection):
+class AdaptationSettings(ConfigSection):
     """After the last round, each device adapts the model to its data, and uses it if it is better.
 
     Attributes:

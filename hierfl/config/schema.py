@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 import yaml
 from pydantic import AfterValidator, BeforeValidator, Field, WrapValidator, model_validator
 
-from hierfl.config.adapt_section import Adapt, expand_adapt_shorthand
+from hierfl.config.adapt_section import AdaptationSettings, expand_adapt_shorthand
 from hierfl.config.addresses import split_address
 from hierfl.config.boards import check_boards, list_gateway_addresses
 from hierfl.config.data_section import Data
@@ -181,7 +181,7 @@ class Config(FormerConfigKeys):
     data: Data = Data()
     loss: Loss = Loss()
     evaluate: Evaluate = Evaluate()
-    adapt: Annotated[Adapt | None, BeforeValidator(expand_adapt_shorthand)] = None
+    adapt: Annotated[AdaptationSettings | None, BeforeValidator(expand_adapt_shorthand)] = None
     device: ComputeDeviceSetting = "cpu"
     algorithm: Algorithm = Algorithm()
     weights: Literal["examples", "equal"] = "examples"

@@ -11,15 +11,15 @@ import numpy as np
 import torch
 
 from hierfl.config import Config
-from hierfl.config.adapt_section import Adapt
+from hierfl.config.adapt_section import AdaptationSettings
 from hierfl.config.sections import METRIC_MODES
 from hierfl.errors import DataError
 from hierfl.learning.adaptation.blocks import cut_into_blocks, evaluate_blocks, is_thin_evidence
 from hierfl.learning.adaptation.comparison import (
     MIN_BLOCKS,
     ModelJudge,
-    Stages,
-    Sums,
+    NamedSums,
+    TrainingStages,
     find_best_stage,
     score_best_stage,
 )
@@ -92,7 +92,7 @@ class CandidateTrainer:
                 "Set data.validation, or add data.",
             )
         self._config = config
-        self._settings = config.adapt or Adapt()
+        self._settings = config.adapt or AdaptationSettings()
         self._name = name
         self._task = trainer.task
         self._samples = trainer.samples
@@ -116,7 +116,7 @@ class CandidateTrainer:
         guarded = unfamiliar if isinstance(self._task, Classification | Segmentation) else []
         model = guard_classes(self._model, self._common, guarded)
         initial = ModelState.from_model(self._model)
-        stages: dict[str, Stages] = {
+        stages: dict[str, TrainingStages] = {
             "common": [evaluate_blocks(self._task, self._common, self._blocks)]
         }
         states = {}
@@ -153,7 +153,9 @@ class CandidateTrainer:
             part[...] = parameters[name].detach().cpu().numpy()
         self._model.set_buffers(self._common.buffers())
 
-    def _train(self, purpose: str, steps: int, evaluated: FlatModel) -> tuple[Stages, ModelState]:
+    def _train(
+        self, purpose: str, steps: int, evaluated: FlatModel
+    ) -> tuple[TrainingStages, ModelState]:
         """Return the evaluations of `evaluated` during a training, and the best stage's state."""
         stages = []
         for _ in self._iter_stages(purpose, self._samples, steps):
@@ -226,10 +228,10 @@ def _split_in_halves(task: Task, samples: SampleSet) -> tuple[SampleSet, SampleS
     return samples.take_subset(indices[is_early]), samples.take_subset(indices[~is_early])
 
 
-def make_judge(task: Task, example: Sums) -> ModelJudge:
+def make_judge(task: Task, example: NamedSums) -> ModelJudge:
     """Return a judge for `evaluate.metric` or, if that is the loss, for the task's main metric."""
 
-    def compute(sums: Sums) -> dict[str, float]:
+    def compute(sums: NamedSums) -> dict[str, float]:
         return compute_metrics_from_devices(task, EvaluationSums(sums, math.nan))
 
     settings = task.config.evaluate

@@ -22,7 +22,7 @@ MIN_BLOCKS = 3
 SIGNIFICANCE = 0.05
 """The probability with which one test takes a model for better that is not."""
 
-Sums = Mapping[str, Float64]
+NamedSums = Mapping[str, Float64]
 
 
 @dataclass(frozen=True)
@@ -35,11 +35,11 @@ class BlockSums:
             its fold, such as another part of its recording, has helped to choose.
     """
 
-    arrays: Sums
+    arrays: NamedSums
     folds: np.ndarray
 
     @classmethod
-    def stack(cls, blocks: Sequence[Sums], folds: np.ndarray) -> BlockSums:
+    def stack(cls, blocks: Sequence[NamedSums], folds: np.ndarray) -> BlockSums:
         """Join the sums of single blocks; a sum that a block lacks is 0."""
         zeros = {name: np.zeros_like(value) for sums in blocks for name, value in sums.items()}
         return cls({n: np.stack([sums.get(n, zeros[n]) for sums in blocks]) for n in zeros}, folds)
@@ -47,7 +47,7 @@ class BlockSums:
     def __len__(self) -> int:
         return len(self.folds)
 
-    def get_block(self, block: int) -> Sums:
+    def get_block(self, block: int) -> NamedSums:
         """Return the sums of one block."""
         return {name: array[block] for name, array in self.arrays.items()}
 
@@ -56,23 +56,23 @@ class BlockSums:
         kept = self.folds != fold
         return BlockSums({name: sums[kept] for name, sums in self.arrays.items()}, self.folds[kept])
 
-    def add_blocks(self) -> Sums:
+    def add_blocks(self) -> NamedSums:
         """Return the sums over all blocks."""
         return {name: np.asarray(array.sum(0)) for name, array in self.arrays.items()}
 
 
-Stages = Sequence[BlockSums]
+TrainingStages = Sequence[BlockSums]
 """The evaluations of one model at several stages of its training."""
 
 
-def find_best_stage(stages: Stages, without_fold: int = -1) -> int:
+def find_best_stage(stages: TrainingStages, without_fold: int = -1) -> int:
     """Return the position of the stage with the lowest loss; of equal ones, the last."""
     kept = stages[0].folds != without_fold
     losses = np.array([stage.arrays["loss"][kept].sum() for stage in reversed(stages)])
     return len(stages) - 1 - int(np.where(np.isnan(losses), np.inf, losses).argmin())
 
 
-def score_best_stage(stages: Stages) -> BlockSums:
+def score_best_stage(stages: TrainingStages) -> BlockSums:
     """Return each block's sums at the stage that is the best on the other folds."""
     return _cross_validate(stages[0].folds, lambda fold: stages[find_best_stage(stages, fold)])
 
@@ -92,7 +92,7 @@ class ModelJudge:
         higher_is_better: whether its higher values are better.
     """
 
-    compute: Callable[[Sums], Mapping[str, float]]
+    compute: Callable[[NamedSums], Mapping[str, float]]
     metric: str
     higher_is_better: bool
 
@@ -101,7 +101,7 @@ class ModelJudge:
         gains, margins = self._measure_gains(first, second)
         return int(gains[0] > margins[0]) - int(gains[0] < -margins[0])
 
-    def choose_model(self, models: Mapping[str, Stages]) -> str:
+    def choose_model(self, models: Mapping[str, TrainingStages]) -> str:
         """Return the first model's name, unless a later one is clearly better than the choice.
 
         The loss can show this too, with fewer samples than an accuracy needs, unless the metric
@@ -117,7 +117,7 @@ class ModelJudge:
                 chosen = name
         return chosen
 
-    def score_choice(self, models: Mapping[str, Stages]) -> BlockSums:
+    def score_choice(self, models: Mapping[str, TrainingStages]) -> BlockSums:
         """Return each block's sums with the model and the stage that the other folds choose."""
 
         def choose(fold: int) -> BlockSums:
@@ -148,7 +148,7 @@ class ModelJudge:
         subsets = ({name: np.asarray(total[name] - one[name]) for name in total} for one in blocks)
         return np.stack([*map(self._rate, [total, *subsets])])
 
-    def _rate(self, total: Sums) -> Float64:
+    def _rate(self, total: NamedSums) -> Float64:
         """Return the metric and the loss, with signs that make higher values better."""
         metrics = self.compute(total)
         value = metrics.get(self.metric, math.nan)
