@@ -13,6 +13,7 @@ from typer.main import get_command
 import hierfl
 from hierfl.cli.main import app
 from hierfl.process.interrupts import INTERRUPTED_EXIT_CODE
+from hierfl.runs.adapted_folder import find_common_model
 from tests.truth import tones
 from tests.truth.federation import Trained
 from tests.truth.problems import COLUMNS, NEW, Problem
@@ -39,6 +40,11 @@ def has_own_models(problem: Problem) -> bool:
 
 
 def get_device_model(trained: Trained, name: str) -> Path:
+    """Return a device's copy of the common model, with its own scaling and personal layers."""
+    return find_common_model(get_chosen_model(trained, name))
+
+
+def get_chosen_model(trained: Trained, name: str) -> Path:
     """Return the last model folder that a device has written; a worse model is not written."""
     return max(trained.model_path.glob(f"**/checkpoints/{name}.model"))
 

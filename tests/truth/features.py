@@ -117,6 +117,7 @@ FEATURES = {
     "encoder": make_switch({"data.encoder": "toy_encoder:load"}),
     "evaluate_at": make_choice("evaluate.at", "unset", "cloud", "devices"),
     "keep_best": make_switch({"evaluate.keep_best": True}),
+    "adapt": make_switch({"adapt.steps": 30}),
     # `federation.py` does what these four need: earlier runs, a crash, a late device.
     "repeat": make_switch({"repeat": {"every": "1s"}}),
     "start_from": make_switch({}),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from importlib.util import find_spec
 
 import numpy as np
@@ -13,6 +14,7 @@ from sklearn.preprocessing import StandardScaler
 
 from tests.truth.answers import (
     ExportedModel,
+    get_chosen_model,
     get_device_model,
     get_model_for,
     has_own_models,
@@ -28,20 +30,27 @@ MAX_QUALITY_GAP = 0.1
 MAX_NOTATION_GAP = 0.05
 """How much the quality may differ between notations, in which other samples are held out."""
 
+RowsByNode = dict[str, np.ndarray]
+"""The last rows of some samples of each node."""
+
 HAS_ONNX = all(find_spec(package) for package in ("onnx", "onnxscript", "onnxruntime"))
 
 
 def check_noise_scores_at_chance(noise: Trained) -> None:
     """Labels that are noise score at chance."""
-    reported = _get_reported_metrics(noise)
+    _check_chance(noise, _get_reported_metrics(noise), _get_evaluated_rows(noise))
+    for reported in noise.run.summary.get("adaptation", {}).get("metrics", {}).values():
+        _check_chance(noise, reported, _get_device_rows(noise))
+
+
+def _check_chance(noise: Trained, reported: dict[str, float], rows: RowsByNode) -> None:
     if noise.problem.task == "classification":
-        count = sum(map(len, _get_evaluated_rows(noise).values()))
+        count = sum(map(len, rows.values()))
         if noise.problem.is_shared:  # several devices may evaluate a sample
             count = len(noise.cloud_rows)
         assert reported["accuracy"] < max(CLASS_SHARES) + 3 * np.sqrt(0.25 / count)
     else:
-        targets = np.concatenate([*_get_evaluated_targets(noise).values()])
-        assert reported["mse"] > 0.9 * targets.var()
+        assert reported["mse"] > 0.9 * _get_targets(noise, rows).var()
 
 
 def check_held_out_samples_are_unseen(trained: Trained) -> None:
@@ -69,10 +78,40 @@ def check_shares_are_as_configured(trained: Trained) -> None:
 
 def check_reported_metrics(trained: Trained) -> None:
     """The reported metrics are those of scikit-learn for `predict` on the held-out samples."""
+    _check_metrics(trained, _get_reported_metrics(trained), _get_evaluated_rows(trained))
+
+
+def check_adaptation(trained: Trained) -> None:
+    """With `adapt`, the common model's figures are true, and no device has a worse model."""
+    problem = trained.problem
+    if problem.case["adapt"] == "off" or "worse_than_former" in trained.run.summary:
+        return
+    record = trained.run.summary["adaptation"]
+    rows = _get_device_rows(trained)
+    if problem.case["privacy"] == "off":
+        assert sum(record["uses"].values()) == len(problem.devices)
+        _check_metrics(trained, record["metrics"]["common"], rows)
+    else:
+        assert not (record["metrics"] or record["uses"] or record["samples"])
+    for name in problem.devices:
+        chosen = get_chosen_model(trained, name)
+        description = json.loads((chosen / "model.json").read_text())
+        _check_metrics(trained, description["adaptation"]["metrics"]["common"], {name: rows[name]})
+        if description["holds"] != "common":
+            own, common = (
+                _score_answers(
+                    problem, predict_with_command(trained, model, NEW)[problem.list_sample_rows()]
+                )
+                for model in (chosen, get_device_model(trained, name))
+            )
+            assert own > common - MAX_QUALITY_GAP, (name, own, common)
+
+
+def _check_metrics(trained: Trained, reported: dict[str, float], evaluated: RowsByNode) -> None:
     problem = trained.problem
     answers = []
-    targets = np.concatenate([*_get_evaluated_targets(trained).values()])
-    for name, rows in _get_evaluated_rows(trained).items():
+    targets = _get_targets(trained, evaluated)
+    for name, rows in evaluated.items():
         answers += [*predict_with_command(trained, get_model_for(trained, name), name)[rows]]
     if problem.task == "classification":
         expected = {"accuracy": metrics.accuracy_score(targets, answers)}
@@ -84,7 +123,6 @@ def check_reported_metrics(trained: Trained) -> None:
         }
     else:
         expected = {"mse": np.mean(answers)}
-    reported = _get_reported_metrics(trained)
     names = expected.keys() & reported.keys()
     assert trained.run.config.evaluate.metric in names
     for name in names:
@@ -156,12 +194,18 @@ def measure_quality(trained: Trained) -> float:
     return _score_answers(problem, answers[problem.list_sample_rows()])
 
 
-def _get_evaluated_rows(trained: Trained) -> dict[str, np.ndarray]:
-    """Return, by node, the last rows of the samples that the reported metrics are about."""
+def _get_evaluated_rows(trained: Trained) -> RowsByNode:
+    """Return the samples that the reported metrics are about."""
+    if trained.problem.cloud_has_data:
+        return {"cloud": np.array(sorted(trained.cloud_rows))}
+    return _get_device_rows(trained)
+
+
+def _get_device_rows(trained: Trained) -> RowsByNode:
+    """Return the samples on which the devices evaluate."""
     problem = trained.problem
-    by_node = {"cloud": trained.cloud_rows} if problem.cloud_has_data else trained.held_out
-    evaluated = {name: np.array(sorted(rows)) for name, rows in by_node.items()}
-    if problem.is_shared and problem.task == "classification" and not problem.cloud_has_data:
+    evaluated = {name: np.array(sorted(rows)) for name, rows in trained.held_out.items()}
+    if problem.is_shared and problem.task == "classification":
         for name, rows in evaluated.items():  # a device evaluates on the classes of its share
             targets = problem.get_written_targets(name)[rows + problem.horizon]
             evaluated[name] = rows[np.isin(targets, _list_share_classes(trained, name))]
@@ -173,12 +217,11 @@ def _list_share_classes(trained: Trained, name: str) -> np.ndarray:
     return np.unique(trained.problem.get_written_targets(name)[rows])
 
 
-def _get_evaluated_targets(trained: Trained) -> dict[str, np.ndarray]:
+def _get_targets(trained: Trained, rows: RowsByNode) -> np.ndarray:
     problem = trained.problem
-    return {
-        name: problem.get_written_targets(name)[rows + problem.horizon]
-        for name, rows in _get_evaluated_rows(trained).items()
-    }
+    return np.concatenate(
+        [problem.get_written_targets(name)[rows[name] + problem.horizon] for name in rows]
+    )
 
 
 def _get_reported_metrics(trained: Trained) -> dict[str, float]:

@@ -63,6 +63,7 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
     other = train(Problem(case, make_other_notation(case)), folder / "other", launchers)
     properties.check_notation_does_not_matter(plain, other)
     properties.check_reported_metrics(other)
+    properties.check_adaptation(other)
     properties.check_all_forms_agree(other, with_onnx)
     properties.check_held_out_samples_are_unseen(other)
     if case["task"] != "reconstruction":  # which has no labels
