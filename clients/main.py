@@ -125,6 +125,7 @@ class DeviceProcess:
         # Filled by `startup`, without the devices that skip this run:
         self._ledgers: dict[str, PrivacyLedger] = {}
         self._unsaved_samples: dict[str, TrainedSamples] = {}
+        self._sample_counts: dict[str, int] = {}  # for `repeat.when.rows`
         self._trainers: dict[str, DeviceTrainer] = {}
         self._devices: dict[str, TrainingDevice] = {}
         self._clients: dict[str, LinkClient | FailoverClient] = {}
@@ -237,7 +238,7 @@ class DeviceProcess:
         for name, trainer in self._trainers.items():
             load_previous_model(config, trainer, name, self._state_folder)
             if config.repeat is not None and config.repeat.when is not None:
-                save_sample_count(self._state_folder, name, trainer.examples)
+                save_sample_count(self._state_folder, name, self._sample_counts[name])
         environment = environment.with_model_options(list_unset_settings(config))
         for name, trainer in self._trainers.items():
             fingerprint = environment.with_model_options(trainer.model.options)
@@ -245,6 +246,7 @@ class DeviceProcess:
 
     def _check_held_out_samples(self, name: str, data: NodeData) -> NodeData:
         """Return a device's data, with a remark if earlier runs know its held-out samples."""
+        self._sample_counts[name] = data.count_samples_before_split()
         data_by_node = {self._own_name or name: data}
         for record in check_held_out_samples(self._config, data_by_node, self._state_folder):
             self._unsaved_samples[name] = record

@@ -57,6 +57,7 @@ from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 from hierfl.planning.plan import RunPlan, check_runtime, make_plan
 from hierfl.process.resources import count_usable_cores
+from hierfl.runs.new_rows import save_sample_count
 from hierfl.runs.repeated import read_previous_facts
 from hierfl.runs.step_record import MEMORY_RUNTIME_FOLDER, RoundRecord, StepRecordWriter
 
@@ -119,6 +120,10 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
     # Saved only at the end: with a folder of checkpoints, an unfinished run would look resumable.
     for record in trained_samples:
         record.save()
+    if config.repeat is not None and config.repeat.when is not None:
+        for name in config.tree.devices:
+            count = data_by_node[name].count_samples_before_split()
+            save_sample_count(out / "checkpoints", name, count)
 
 
 def can_devices_undo_rounds(config: Config) -> bool:

@@ -166,19 +166,18 @@ def _wait_for_next_run(
 ) -> tuple[Config, Path]:
     """Wait for the next run with `repeat`; all devices and their data are on this machine."""
     from hierfl.planning.privacy import check_new_run_budget
-    from hierfl.runs.new_rows import NewRowCounter
+    from hierfl.runs.new_rows import NewRowCounter, load_sample_count
     from hierfl.runs.repeated import NextRun, read_run_facts
 
     next_run = NextRun.from_config(config, out)
     check_new_run_budget(next_run.config, next_run.folder)
     if next_run.last_folder is not None:
-        previous_facts = read_run_facts(next_run.last_folder)
+        devices = config.tree.devices
+        previous = load_sample_count(next_run.last_folder / "checkpoints", devices)
+        if not previous and (facts := read_run_facts(next_run.last_folder)):  # it did not count
+            previous = round(facts.examples / (1 - config.data.validation))
         with serve_pause_page(next_run, endpoint):
-            next_run.wait_until_due(
-                NewRowCounter(
-                    config, config.tree.devices, previous_facts.examples if previous_facts else 0
-                )
-            )
+            next_run.wait_until_due(NewRowCounter(config, devices, previous))
     return next_run.config, next_run.folder
 
 

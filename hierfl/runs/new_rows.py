@@ -25,7 +25,7 @@ class NewRowCounter:
     Args:
         config: the configuration.
         names: the names of the devices.
-        previous_samples: the devices' total number of training samples in the last run.
+        previous_samples: the devices' total number of samples in the last run, before the split.
     """
 
     def __init__(self, config: Config, names: Sequence[str], previous_samples: int) -> None:
@@ -53,9 +53,7 @@ class NewRowCounter:
             except HierflError as error:
                 log.warning("new rows cannot be counted: %s", error.message)
             else:
-                # The counts exclude the validation split, but `when.rows` refers to all rows.
-                training_share = 1 - self._config.data.validation
-                self._new_rows = max(0, round((samples - self._previous_samples) / training_share))
+                self._new_rows = max(0, samples - self._previous_samples)
             self._next_count_time = (
                 time.monotonic() + (time.monotonic() - began) / MAX_COUNTING_TIME_SHARE
             )
@@ -76,13 +74,14 @@ class NewRowCounter:
 
 
 def save_sample_count(state: Path, name: str, examples: int) -> None:
-    """Store a device's number of training samples at the start of a run, in its state folder."""
+    """Store a device's number of samples in a run, before the split, in its state folder."""
     with suppress(OSError):  # at worst, the next run starts too early
+        state.mkdir(exist_ok=True)
         _get_sample_count_file(state, name).write_text(f"{examples}\n", encoding="utf-8")
 
 
 def load_sample_count(state: Path, names: Sequence[str]) -> int:
-    """Return how many training samples devices had when their last run began; 0 if unknown."""
+    """Return how many samples devices had when their last run began; 0 if unknown."""
     total = 0
     for name in names:
         with suppress(OSError, ValueError):

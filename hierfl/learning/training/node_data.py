@@ -114,6 +114,10 @@ class NodeData:
     logged_remarks: tuple[str, ...] = ()
     held_out_groups: Integers | None = None
 
+    def count_samples_before_split(self) -> int:
+        """Return the number of training samples with those that are held out or lie in a gap."""
+        return 0 if self.train is None else len(self.data.train)
+
     def require_train_samples(self) -> SampleSet:
         """Return the training samples.
 
@@ -348,7 +352,7 @@ def load_cloud_and_device_data(config: Config, devices: Iterable[str]) -> dict[s
 
 
 def count_training_samples(config: Config, names: Iterable[str]) -> int:
-    """Return the current total number of training samples of devices with their own data.
+    """Return how many training samples some devices have now, before any are held out.
 
     Devices whose data cannot be read, or whose folder is on another machine, count as 0.
     """
@@ -356,7 +360,7 @@ def count_training_samples(config: Config, names: Iterable[str]) -> int:
     for name in names:
         if config.data.root is None or _has_data_folder(config, make_node(config, name)):
             with suppress(HierflError):
-                total += require_facts(load_node_data(config, name)).examples
+                total += load_node_data(config, name).count_samples_before_split()
     return total
 
 

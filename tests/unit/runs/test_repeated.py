@@ -14,7 +14,9 @@ import pytest
 from hierfl.config import Config, load_config
 from hierfl.config.sections import Repeat
 from hierfl.errors import ConfigError
+from hierfl.learning.training.node_data import count_training_samples
 from hierfl.runs import repeated
+from hierfl.runs.new_rows import NewRowCounter, load_sample_count, save_sample_count
 from hierfl.runs.repeated import (
     NextRun,
     RepeatSchedule,
@@ -144,3 +146,25 @@ def test_a_run_begins_with_enough_new_rows(tmp_path, monkeypatch):
         os.utime(tmp_path / "2" / "config.yaml", times=(0, time.time() - hours * HOUR))
         following = NextRun.from_config(with_rows(250), tmp_path)
         assert (following.folder, following.min_new_rows) == (tmp_path / name, 0)
+
+
+def test_new_rows_count_whether_they_are_learnt_held_out_or_in_a_gap(tmp_path, monkeypatch):
+    def write_log(rows):
+        lines = (f"{1_700_000_000 + 60 * i},{i / 10},{i / 7}\n" for i in range(rows))
+        (tmp_path / "log.csv").write_text("time,x,y\n" + "".join(lines))
+
+    keys = [
+        "task=regression",
+        f"data={{root: '{tmp_path}', dataset: {{csv: {{target: y}}}}, validation: 0.1}}",
+        "data.partition={kind: own}",
+        "edges=[{name: home, devices: [pi]}]",
+        "repeat={when: {rows: 144}}",
+    ]
+    config = load_config(None, keys)
+    write_log(144)
+    save_sample_count(tmp_path / "state", "pi", count_training_samples(config, ["pi"]))
+    write_log(288)
+    monkeypatch.setattr(
+        "hierfl.runs.new_rows.run_in_subprocess", lambda _, *given: count_training_samples(*given)
+    )
+    assert NewRowCounter(config, ["pi"], load_sample_count(tmp_path / "state", ["pi"]))() == 144
