@@ -4,8 +4,8 @@
     python -m benchmarks.real_data FOLDER heart --seeds 0 --set algorithm.name=hier-sgd
 
 FOLDER has a subfolder for each set; see `_real_data_sets`. Needs pandas and scikit-learn. `init`,
-`run` and `predict` all work in this process, so the time of a run has no imports in it. A run forks
-workers: start the command with `taskset -c 0` for the time on one core.
+`run` and `predict` all work in this process, so the time of a run has no imports in it. It is CPU
+time, user and system, with that of the workers that a run forks.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import argparse
 import io
 import logging
 import math
+import os
 import sys
 import tempfile
-import time
 from collections.abc import Iterable, Sequence
 from contextlib import redirect_stderr, redirect_stdout
 from itertools import groupby
@@ -40,7 +40,7 @@ COLUMN_FORMATS = {
     "held out": "#.4g",
     **dict.fromkeys(ADAPTATION_COLUMNS, "#.4g"),
     "answered": ".0%",
-    "seconds": ".0f",
+    "CPU seconds": ".0f",
 }
 """The figures of `measure_run`; a cell has their mean over the seeds."""
 
@@ -89,20 +89,26 @@ def read_adaptation_scores(run: Path, metric: str) -> dict[str, float]:
     return scores
 
 
+def read_cpu_seconds() -> float:
+    """Return the CPU time of this process and of its children that have ended."""
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
+
+
 def measure_run(data: RealDataSet, run: Path, overrides: Sequence[str]) -> dict[str, float]:
     """Train the topology beside the folder `run`, and return the figures by column."""
     config = load_config(run.with_name("topology.yaml"), overrides)
-    start = time.perf_counter()
+    start = read_cpu_seconds()
     hierfl.run(config, runtime="memory", out=run, progress=False)
-    seconds = time.perf_counter() - start
+    seconds = read_cpu_seconds() - start
     score, answered = data.score_outputs(predict_test_files(data, run))
     held_out = read_held_out_score(run, data.metric)
-    figures = {"test": score, "held out": held_out, "answered": answered, "seconds": seconds}
+    figures = {"test": score, "held out": held_out, "answered": answered, "CPU seconds": seconds}
     return figures | read_adaptation_scores(run, data.metric)
 
 
 def measure_set(data: RealDataSet, seeds: Sequence[int], overrides: Sequence[str]) -> list[str]:
-    """Return a cell for each of `COLUMN_FORMATS`; the test score has its range over the seeds."""
+    """Return a cell for each of `COLUMN_FORMATS`; test score and time have their ranges."""
     choices = ["--forecast", data.target] if data.kind == "forecast" else data.init
     with tempfile.TemporaryDirectory() as temporary:
         project = Path(temporary, data.folder.name)
@@ -115,7 +121,7 @@ def measure_set(data: RealDataSet, seeds: Sequence[int], overrides: Sequence[str
     for column, style in COLUMN_FORMATS.items():
         values = [run[column] for run in runs]
         cells.append("-" if math.isnan(fmean(values)) else f"{fmean(values):{style}}")
-        if column == "test" and len(values) > 1:
+        if column in ("test", "CPU seconds") and len(values) > 1:
             cells[-1] += f" ({min(values):{style}} to {max(values):{style}})"
     return cells
 
