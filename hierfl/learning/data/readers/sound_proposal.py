@@ -103,6 +103,8 @@ def propose_sound_settings(found: FoundFiles) -> ReaderProposal:
         task="classification",
         target=rules[0],
         model={"cnn-1d": {"channels": 64}},  # two points better than 32 on held-out spoken words
+        # Without decay, the scores grow until gradients are subnormal, which slows Intel's CPUs.
+        sections={"algorithm": {"batch_size": 16, "weight_decay": 1.0}},
         summary=f"predict {describe_class_rule(rules[0])} ({classes}) from {clips}, in pieces of "
         f"{seconds:g} s",
         question=question,
