@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -110,7 +111,7 @@ NOISE = "privacy={kind: sign-dp, epsilon: 1000, delta: 1.0e-4, sample_rate: 0.1,
         (1, []),
         (8, []),
         slow(2, []),
-        slow(40, ["algorithm.rounds=40"]),  # an untrained model adds noise to the score
+        slow(40, ["algorithm.rounds=40"]),  # after 15 steps, the load still dominates the error
         slow(8, ["algorithm.rounds=80"]),
         slow(4, ["data.window=3"]),
         slow(4, ["data.standardize=federation"]),
@@ -131,7 +132,7 @@ NOISE = "privacy={kind: sign-dp, epsilon: 1000, delta: 1.0e-4, sample_rate: 0.1,
         ),
     ],
 )
-def test_each_device_finds_its_faults_with_the_chosen_false_alarms(columns, settings):
+def test_each_device_finds_its_faults_with_the_chosen_false_alarms(columns, settings, caplog):
     plant = Plant(columns)
     plant.init()
     if "start_from=first" in settings:
@@ -152,6 +153,7 @@ def test_each_device_finds_its_faults_with_the_chosen_false_alarms(columns, sett
             rows[:, -1] = 2 * level - rows[:, -1]  # usual values in a wrong relation
             assert plant.score(model, rows)["alarm"][2:].mean() > 0.45
     assert np.mean(shares) == pytest.approx(0.05, abs=0.025)  # three standard errors
+    assert "training rows drift" not in caplog.text
 
 
 @pytest.mark.parametrize("settings", [[], slow(["data.window=3"])])
@@ -197,6 +199,19 @@ def test_doubtful_thresholds_come_with_a_warning(caplog):
     assert plant.score(model, rows)["alarm"].mean() < 0.02
     assert "needs 999 held-out samples" in caplog.text
     assert plant.score(model, rows * 1e36)["alarm"].all()
+
+
+def test_a_device_warns_if_its_training_rows_drift(caplog):
+    plant = Plant()
+    plant.init()
+    rows = plant.draw_rows(2 * ROWS)
+    rows[:, 1] += np.arange(2 * ROWS) / 100
+    plant.write_rows("data/pump-2/log.csv", rows[:ROWS])
+    train()
+    plant.score(hierfl.load_model("run", name="pump-1"), rows)
+    assert "training rows drift" not in caplog.text
+    assert plant.score(hierfl.load_model("run", name="pump-2"), rows[ROWS:])["alarm"].mean() > 0.5
+    assert int(re.findall(r"rows drift: .* for (\d+)% of the second", caplog.text)[0]) > 50
 
 
 @pytest.mark.slow

@@ -32,6 +32,12 @@ MAX_FITTED_VALUES = 2_000_000
 
 BATCH_SIZE = 64
 
+MIN_DRIFT_SAMPLES = 120
+"""Fewer training samples are not checked for drift."""
+
+MAX_DRIFT_SAMPLES = 5000
+"""The number of samples from each part of a log that the check for drift scores."""
+
 
 @dataclass(frozen=True)
 class AlarmCalibration:
@@ -109,6 +115,8 @@ def calibrate_alarms(
         # More samples than give a thousand false alarms would hardly change the threshold.
         batches = _draw_batches(held_out or trained, math.ceil(1000 / false_alarms))
         scores = _compute_errors(score, model, batches)
+        is_one_log = len(trained) == 1 and task.config.data.dataset.csv is not None
+        drift = _describe_drift(task, model, trained[0], false_alarms) if is_one_log else ""
     if not len(scores):
         return AlarmCalibration()
     warning = ""
@@ -123,7 +131,40 @@ def calibrate_alarms(
             f"{needed:,} held-out samples, and there were {len(scores):,}. Record for longer, or "
             "raise data.validation"
         )
+    warning = ". Also, ".join(filter(None, [drift, warning]))
     return AlarmCalibration(choose_threshold(scores, false_alarms), scorer, warning)
+
+
+def _describe_drift(task: Task, model: FlatModel, log: SampleSet, false_alarms: float) -> str:
+    """Return a warning if a calibration on a log's first half fails on its second half; else "".
+
+    Held-out samples lie between training samples, so they cannot show this.
+    """
+    if len(log) < MIN_DRIFT_SAMPLES:
+        return ""
+    blocks = torch.arange(len(log)).tensor_split(12)
+    fitted, held_out, later = (
+        log.take_subset(torch.cat([blocks[number] for number in numbers]))
+        for numbers in ((0, 2, 3, 5), (1, 4), range(6, 12))
+    )
+    scorer = _fit_scorer(task, model, [fitted])
+    score = AlarmCalibration(scorer=scorer).make_score_function(task)
+    held_out_scores, later_scores = (
+        _compute_errors(score, model, _draw_batches([part], MAX_DRIFT_SAMPLES))
+        for part in (held_out, later)
+    )
+    if not (len(held_out_scores) and len(later_scores)):
+        return ""
+    share = (later_scores > choose_threshold(held_out_scores, false_alarms)).mean()
+    # Without drift, over 5 / n of new scores exceed the highest of n in less than 1% of the logs.
+    if share <= 3 * false_alarms + 5 / len(held_out_scores):
+        return ""
+    return (
+        f"the training rows drift: a threshold from their first half raises the alarm for "
+        f"{share:.0%} of the second, so expect more false alarms than evaluate.false_alarms "
+        f"{false_alarms:g}. Record until all normal conditions have recurred, or leave drifting "
+        "columns out of data.dataset.csv.features"
+    )
 
 
 def _fit_scorer(task: Task, model: FlatModel, parts: Sequence[SampleSet]) -> AnomalyScorer | None:
