@@ -88,13 +88,15 @@ def test_metrics_baselines_and_times_are_those_of_a_plain_loop(hours, days):
     assert reported == pytest.approx(np.mean(errors, 0), rel=1e-4)
 
 
-@pytest.mark.parametrize("standardize", [None, "none"])
+@pytest.mark.parametrize("standardize", [None, "none", "device"])
 def test_the_model_starts_as_no_change(standardize):
     log = make_log(0, 300)
-    keys = init_forecast([log])
+    keys = init_forecast([log, log | {"y": 3 * log["y"]}])
     keys["data"]["standardize"] = standardize
-    train(keys, rounds=1, edge_steps=1, lr=1e-9)
-    np.testing.assert_allclose(hierfl.load_model("run").predict(log)[40:], log["y"][40:], 1e-6)
+    summary = train(keys | {"adapt": None}, rounds=1, edge_steps=1, lr=1e-9)
+    model = hierfl.load_model("run", name="pi-0")
+    np.testing.assert_allclose(model.predict(log)[40:], log["y"][40:], 1e-6)
+    assert summary["mae"] == pytest.approx(2 * abs(np.diff(log["y"][-28:])).mean(), rel=1e-3)
 
 
 def add_trend(log: dict) -> dict:
@@ -118,11 +120,12 @@ VARIANTS = {
 NOISE = {"kind": "sign-dp", "epsilon": 30, "delta": 1e-4, "sample_rate": 0.008, "clip": 0.3}
 
 
+@pytest.mark.timeout(600)  # with noise, each sample has a gradient of its own
 @pytest.mark.parametrize(
     "name",
     [
         pytest.param(name, marks=() if name == "trend" else pytest.mark.slow)
-        for name in (*VARIANTS, "secure-sum")
+        for name in (*VARIANTS, "secure-sum", "sign-dp")
     ],
 )
 def test_later_rows_are_forecast_nearly_as_well_as_is_possible(name):
@@ -131,6 +134,10 @@ def test_later_rows_are_forecast_nearly_as_well_as_is_possible(name):
     if name == "secure-sum":
         keys |= {"privacy": {"kind": name}, "weights": "equal", "evaluate": {}}
         keys["data"]["validation"] = 0
+    if name == "sign-dp":
+        keys |= {"privacy": NOISE, "evaluate": {}, "adapt": None}
+        keys["data"] |= {"standardize": "none", "validation": 0}
+        keys["algorithm"]["name"] = "hier-signsgd"
     train(keys, rounds=25)
     model = hierfl.load_model("run")
     errors = [model.predict(log)[ROWS:-1] - log["y"][ROWS + 1 :] for log in logs]
@@ -151,16 +158,6 @@ def test_several_targets_of_alternating_series_are_evaluated_as_they_are_predict
     run_command("evaluate", "run", "--last", "--data", "data/pi-0")
     reported = float(re.findall(r"mae ([\d.]+)", capsys.readouterr().out)[-1])
     assert reported == pytest.approx(np.abs(errors).mean(), rel=1e-3)
-
-
-@pytest.mark.slow
-def test_a_few_private_steps_beat_the_last_value():
-    log = make_log(0)
-    keys = init_forecast([log])
-    keys["data"] |= {"standardize": "none", "validation": 0}
-    train(keys | {"privacy": NOISE, "evaluate": {}}, name="hier-signsgd", rounds=4)
-    errors = hierfl.load_model("run").predict(log)[ROWS:-1] - log["y"][ROWS + 1 :]
-    assert abs(errors).mean() < abs(np.diff(log["y"][ROWS:])).mean() / 2
 
 
 def test_a_later_run_with_other_columns_and_scales_starts_with_the_same_forecasts():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 
 from hierfl.config import Config
+from hierfl.config.types import get_spec_name
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.learning.data.preprocessing import InputStandardizer
@@ -30,7 +31,7 @@ def find_forecast_layout(
         return None
     targets = find_column_positions(data.dataset.csv.target or (), facts.columns)
     # Targets have the federation's scaling, so inputs with a device's do not show their level.
-    if ABSENT_COLUMN in targets or data.standardize == "device":
+    if ABSENT_COLUMN in targets or (data.standardize == "device" and not _has_forecaster(config)):
         return None
     mean = torch.zeros(len(targets), dtype=torch.float64)
     deviation = torch.ones_like(mean)
@@ -46,6 +47,29 @@ def find_forecast_layout(
         factors=tuple((deviation / target_deviation).tolist()),
         offsets=tuple(((mean - target_mean) / target_deviation).tolist()),
     )
+
+
+def share_target_scaling(config: Config, facts: Facts, own: InputStandardizer) -> InputStandardizer:
+    """Return a device's scaling, but with the federation's for the past of a forecaster's targets.
+
+    The forecaster adds a change to that past, and so the same model fits all devices.
+    """
+    csv = config.data.dataset.csv
+    if not _has_forecaster(config) or facts.labels or csv is None:
+        return own
+    if facts.inputs is None or facts.shape is None:
+        return own
+    common = InputStandardizer.of(facts.inputs, facts.shape, facts.dtype)
+    targets = find_column_positions(csv.target or (), facts.columns)
+    is_target = torch.tensor([place in targets for place in range(own.mean.numel())])
+    is_target = is_target.reshape_as(own.mean)
+    return InputStandardizer(
+        common.mean.where(is_target, own.mean), common.std.where(is_target, own.std)
+    )
+
+
+def _has_forecaster(config: Config) -> bool:
+    return get_spec_name(config.model) in ("forecaster", "wide-deep")
 
 
 def describe_missing_past(config: Config, facts: Facts) -> list[str]:

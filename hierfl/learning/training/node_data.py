@@ -72,7 +72,7 @@ from hierfl.learning.runtime.user_code import (
     is_user_reference,
 )
 from hierfl.learning.splitting.layout import Integers
-from hierfl.learning.training.forecast_layout import describe_missing_past
+from hierfl.learning.training.forecast_layout import describe_missing_past, share_target_scaling
 from hierfl.learning.training.tasks import Task, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
 
@@ -559,6 +559,8 @@ def prepare_samples(
     standard = loaded.data.standard if mode is None else None
     if standard is None and mode != "none" and moments is not None and facts.shape is not None:
         standard = InputStandardizer.of(moments, facts.shape, facts.dtype)
+        if local_moments:
+            standard = share_target_scaling(config, facts, standard)
     map_targets = make_class_mapper(loaded.data.labels, facts.labels) if facts.labels else None
     columns = _find_model_columns(loaded.data, facts)
     allows_nan = loaded.data.allows_nan or config.data.fills_with_mean
