@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import csv
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Sequence
 from importlib.util import find_spec
+from itertools import islice
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from hierfl import load_model
-from tests.system.harness import ENVIRONMENT, hierfl, metrics
+from tests.system.harness import ENVIRONMENT, hierfl, metrics, started
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -75,6 +78,7 @@ def test_processes_end_with_the_bits_of_one_process(name: str, tmp_path: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(LIMIT_S)
 def test_a_blocked_pump_raises_the_alarm(tmp_path: Path) -> None:
     here = made("alarms", tmp_path)
     python(here, "-m", "hierfl", "init", "pumps", "--data", "data", "--task", "reconstruction")
@@ -82,6 +86,38 @@ def test_a_blocked_pump_raises_the_alarm(tmp_path: Path) -> None:
     metric_values = evaluate(here, "run", "--name", "pump-2", "--data", "check.csv")
     assert metric_values["recall"] > 0.95
     assert metric_values["false_alarms"] < 0.03
+    with started("predict", "run", "live.csv", "--name", "pump-2", "--follow", cwd=here) as process:
+        answers = csv.DictReader(process.stdout)
+        normal = [*islice(answers, 5)]  # the rows that the file begins with
+        python(here, "make_data.py", "--live")
+        normal += islice(answers, 30)
+        blocked = [*islice(answers, 30)]
+        process.send_signal(signal.SIGINT)
+        assert "warning" not in process.communicate(timeout=LIMIT_S)[1]
+    assert sum(int(row["alarm"]) for row in normal) <= 2
+    assert [(row["alarm"], row["column"]) for row in blocked] == [("1", "flow")] * 30
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(LIMIT_S)
+def test_each_new_row_of_a_greenhouse_gets_a_forecast(tmp_path: Path) -> None:
+    here = made("forecast", tmp_path)
+    options = ["--data", "data", "--forecast", "temperature", "--horizon", "3h"]
+    python(here, "-m", "hierfl", "init", "greenhouses", *options)
+    run(here / "greenhouses", "../run", "runtime=memory")
+    readings = np.array([float(row["temperature"] or "nan") for row in rows(here / "new.csv")])
+    with started("predict", "run", "new.csv", "--follow", cwd=here) as process:
+        answers = csv.DictReader(process.stdout)
+        forecasts = np.array([float(row["prediction"] or "nan") for row in islice(answers, 48)])
+        with (here / "new.csv").open("a", encoding="utf-8") as file:
+            file.write("2026-06-03 00:00:00,14.0,0\n")
+        latest = next(answers)
+    assert latest["forecast_time"] == "2026-06-03 03:00:00"
+    assert 11 < float(latest["prediction"]) < 15  # at night, the house cools towards 12 degrees
+    assert np.isnan(forecasts).tolist() == [True] * 31 + [False] * 17
+    errors = np.stack([forecasts, readings])[:, 31:-3] - readings[34:]
+    model_error, last_value_error = np.nanmean(abs(errors), 1)
+    assert model_error < last_value_error / 2
 
 
 @pytest.mark.slow

@@ -64,16 +64,22 @@ def predict_with_command(trained: Trained, model: Path, name: str) -> np.ndarray
 
 
 def _run_predict(trained: Trained, model: Path, name: str) -> np.ndarray:
-    problem = trained.problem
-    folder = Path(mkdtemp(dir=trained.folder))
-    files = problem.write_files(name, folder / "in")
-    run_command("predict", model, *files, "--out", folder / "out.csv")
-    with (folder / "out.csv").open(newline="", encoding="utf-8-sig") as file:
-        cells = [row[ANSWER_COLUMNS[problem.task]] for row in csv.DictReader(file)]
-    assert len(cells) == len(problem.logs[name].targets)
-    if problem.task == "classification":
+    task = trained.problem.task
+    cells = [row[ANSWER_COLUMNS[task]] for row in list_predicted_rows(trained, model, name)]
+    if task == "classification":
         return np.array(cells)
     return np.array([float(cell or "nan") for cell in cells])
+
+
+def list_predicted_rows(trained: Trained, model: Path, name: str) -> list[dict[str, str]]:
+    """Return the cells that `hierfl predict` writes for each row of a log."""
+    folder = Path(mkdtemp(dir=trained.folder))
+    files = trained.problem.write_files(name, folder / "in")
+    run_command("predict", model, *files, "--out", folder / "out.csv")
+    with (folder / "out.csv").open(newline="", encoding="utf-8-sig") as file:
+        rows = [*csv.DictReader(file)]
+    assert len(rows) == len(trained.problem.logs[name].targets)
+    return rows
 
 
 def predict_with_python(problem: Problem, model: Path) -> np.ndarray:
@@ -108,8 +114,13 @@ class ExportedModel:
 
     def predict_with_state_dict(self) -> np.ndarray:
         """Return the answers for the new samples from a .pt file and a formula, [k]."""
-        weights = [tensor.double().numpy() for tensor in torch.load(self.export("m.pt")).values()]
+        state = torch.load(self.export("m.pt"))
         inputs = self._standardize(self._arrange_inputs())
+        if self._problem.has_forecaster:  # only ONNX computes this model without hierfl
+            module = self._saved.flat().module
+            outputs = torch.func.functional_call(module, state, torch.from_numpy(inputs).float())
+            return self._convert_to_answers(inputs, outputs.detach().numpy())
+        weights = [tensor.double().numpy() for tensor in state.values()]
         outputs = inputs.reshape(len(inputs), -1)
         for layer in range(0, len(weights), 2):
             outputs = np.maximum(outputs, 0) if layer else outputs

@@ -29,14 +29,24 @@ def build_covering_array(seed: int = SEED) -> list[Case]:
     choices = [(name, value) for name, feature in FEATURES.items() for value in feature.values]
     pairs = {frozenset(two) for two in combinations(choices, 2) if two[0][0] != two[1][0]}
     pairs -= REFUSED.keys()
+    narrow = {name: "off" for name, feature in FEATURES.items() if feature.is_narrow}
+    broad_pairs = {pair for pair in pairs if narrow.keys().isdisjoint(dict(pair))}
+    cases = _cover_in_stages(broad_pairs, rng, narrow)
+    for name in narrow:
+        own_pairs = {pair for pair in pairs if (name, "on") in pair}
+        cases = _cover_in_stages(own_pairs, rng, narrow | {name: "on"}) + cases
+    return sorted(cases, key=needs_processes)
+
+
+def _cover_in_stages(pairs: set[Pair], rng: random.Random, fixed: Case) -> list[Case]:
     slow_pairs = {pair for pair in pairs if needs_processes(pair)}
     own_pairs = {pair for pair in pairs if "partition" not in dict(pair)}
     shared_pairs = {pair for pair in pairs - own_pairs if pair.isdisjoint(OWN_DATA.items())}
     # A case without processes has the plain value of each feature that needs them.
-    own = _cover(own_pairs - slow_pairs, False, rng, OWN_DATA)
-    slow_own = _cover(own_pairs & slow_pairs, True, rng, OWN_DATA)
-    shared = _cover(shared_pairs - slow_pairs, False, rng, {})
-    slow_shared = _cover(shared_pairs & slow_pairs, True, rng, {})
+    own = _cover(own_pairs - slow_pairs, False, rng, fixed | OWN_DATA)
+    slow_own = _cover(own_pairs & slow_pairs, True, rng, fixed | OWN_DATA)
+    shared = _cover(shared_pairs - slow_pairs, False, rng, fixed)
+    slow_shared = _cover(shared_pairs & slow_pairs, True, rng, fixed)
     return [*shared, *own, *slow_own, *slow_shared]
 
 

@@ -25,10 +25,12 @@ class Feature:
         values: for each value, the keys that it sets in the topology, by dotted path. The first
             value is the plain one. `{reader}` in a path stands for the name of the case's reader.
         needs_processes: whether all values but the first need real processes, and so are slow.
+        is_narrow: whether it is a switch that suits only one task, and so gets cases of its own.
     """
 
     values: dict[str, dict[str, Any]]
     needs_processes: bool = False
+    is_narrow: bool = False
 
     @property
     def plain_value(self) -> str:
@@ -54,6 +56,11 @@ no seed, so the quality of these cases varies a little.
 
 FAILOVER = {"failover": {"after": 2}, "quorum.heartbeat": 120}
 """The long heartbeat lets a device be stopped for a while without being given up."""
+
+FALSE_ALARMS = 0.1
+
+FORECAST_WINDOW = 10
+"""Long enough to show the usual size of a step, by which the forecaster scales a window."""
 
 CONTAINER_PATTERNS = {
     "gzip": "*.csv",
@@ -136,6 +143,9 @@ FEATURES = {
         }
     ),
     "algorithm": make_choice("algorithm.name", "hier-signsgd", "ef-lion", "hier-sgd", "ef-fedavg"),
+    # With `forecast`, the target of `problems.py` also depends on its own past.
+    "forecast": Feature({"off": {}, "on": {"model": {"forecaster": {}}}}, is_narrow=True),
+    "alarms": Feature({"off": {}, "on": {"evaluate.false_alarms": FALSE_ALARMS}}, is_narrow=True),
 }
 
 
@@ -173,6 +183,19 @@ _REFUSALS = {
     "task=regression reader=sound": "sound",
     "reader=sound encoder=on": "encoder",
     **{
+        f"forecast=on {choice}": "forecaster"
+        for choice in (
+            *("task=classification", "task=reconstruction", "balance=on", "partition=classes"),
+            *("reader=npz", "reader=images", "reader=sound", "encoder=on"),
+            *("window=off", "window=padded"),
+        )
+    },
+    **{
+        f"alarms=on {choice}": "false_alarms"
+        for choice in ("task=classification", "task=regression", "balance=on", "partition=classes")
+    },
+    "alarms=on forecast=on": "false_alarms",
+    **{
         f"{choice} window={window}": "window"
         for choice in ("encoder=on", "reader=npz", "reader=images", "reader=sound")
         for window in ("on", "recordings", "padded")
@@ -194,11 +217,15 @@ REFUSED = {parse_choices(text): name for text, name in _REFUSALS.items()}
 
 
 def make_plain_case(choices: Pair = frozenset()) -> Case:
-    """Return the case with these choices, and otherwise the first values that are not refused."""
+    """Return the case with these choices, and otherwise the first values that are not refused.
+
+    If the choices exclude all values of a feature between them, it has the plain one.
+    """
     case = dict(choices)
     for name, feature in FEATURES.items():
         if name not in case:
-            case[name] = next(value for value in feature.values if fits_case(name, value, case))
+            fitting = (value for value in feature.values if fits_case(name, value, case))
+            case[name] = next(fitting, feature.plain_value)
     return case
 
 

@@ -110,6 +110,10 @@ def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) ->
         dotted["algorithm.lr"] *= 3 if case["algorithm"] in ("hier-sgd", "ef-fedavg") else 1
     for name, value in case.items():
         dotted |= FEATURES[name].values[value]
+    if problem.window > 1:
+        dotted["data.window"] = problem.window
+    if problem.has_forecaster and "personal" in dotted:
+        dotted["personal"] = ["head.output.*"]
     if boards:
         edge["gateway"] = {"devices": [*boards]}
         dotted["runtime"] = "process"

@@ -9,9 +9,10 @@ from typing import Any
 
 import numpy as np
 from PIL import Image
+from scipy.signal import lfilter
 
 from tests.truth import containers, tones
-from tests.truth.features import FEATURES, Case
+from tests.truth.features import FEATURES, FORECAST_WINDOW, Case
 from tests.truth.toy_encoder import ANCHOR
 
 NEW = "new"
@@ -27,6 +28,9 @@ TEXT_COLUMNS = 3
 ROWS = 150
 CLASS_SHARES = (0.55, 0.3, 0.15)
 MISSING_SHARE = 0.06
+
+TARGET_MEMORY = 0.8
+"""The share of a forecaster's target that stays from row to row."""
 
 RUN_ROWS = 6
 """In labelled recordings, the class changes only after so many rows."""
@@ -103,6 +107,9 @@ class Problem:
         self.notation = notation
         self.is_noise = is_noise
         self.window = FEATURES["window"].values[case["window"]].get("data.window", 1)
+        self.has_forecaster = case["forecast"] == "on"
+        if self.has_forecaster and self.window > 1:
+            self.window = FORECAST_WINDOW
         self.has_encoder = case["encoder"] == "on"
         # Arrays are pictures if an encoder is to take them.
         self.has_pictures = case["reader"] == "images" or (
@@ -140,6 +147,8 @@ class Problem:
         values = causes @ _MIXING + rng.normal(0, 0.1, (ROWS, len(COLUMNS)))
         amounts = causes @ [0.7, -0.5] + rng.normal(0, 0.1, ROWS)
         targets = np.roll(classes if self.task == "classification" else amounts, self.horizon)
+        if self.has_forecaster and self.horizon and self.task == "regression" and not self.is_noise:
+            targets = lfilter([1], [1, -TARGET_MEMORY], targets)
         if self.is_noise:
             values = rng.normal(size=values.shape)
         # Pictures hold bytes; other files hold five digits.

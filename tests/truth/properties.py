@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from importlib.util import find_spec
 
 import numpy as np
@@ -18,9 +19,11 @@ from tests.truth.answers import (
     get_device_model,
     get_model_for,
     has_own_models,
+    list_predicted_rows,
     predict_with_command,
     predict_with_python,
 )
+from tests.truth.features import FALSE_ALARMS
 from tests.truth.federation import Trained
 from tests.truth.problems import CLASS_SHARES, NEW, Problem
 
@@ -156,6 +159,25 @@ def check_all_forms_agree(trained: Trained, with_onnx: bool = HAS_ONNX) -> None:
         else:
             tolerance = 1e-3 * expected.std()
             np.testing.assert_allclose(answers, expected, rtol=0, atol=tolerance, err_msg=form)
+
+
+def check_alarms(trained: Trained) -> None:
+    """Held-out samples give the threshold, and readings without their relations exceed it."""
+    problem = trained.problem
+    device = problem.devices[0]
+    is_common = problem.is_shared and not has_own_models(problem)
+    model = trained.model_path if is_common else get_chosen_model(trained, device)
+    rows = list_predicted_rows(trained, model, device)
+    scores = [float(rows[row]["mse"]) for row in trained.held_out[device]]
+    threshold = np.quantile(scores, 1 - FALSE_ALARMS, method="weibull")
+    for row in (row for row in rows if row["mse"]):
+        assert float(row["threshold"]) == pytest.approx(threshold, rel=1e-3)
+        assert int(row["alarm"]) == (float(row["mse"]) > float(row["threshold"]))
+    for is_noise, lowest, highest in ((False, 0, 3 * FALSE_ALARMS), (True, 0.95, 1)):
+        new = replace(trained, problem=Problem(problem.case, problem.notation, is_noise))
+        rows = list_predicted_rows(new, model, NEW)
+        share = np.mean([int(rows[row]["alarm"]) for row in problem.list_sample_rows()])
+        assert lowest <= share <= highest, (is_noise, share)
 
 
 def check_notation_does_not_matter(plain: Trained, other: Trained) -> None:

@@ -56,6 +56,10 @@ def decode_each_picture_once(monkeypatch):
 
 
 def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
+    if case["alarms"] == "on":  # `predict` then has the alarm's score instead of the error
+        problem = Problem(case, make_other_notation(case))
+        properties.check_alarms(train(problem, folder / "alarms", launchers))
+        return
     plain = train(Problem(case), folder / "plain", launchers)
     properties.check_easy_problem_is_learnt(plain)
     properties.check_reported_metrics(plain)
