@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
+from hierfl.membership.parent import MAX_RESTARTS
 from tests.system.failover_site import WAIT_S, open_site
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(4 * WAIT_S)]
@@ -55,3 +58,41 @@ def test_edges_of_an_earlier_run_say_that_they_need_a_restart(site):
     site.start("cloud", options=["--out=other"])
     assert site.running["east"].wait(WAIT_S) == 3
     assert "start east again" in site.read("east.log")
+
+
+def test_an_edge_that_keeps_crashing_is_named_and_left_out(site):
+    def is_left_out():
+        return "without finishing a round, and is left out" in site.read("cloud.log")
+
+    def is_back_or_left_out(connections):
+        return site.read("east.log").count("connected to") > connections or is_left_out()
+
+    # With so long an `after`, east is always back in time, so only its restarts can move devices.
+    site.configure(f"{TOPOLOGY}cloud: {{address: PORT}}\nfailover: {{after: 30}}")
+    site.start("cloud", "east", "west", "pis", "b")
+    site.wait_for_round(lambda line: line["quorum"] == {"east": 2, "west": 1})
+    with site.halted():
+        # One more than needed, since east may just have finished a round, which resets the count.
+        for _ in range(MAX_RESTARTS + 2):
+            if not is_left_out():
+                before = site.read("east.log").count("connected to")
+                site.kill("east")
+                site.start("east")
+                site.wait(partial(is_back_or_left_out, before))
+        assert is_left_out(), site.read("cloud.log")
+    site.wait_for_round(lambda line: line["quorum"] == {"west": 3})
+    site.kill("east")
+    site.finish()
+
+
+def test_with_repeat_the_devices_of_an_edge_without_an_uplink_are_not_their_own_twins(site):
+    site.configure(
+        f"{TOPOLOGY}cloud: {{address: PORT}}\nfailover: {{after: 3}}\nrepeat: {{every: 24h}}"
+    )
+    uplink, option = site.lay_cable("cloud")
+    uplink.cut()
+    site.start("east", options=[option])
+    site.start("cloud", "west", "pis", "b")
+    site.run = site.folder / "run" / "1"
+    site.wait_for_round(lambda line: line["quorum"] == {"west": 3})
+    assert "already connected" not in site.read("pis.log") + site.read("b.log")
