@@ -204,6 +204,9 @@ class TrainingDevice(RoundFollower):
         was_late = state.in_step and not state.repeated
         return state.voted < self._last_step and not (state.rests or was_late)
 
+    def _hash_base(self) -> str:
+        return self.replica.hash
+
     def _warn_of_lost_state(self, base: Base) -> bool:
         # A device that was too slow for any vote has not gone back to a checkpoint.
         return self.round_state.repeated and super()._warn_of_lost_state(base)

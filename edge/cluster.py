@@ -21,7 +21,7 @@ from hierfl.algorithms.schedule import decode_learning_rate
 from hierfl.checkpoint.state import Checkpoint, bytes_to_array, prefix_state_arrays
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.codecs import add_decoded
-from hierfl.config import Config
+from hierfl.config import CLOUD, Config
 from hierfl.edge.device_selection import DeviceSelector
 from hierfl.edge.hooked_voting import HookedVotingRound
 from hierfl.edge.journal import DecisionJournal
@@ -155,6 +155,9 @@ class EdgeCluster(InnerNodeFollower):
                 self.disk_failure = error.message
                 self.on_disk_failure()
         raise TooFewMembers(self.disk_failure)
+
+    def _hash_base(self) -> str:
+        return hash_model(self.model)
 
     def _can_apply_change(self, round_: int, base: Base) -> bool:
         placement = DevicePlacement.from_text(base.placement)
@@ -394,6 +397,7 @@ class EdgeCluster(InnerNodeFollower):
             + config.algorithm.most_steps * algorithm.decision_size(len(names)),
             resting=names.keys() - {placed[position] for position in sampled},
             children_build_model=True,
+            is_region_model=config.tree.parent_of(self.start.node) != CLOUD,
         )
         devices.distribute_base(config.quorum.step_timeout, self._paces, self._has_final_base)
         return devices

@@ -130,6 +130,9 @@ class OverlappedCluster(RoundFollower):
     def _must_repeat(self) -> bool:
         return False
 
+    def _hash_base(self) -> str:
+        return "" if self._newest_base is None else hash_model(self._newest_base.arrays["base"])
+
     def _restart_round(self, round_: int) -> bool:
         return False  # impossible, because later rounds have already begun
 

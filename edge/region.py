@@ -44,6 +44,9 @@ from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.participation import decode_absent_nodes, encode_absent_nodes
 from hierfl.telemetry.tier_traffic import TierTraffic
 
+MAX_PLACEMENTS_PER_ROUND = 1 << 20
+"""More placements than a region makes in one round, even if it begins it again for days."""
+
 
 @dataclass
 class RegionRoundTotals:
@@ -134,6 +137,9 @@ class RegionNode(InnerNodeFollower):
 
     # -- the parent's base, see `RoundFollower` ----------------------------------------------------
 
+    def _hash_base(self) -> str:
+        return hash_model(self._base)
+
     def _load_base(self, start: Step, base: Base) -> bool:
         first = self._to_checkpoint_round(start.round)
         rounds = self._child_rounds
@@ -144,6 +150,9 @@ class RegionNode(InnerNodeFollower):
                     layout, len(base.buffers) // FLOAT32_LE.itemsize, model
                 )
                 self._report_residual = np.zeros_like(model)
+                if self.placer is not None:
+                    # After a lost disk, devices would ignore placements that begin at 1 again.
+                    rounds.state.placement_serial = (first - 1) * MAX_PLACEMENTS_PER_ROUND
             if layout != rounds.plan.algorithm.layout:
                 raise PayloadError("a model whose layout differs from this run's")
             buffers = vector_from_bytes(base.buffers, rounds.state.buffers.size)

@@ -71,6 +71,7 @@ class ChildRoundState(Generic[AckT, ReportT]):
         by_hash: whether the child was sent the hash of the first base in place of the model.
         revision: the protocol revision for which the child's base message was built.
         spent: the recovery traffic that the child has caused, as a share of a full recovery.
+        got_whole_model: whether the child was sent the whole model in place of the change.
     """
 
     ack: AckT | None = None
@@ -80,6 +81,7 @@ class ChildRoundState(Generic[AckT, ReportT]):
     by_hash: bool = False
     revision: int = 0
     spent: float = 0.0
+    got_whole_model: bool = False
 
 
 @dataclass

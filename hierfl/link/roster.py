@@ -37,6 +37,7 @@ T = TypeVar("T")
 
 _EVENTS_WITHOUT_DEADLINE = (
     events.ClockTick,
+    events.BaseChosen,
     events.BaseAcknowledged,
     events.ReplyMissed,
     events.RoundClosed,

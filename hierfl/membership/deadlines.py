@@ -56,6 +56,7 @@ class ParentDeadlines:
         first_connection: with `failover`, for a child to find a parent that was started again.
         reconnection: with `failover`, for a child that has lost its connection.
         move: with `failover`, for a device to leave an edge that it has lost.
+        restart: with a quorum below 1, for an edge or a region that has lost its connection.
         stall: for a connected child that has too few children of its own.
         first_stall: the same, if it has not had enough of them yet.
         retry: with `failover`, for enough children to begin a round again.
@@ -69,6 +70,7 @@ class ParentDeadlines:
     first_connection: float = math.inf
     reconnection: float = math.inf
     move: float = math.inf
+    restart: float = math.inf
     stall: float = math.inf
     first_stall: float = math.inf
     retry: float = 0.0
@@ -95,6 +97,7 @@ class ParentDeadlines:
             first_connection=quorum.step_timeout,
             reconnection=after if tiers == 1 else 2 * after,
             move=after,
+            restart=DEVICE_STARTUP_S,
             stall=quorum.heartbeat,
             first_stall=grace if is_tolerant else 2 * DEVICE_STARTUP_S,
             retry=quorum.round_timeout if parent == CLOUD else 2 * after,

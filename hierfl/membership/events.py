@@ -134,6 +134,21 @@ class DevicesPlaced:
 
 
 @dataclass(frozen=True)
+class BaseChosen:
+    """The parent is about to send the model from which a round starts, perhaps not the first time.
+
+    Attributes:
+        round: the round.
+        hash: identifies the model.
+        is_change: whether the model was computed from that of the round before.
+    """
+
+    round: int
+    hash: str
+    is_change: bool
+
+
+@dataclass(frozen=True)
 class RoundOpened:
     """If devices can move: a round begins with these children, of which it needs `min_members`."""
 
@@ -165,6 +180,7 @@ ParentEvent = (
     | GatheringBegan
     | RunBegan
     | DevicesPlaced
+    | BaseChosen
     | RoundOpened
     | RoundClosed
     | AdmissionChanged

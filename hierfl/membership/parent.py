@@ -84,6 +84,7 @@ class ParentMembership:
         self._last_arrival_at = -math.inf
         self._admits_since: float | None = -math.inf  # None while children are sent away
         self._placed = events.DevicesPlaced(0)
+        self._base = events.BaseChosen(0, "", is_change=False)
         self._missing_below: dict[str, frozenset[str]] = {}
 
     # -- events ----------------------------------------------------------------------------------
@@ -106,11 +107,12 @@ class ParentMembership:
                 self._update_stalls(now)
             case events.DevicesPlaced():
                 self._placed = event
+            case events.BaseChosen():
+                self._choose_base(event)
             case events.RoundOpened(names, min_members):
                 self._open_round({*names}, min_members)
             case events.RoundClosed(finishers):
-                for name in finishers:
-                    self.members[name].restarts = 0
+                self._close_round(finishers)
             case events.AdmissionChanged(is_open):
                 self._admits_since = now if is_open else None
         return []
@@ -144,10 +146,8 @@ class ParentMembership:
                     self._apply_tables(member, events.FellBehind, now)
                     text = "is late: steps do not wait for it until it replies in time"
                     yield LogLine(logging.WARNING, f"{member.name} {text}")
-            case events.BaseAcknowledged(_, round_, takes_part):
-                first = member.bases.start if round_ - 1 in member.bases else round_
-                member.bases = range(first, round_ + 1)
-                member.absence = "" if takes_part else member.absence
+            case events.BaseAcknowledged():
+                self._note_acknowledgement(member, event)
             case events.ChildDismissed(_, reason, level):
                 yield from self._dismiss(member, reason, level)
             case events.ReportedDevices(_, devices):
@@ -305,11 +305,30 @@ class ParentMembership:
 
     # -- during the run --------------------------------------------------------------------------
 
+    def _choose_base(self, base: events.BaseChosen) -> None:
+        is_same = (base.round, base.hash) == (self._base.round, self._base.hash)
+        is_successor = base.is_change and base.round == self._base.round + 1
+        if not (is_same or is_successor):
+            for member in self.members.values():
+                member.verified_round = 0
+        self._base = base
+
+    def _note_acknowledgement(self, member: MemberState, ack: events.BaseAcknowledged) -> None:
+        first = member.bases.start if ack.round - 1 in member.bases else ack.round
+        member.bases = range(first, ack.round + 1)
+        if ack.takes_part:
+            member.absence = ""
+            member.verified_round = ack.round
+
     def _open_round(self, names: Collection[str], min_members: int) -> None:
         for member in self.members.values():
             member.in_round = member.name in names
         self.min_members = min_members
         self.quorum = self._count_quorum()
+
+    def _close_round(self, finishers: Collection[str]) -> None:
+        for name in finishers:
+            self.members[name].restarts = 0
 
     def _dismiss(
         self, member: MemberState, reason: str, level: int = logging.WARNING
@@ -342,7 +361,10 @@ class ParentMembership:
             limits = policy.deadlines
             for member in self._children if policy.needs else ():
                 is_covered = member.standing in (MemberStanding.AWAITED, MemberStanding.OPTIONAL)
-                if is_covered and member.stalled_since is not None:
+                if is_covered and member.is_lost and not policy.waits_for_slow:
+                    # The wait for the first or the final model would last until the timeout.
+                    yield ChildWait(member.name, member.since + limits.restart)
+                elif is_covered and member.stalled_since is not None:
                     limit = limits.stall if member.has_worked else limits.first_stall
                     yield ChildWait(member.name, max(member.stalled_since, member.since) + limit)
 
@@ -436,6 +458,9 @@ class ParentMembership:
         policy = self.policy
         ends = {name: until for name, until, _ in self._iter_round_deadlines() if until > now}
         unable = [member for member in self.members.values() if self._is_unable(member)]
+        for member in () if policy.fails_over else unable:
+            if member.is_lost and member.missed:  # a round has gone on without it already
+                ends.pop(member.name, None)
         is_blocked = len(self.members) - len(unable) < self._count_fewest_members()
         for member in unable:
             is_awaited = policy.waits_for_slow and member.standing is MemberStanding.AWAITED

@@ -94,6 +94,8 @@ class MemberState:
         missed: how many steps or rounds the child has missed in a row.
         restarts: how often the child was started again since it last finished a round.
         bases: the latest consecutive rounds whose starting models the child has received.
+        verified_round: the last round for whose starting model the child has replied with the right
+            hash; 0 if there is none, or the parent has replaced that model since.
         devices: with `failover`, the devices that are connected to this edge.
         stalled_since: since when the child has too few children of its own; None: it has enough.
         has_worked: whether the connected child has ever had enough children.
@@ -111,6 +113,7 @@ class MemberState:
     missed: int = 0
     restarts: int = 0
     bases: range = range(0)
+    verified_round: int = 0
     devices: frozenset[str] = frozenset()
     stalled_since: float | None = None
     has_worked: bool = False

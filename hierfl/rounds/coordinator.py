@@ -97,6 +97,8 @@ class RoundCoordinator:
         recovery_bytes: the bytes of a full recovery: a model and the decisions of a round.
         resting: the node ids of the children that get the base but are not sampled for the round.
         children_build_model: whether the children build the first base themselves.
+        is_region_model: whether the base comes from a region. A region that loses its disk or
+            repeats a round makes another base for the same round, which absent nodes miss.
     """
 
     grid: BaseGrid
@@ -110,12 +112,14 @@ class RoundCoordinator:
     recovery_bytes: int
     resting: Set[int] = frozenset()
     children_build_model: bool = False
+    is_region_model: bool = False
     _request: Round | None = None  # once the round has started
     _buffers: np.ndarray = field(default_factory=lambda: np.empty(0, np.float32))
 
     def __post_init__(self) -> None:
         for child in self.grid.roster:
             child.place = ChildRoundState(is_out=not child.member.in_round)
+        self.grid.roster.handle(events.BaseChosen(self.round, self.hash, bool(self.base.change)))
 
     def get_child_state(self, node_id: int) -> ChildRoundState[BaseAck, Report]:
         """Return a child's state in this round."""
@@ -303,6 +307,10 @@ class RoundCoordinator:
             self.charge_recovery(node_id, recoveries=1)
             return self._make_recovery_messages(node_id, ack)
         assert isinstance(ack, BaseAck)
+        if ack.hash != self.hash and self._may_have_replaced_base(node_id):
+            log.warning("%s has a model that its region has replaced", self.grid.names[node_id])
+            self.charge_recovery(node_id, recoveries=1)
+            return self._address_whole_model([node_id], self.make_whole_base())
         self._check_ack(ack)
         if ack.has_lost_state:
             log.warning("%s", describe_lost_state(self.grid.names[node_id], self.round - 1))
@@ -333,6 +341,15 @@ class RoundCoordinator:
             raise PayloadError("buffers that are not finite")
         self.get_child_state(node_id).report = report
         return iter(())
+
+    def _may_have_replaced_base(self, node_id: int) -> bool:
+        """Return whether a child's other hash can be due to the model that it started from.
+
+        A child that had the right model before, or has just got all of it, computes wrongly.
+        """
+        child = self.grid.roster.of(node_id)
+        got_change = bool(self.base.change) and not child.place.got_whole_model
+        return self.is_region_model and got_change and child.member.verified_round < self.round - 1
 
     def _check_ack(self, ack: BaseAck) -> None:
         if not 1 <= ack.examples <= self.max_examples:
@@ -401,7 +418,8 @@ class RoundCoordinator:
 
     def _address_whole_model(self, node_ids: Sequence[int], whole: Base) -> Iterator[Message]:
         """Return messages with the whole model; after round 1, count the states as lost."""
-        for _ in node_ids if self.round > 1 else ():
+        for node_id in node_ids if self.round > 1 else ():
+            self.get_child_state(node_id).got_whole_model = True
             self.grid.roster.faults.add("lost")
         return self._address_base(node_ids, whole)
 

@@ -81,13 +81,6 @@ def decode_whole_model(base: Base) -> tuple[Layout, np.ndarray]:
     return layout, view_finite_vector(base.model, layout.d).copy()
 
 
-def _is_other_model(base: Base, reply: BaseAck | OutOfSync) -> bool:
-    """Return whether a base has a whole model, and a reply acknowledges another one."""
-    if not base.model or not isinstance(reply, BaseAck):
-        return False
-    return reply.hash != hash_model(decode_whole_model(base)[1])
-
-
 def describe_lost_state(node: str, round_: int) -> str:
     """Return the warning for a node that goes on without its algorithm state of a round."""
     return (
@@ -199,6 +192,9 @@ class RoundFollower(ABC):
         ):
             if base.placement or base.selected:
                 self._update_placement(base)
+            # Before the acknowledgement, which an edge without devices does not reach.
+            if round_ > 1 and self._is_other_model(base):
+                self._load_base(replace(self.start, lr=lr), base)
             if lr and not self.start.lr:  # a finished run is extended by more rounds
                 self._continue_finished_run(replace(self.start, lr=lr), base)
         elif base.model or self._can_apply_change(round_, base):
@@ -208,16 +204,19 @@ class RoundFollower(ABC):
         else:
             return OutOfSync(*self.position)
         reply = self._acknowledge_base(base.evaluate)
-        # A region that has lost its disk begins the round again from its parent's model, which
-        # differs from the copy that it has sent before.
-        if 1 < round_ <= current_round and _is_other_model(base, reply):
-            self._load_base(replace(self.start, lr=lr), base)
-            reply = self._acknowledge_base(base.evaluate)
         if isinstance(reply, BaseAck) and has_lost_state:
             reply = replace(reply, has_lost_state=True)
         if isinstance(reply, BaseAck) and self.parent_revision < REVISION_ACCEPTS_PRIVACY:
             return replace(reply, privacy=[])
         return reply
+
+    def _is_other_model(self, base: Base) -> bool:
+        """Return whether a repeated base has a whole model that differs from the node's.
+
+        A region that has lost its disk begins the round again from its parent's model, which
+        differs from the rounded copy that it has sent before.
+        """
+        return bool(base.model) and self._hash_base() != hash_model(decode_whole_model(base)[1])
 
     def _can_apply_change(self, round_: int, base: Base) -> bool:
         """Return whether the node has the previous base, and need not repeat that round."""
@@ -271,6 +270,10 @@ class RoundFollower(ABC):
     @abstractmethod
     def _must_repeat(self) -> bool:
         """Whether the node must repeat its current round before it can apply the next change."""
+
+    @abstractmethod
+    def _hash_base(self) -> str:
+        """Return the `hash_model` of the parent's base that the node has."""
 
     def _update_placement(self, base: Base) -> None:  # noqa: B027
         """Take the placement of a base that the node has had; devices may have been moved since."""

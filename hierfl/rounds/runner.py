@@ -425,6 +425,7 @@ class RoundRunner:
             max_examples=MAX_CHILD_EXAMPLES,
             sample_weights=self.sample_weights,
             recovery_bytes=4 * algorithm.layout.d,
+            is_region_model=self.node != CLOUD,
         )
         children.distribute_base(self.timeout, self._paces, is_final=not lr)
         for node_id, ack in children.acks.items():

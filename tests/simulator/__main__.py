@@ -85,7 +85,8 @@ def main() -> int:
                 print(f"== {outcome.name}\n{outcome.timeline}")
             if outcome.failure:
                 print(f"FAILED {outcome.name}: {outcome.failure}", flush=True)
-    print(f"{len(names)} schedules: {dict(sorted(counts.items()))}", flush=True)
+        print(f"{counts.total()} schedules: {dict(sorted(counts.items()))}", file=sys.stderr)
+    print(f"{len(names)} schedules, {counts['failed']} failed", flush=True)
     return int(counts["failed"] > 0)
 
 

@@ -96,6 +96,8 @@ class Referee:
                 is_true = (device in result.absent) != (device in votes)
                 self._require(is_true, f"summary: wrong about the absence of {device}")
         if parent.node == "cloud":
+            for device in self.federation.schedule.must_vote if result.round == ROUNDS else ():
+                self._require(device not in result.absent, f"progress: {device} is left out")
             self._round_ended_at = self._scheduler.now
             self.federation.count_round()
 

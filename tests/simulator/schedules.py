@@ -45,6 +45,7 @@ class Schedule:
         delay_s: the longest time that a packet takes.
         is_deployed: as after `hierfl deploy`, parents have --stay and failed nodes start again.
         must_finish: the nodes that must end with the model, whatever they say.
+        must_vote: the devices that must count in the last round.
     """
 
     topology: dict[str, Any]
@@ -53,6 +54,7 @@ class Schedule:
     delay_s: float = 0.1
     is_deployed: bool = False
     must_finish: tuple[str, ...] = ()
+    must_vote: tuple[str, ...] = ()
 
 
 def make_edge(name: str, devices: int, **keys: Any) -> dict[str, Any]:
@@ -135,6 +137,12 @@ def _draw_fault(draw: random.Random, topology: dict[str, Any], delay_s: float) -
 
 _TWO_EDGES = [make_edge("east", 2), make_edge("west", 2)]
 _FAILOVER = {"edges": _TWO_EDGES, "failover": {"after": 10}}
+_REGION = {**_FAILOVER, "edges": [{"name": "region", "edges": _TWO_EDGES}]}
+# The cloud's outage lasts until the nodes that have missed round 2 are back.
+_REGION_LOSES_DISK = [
+    Fault("lost disk", "region", 3, after_round=1, delay_s=0.5),
+    Fault("kill", "cloud", 60, after_round=2, delay_s=0.001),
+]
 
 NAMED_SCHEDULES = {
     "no-fault": Schedule({"edges": _TWO_EDGES}, must_finish=("east", "e1", "w2")),
@@ -163,6 +171,31 @@ NAMED_SCHEDULES = {
         {**_FAILOVER, "data": {"partition": {"kind": "iid"}}},
         [Fault("cut", "e1", peer="east")],
         must_finish=("e1",),
+    ),
+    "edge-dies-at-the-final-model": Schedule(
+        {"edges": _TWO_EDGES, "quorum": {"edges": 0.5}},
+        [Fault("kill", "east", after_round=ROUNDS, delay_s=0.1)],
+        must_finish=("west", "w1"),
+    ),
+    "device-keeps-a-lost-regions-model": Schedule(
+        _REGION,
+        [*_REGION_LOSES_DISK, Fault("kill", "e2", 50, after_round=1, delay_s=0.5)],
+        must_finish=("e2",),
+    ),
+    "edge-keeps-a-lost-regions-model": Schedule(
+        _REGION,
+        [*_REGION_LOSES_DISK, Fault("kill", "west", 50, after_round=1, delay_s=0.5)],
+        must_finish=("west", "w1"),
+    ),
+    "devices-move-after-a-region-loses-its-disk": Schedule(
+        _REGION,
+        [_REGION_LOSES_DISK[0], Fault("kill", "west", after_round=1, delay_s=0.5)],
+        must_vote=("w1", "w2"),
+    ),
+    "empty-edge-keeps-a-lost-regions-model": Schedule(
+        _REGION,
+        [*_REGION_LOSES_DISK, *(Fault("kill", one, 50, 1, 0.5) for one in ("w1", "w2"))],
+        must_finish=("west", "w1"),
     ),
 }
 """Faults that hierfl has had, by name."""

@@ -125,3 +125,24 @@ def test_a_record_takes_the_fields_of_earlier_releases():
     child = ChildRecord("a", 1, lost_at=4.0, is_awaited=False, is_member=False, missed=2)
     assert (child.lost_at, child.is_awaited, child.has_left, child.missed) == (4, False, False, 2)
     assert child.member.is_lost and not child.member.in_round
+
+
+def test_with_a_quorum_a_lost_edge_is_waited_for_a_minute():
+    cloud = make_machine("cloud", "quorum.edges=0.5")
+    play(cloud, 100, events.ChildDisconnected("east"))
+    assert cloud.list_waits(100) == [ChildWait("east", 160)]
+    play(cloud, 101, events.ReplyMissed("east"))
+    assert not cloud.list_waits(101)
+    play(cloud, 160)
+    assert cloud.members["east"].standing is MemberStanding.RELEASED
+
+
+@pytest.mark.parametrize(
+    ("base", "verified"),
+    [((2, "b", False), 2), ((3, "c", True), 2), ((2, "other", False), 0), ((3, "c", False), 0)],
+)
+def test_a_hash_vouches_for_a_child_until_the_model_is_replaced(base, verified):
+    edge = make_machine("east")
+    play(edge, 1, events.BaseChosen(2, "b", True), events.BaseAcknowledged("east-0", 2))
+    play(edge, 2, events.BaseChosen(*base))
+    assert edge.members["east-0"].verified_round == verified

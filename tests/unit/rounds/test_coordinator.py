@@ -215,6 +215,20 @@ def test_a_child_that_cannot_be_there_fails_a_full_quorum_alone(answer: Answer, 
     assert set(smaller.acks) == {2}
 
 
+@pytest.mark.parametrize("was_verified", [False, True])
+def test_below_a_region_only_a_child_that_was_away_may_have_other_bits(was_verified: bool) -> None:
+    earlier = sync_of({"a": Node(BaseAck(HASH, 10), BaseAck("1e" * 32, 10), BaseAck(HASH, 10))})
+    sync_on(earlier.grid, round_=2 if was_verified else 1).distribute_base(1.0)
+    children = sync_on(earlier.grid)
+    children.is_region_model = True
+    if was_verified:
+        with pytest.raises(RunFailed, match="differs"):
+            children.distribute_base(1.0)
+    else:
+        children.distribute_base(1.0)
+        assert children.acks and children.grid.faults().lost == 1
+
+
 def test_below_the_quorum_the_run_fails_and_names_the_child() -> None:
     children = sync_of({name: Node(BaseAck(HASH, 1)) for name in "abc"}, quorum=0.6)
     children.drop_child(2, "it has no data")
