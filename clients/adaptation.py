@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from copy import copy
 from pathlib import Path
@@ -15,14 +16,22 @@ from hierfl.algorithms.base import count_local_steps
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.clients.device import TrainingDevice
 from hierfl.clients.personal import WEIGHTS_ARRAY_NAME
+from hierfl.config import Config
+from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.errors import HierflError, format_error
 from hierfl.learning.adaptation.candidates import CandidateTrainer, build_model_like
 from hierfl.learning.adaptation.chosen_folder import describe_choice, save_chosen_model
+from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.inference.node_model import save_device_model
+from hierfl.learning.models.weights_file import load_weights
+from hierfl.learning.training.node_data import load_node_data
+from hierfl.learning.training.setup import make_trainer
 from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.planning.adaptation import count_run_gradients
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.protocol.messages import AdaptRequest, AdaptStatus
 from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND
+from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from hierfl.runs.adapted_folder import HOLDS_KEY
 
 log = logging.getLogger(__name__)
@@ -79,7 +88,6 @@ class _DeviceAdapter:
         self._folder = folder
         self._jobs: dict[int, Future[AdaptationSums]] = {}  # by last round: a run can be extended
         self._progress = 0.0
-        self._logged_at = 0.0
 
     def answer(self, request: AdaptRequest) -> AdaptStatus:
         """Begin the work if necessary, and return its status."""
@@ -126,21 +134,10 @@ class _DeviceAdapter:
         return trainer
 
     def _adapt(self, trainer: DeviceTrainer, rounds: int) -> AdaptationSums:
-        self._logged_at = time.monotonic()
-        try:
-            chosen = CandidateTrainer(
-                self._config, self._name, trainer, self._count_gradients(), self._note_progress
-            ).choose_model()
-            save_chosen_model(self._folder, self._config, trainer, rounds, chosen, self._name)
-        except HierflError as error:
-            log.warning("%s keeps the common model: %s", self._name, format_error(error))
-        except Exception:  # such as a lack of memory; the run has its model nevertheless
-            log.exception("%s keeps the common model", self._name)
-        else:
-            for line in describe_choice(self._name, trainer, chosen):
-                log.info("%s", line)
-            return chosen.sums
-        return AdaptationSums()
+        gradients = self._count_gradients()
+        return _adapt_and_save(
+            self._config, self._name, self._folder, trainer, rounds, gradients, self._note_progress
+        )
 
     def _count_gradients(self) -> int:
         """Return the run's gradients; from the settings, so that a restart changes nothing."""
@@ -155,6 +152,57 @@ class _DeviceAdapter:
         if self._worker.is_closed.is_set():
             raise HierflError("it was stopped")
         self._progress = share
-        if time.monotonic() >= self._logged_at + LOG_INTERVAL_S:
-            self._logged_at = time.monotonic()
-            log.info("%s adapts the model: %.0f%%", self._name, 100 * share)
+
+
+def adapt_fetched_model(config: Config, name: str, folder: Path) -> None:
+    """With `adapt`, adapt the model that a device has fetched after it missed the end of a run.
+
+    The run is over, so the figures stay on the device. After a failure, which is logged, the folder
+    still has the common model.
+    """
+    run_info = read_run_info(folder)
+    if config.adapt is None or ADAPTATION_KEY in run_info:
+        return
+    try:
+        # A device that starts after the run has not enrolled: only the model has the run's facts.
+        facts = read_model_folder(folder)[1]
+        trainer = make_trainer(config, name, load_node_data(config, name), facts)
+        load_weights(trainer.model, folder / MODEL_WEIGHTS_FILE, "--state")
+    except HierflError as error:
+        log.warning("%s keeps the common model: %s", name, format_error(error))
+        return
+    gradients = count_run_gradients(config, trainer.model.layout)
+    _adapt_and_save(config, name, folder, trainer, run_info.get("round", 0), gradients)
+
+
+def _adapt_and_save(
+    config: Config,
+    name: str,
+    folder: Path,
+    trainer: DeviceTrainer,
+    rounds: int,
+    gradients: int,
+    on_progress: Callable[[float], None] = lambda share: None,
+) -> AdaptationSums:
+    """Choose a device's model and write its folder; return the comparison, empty if that fails."""
+    logged_at = time.monotonic()
+
+    def log_progress(share: float) -> None:
+        nonlocal logged_at
+        on_progress(share)
+        if time.monotonic() >= logged_at + LOG_INTERVAL_S:
+            logged_at = time.monotonic()
+            log.info("%s adapts the model: %.0f%%", name, 100 * share)
+
+    try:
+        chosen = CandidateTrainer(config, name, trainer, gradients, log_progress).choose_model()
+        save_chosen_model(folder, config, trainer, rounds, chosen, name)
+    except HierflError as error:
+        log.warning("%s keeps the common model: %s", name, format_error(error))
+    except Exception:  # such as a lack of memory; the run has its model nevertheless
+        log.exception("%s keeps the common model", name)
+    else:
+        for line in describe_choice(name, trainer, chosen):
+            log.info("%s", line)
+        return chosen.sums
+    return AdaptationSums()

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from hierfl.checkpoint.store import CheckpointStore
-from hierfl.clients.adaptation import AdaptationWorker
+from hierfl.clients.adaptation import AdaptationWorker, adapt_fetched_model
 from hierfl.clients.device import TrainingDevice, make_device_app
 from hierfl.clients.edge_gate import EdgeGate
 from hierfl.clients.edge_search import EdgeSearch
@@ -122,6 +122,7 @@ class DeviceProcess:
         self._resources = ExitStack()
         self._adaptation = self._resources.enter_context(closing(AdaptationWorker()))
         self._missed_final_model: list[str] = []
+        self._fetched_final_model: list[str] = []
         # Filled by `startup`, without the devices that skip this run:
         self._ledgers: dict[str, PrivacyLedger] = {}
         self._unsaved_samples: dict[str, TrainedSamples] = {}
@@ -176,8 +177,7 @@ class DeviceProcess:
             if self._keeps_model and not is_saved:
                 self._save_model(client)
             elif self._keeps_model and client.missed_end:
-                folder = self._get_folder(client.name)
-                fetch_parent_model(self._config, self._upstream[client.name], folder)
+                self._fetch_newer_model(client.name)
             if client.name not in self._missed_final_model:
                 self._devices[client.name].finish_run()
 
@@ -186,13 +186,25 @@ class DeviceProcess:
         self._resources.close()
         # In parallel, because each device may have to wait for its edge.
         run_parallel([partial(self._fetch_missed_model, name) for name in self._missed_final_model])
+        self._adapt_fetched_models()
+
+    def _adapt_fetched_models(self) -> None:
+        """Call this after all downloads: an edge offers the model only for a short time."""
+        for name in self._fetched_final_model:
+            adapt_fetched_model(self._config, name, self._get_folder(name))
+
+    def _fetch_newer_model(self, name: str) -> None:
+        """Get the edge's model, if it offers another one than the device has."""
+        if fetch_parent_model(self._config, self._upstream[name], self._get_folder(name)):
+            self._fetched_final_model.append(name)
 
     def _fetch_missed_model(self, name: str) -> None:
         """Get the final model from any of a device's edges; only then is its run finished."""
         first = self._upstream[name]
         links = self._make_options_by_edge(name).values()
         others = [link for link in links if link["address"] != first["address"]]
-        fetch_missed_model(self._config, first, self._get_folder(name), others)
+        if fetch_missed_model(self._config, first, self._get_folder(name), others):
+            self._fetched_final_model.append(name)
         if name in self._devices:
             self._devices[name].finish_run()
 
@@ -229,11 +241,12 @@ class DeviceProcess:
             )
         except RunAlreadyFinished:
             if self._keeps_model:
-                for name, upstream in self._upstream.items():
+                for name in self._upstream:
                     if has_finished_before(config, self._state_folder, name):
-                        fetch_parent_model(config, upstream, self._get_folder(name))
+                        self._fetch_newer_model(name)
                     else:
                         self._fetch_missed_model(name)
+                self._adapt_fetched_models()
             raise
         for name, trainer in self._trainers.items():
             load_previous_model(config, trainer, name, self._state_folder)
@@ -350,7 +363,7 @@ class DeviceProcess:
             # Left to `shutdown`: waiting for the edge here would block the other devices.
             self._missed_final_model.append(name)
         elif client.missed_end:  # then the device does not know which model was the best
-            fetch_parent_model(self._config, self._upstream[name], folder)
+            self._fetch_newer_model(name)
 
 
 def run(

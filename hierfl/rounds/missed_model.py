@@ -82,8 +82,8 @@ def has_finished_before(config: Config, state: Path, name: str) -> bool:
 
 def fetch_missed_model(
     config: Config, parent: ChildOptions, folder: Path, others: Sequence[ChildOptions] = ()
-) -> None:
-    """Fetch the final model for a node that has missed the end of a run.
+) -> bool:
+    """Fetch the final model for a node that has missed the end of a run; return whether it has it.
 
     With `repeat`, only a warning is logged: the node fetches the model while it waits for the next
     run.
@@ -101,12 +101,12 @@ def fetch_missed_model(
     name = parent["name"]
     if config.repeat is not None:
         log.warning("%s has missed the end of the run: requesting the final model", name)
-        return
+        return False
     deadline = time.monotonic() + compute_model_wait_s(config)
     while not config.personal and time.monotonic() < deadline:
         for link in (parent, *others):
             if _download_model(config, link, folder, 0.0) is not None:
-                return
+                return True
         time.sleep(WAIT_POLL_S)
     problem = f"{name} has missed the end of the run: {folder} does not have its model"
     remedy = (
@@ -118,3 +118,4 @@ def fetch_missed_model(
     if not parent.get("token"):
         raise RunFailed(problem, remedy)
     log.warning("%s. %s", problem, remedy)
+    return False

@@ -74,7 +74,7 @@ class AdaptationRecord(BaseModel):
         if (missing := self.devices - sum(self.uses.values())) > 0:
             lines.append(
                 f"no comparison from {missing} of {format_count(self.devices, 'device')} "
-                "(late, lost or without held-out samples): see the devices' logs"
+                "(late, lost, boards, or without held-out samples): see the devices' logs"
             )
         return lines
 
