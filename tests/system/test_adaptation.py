@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
-from tests.system.harness import hierfl, summary
-from tests.truth.sites import draw_rows, make_site_topology, read_description
+from hierfl.runs.adaptation_record import format_adaptation_lines
+from tests.system.browser import chromium
+from tests.system.engine import TINY, engine, seen
+from tests.system.failover_site import WAIT_S, open_site
+from tests.system.harness import hierfl, started, summary, wait_until
+from tests.system.test_page import address
+from tests.truth.sites import draw_rows, make_site_topology, read_description, write_rows
 
 TASK = """
 import os, signal, threading, time
@@ -48,3 +55,78 @@ def test_a_run_ends_without_a_slow_and_a_killed_device(failover, tmp_path):
     assert "adapting: " in done.stdout and "no comparison from 2 of 3 devices" in done.stdout
     assert read_description(out, "killed")["model_sha256"] == summary(out)["model_sha256"]
     assert "adaptation" in read_description(out, "slow")  # it has finished after the run
+
+
+BY_HAND = """
+model: linear
+data: {root: "{name}", dataset: {csv: {target: y}}, partition: {kind: own}, validation: 0.2}
+algorithm: {lr: 0.02, rounds: 3, edge_steps: 10}
+adapt: {steps: 400}
+hosts: {pis: [a, b]}
+cloud: {address: PORT}
+edges: [{name: east, address: PORT, devices: [a, b, odd], least: 2}]
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(4 * WAIT_S)
+def test_nodes_started_by_hand_adapt_and_so_does_one_that_missed_the_run(tmp_path):
+    for seed, (name, sign) in enumerate({"a": 1, "b": 1, "odd": -1}.items()):
+        write_rows(tmp_path / name, draw_rows(seed, 200, [sign, sign]))
+    with open_site(tmp_path) as site:
+        site.configure(BY_HAND)
+        (tmp_path / "slow").unlink()
+        site.start("cloud", "east", options=["--stay"])
+        site.start("pis")
+        assert site.running["pis"].wait(2 * WAIT_S) == 0, site.read("pis.log")
+        wait_until(lambda: "the run is over" in site.read("east.log"), WAIT_S)
+        assert "accuracy on the devices: alone " in site.read("cloud.log")
+        assert sum(summary(site.run)["adaptation"]["uses"].values()) == 2
+        site.start("odd")
+        assert site.running["odd"].wait(WAIT_S) == 0, site.read("odd.log")
+        own = json.loads(site.read("state/odd.model/model.json"))
+        common = json.loads(site.read("state/odd.model/common.model/model.json"))
+        assert common["model_sha256"] == summary(site.run)["model_sha256"]
+        figures = own["adaptation"]["metrics"]
+        assert figures["common"]["accuracy"] < 0.5 and figures["used"]["accuracy"] > 0.8
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(4 * WAIT_S)
+def test_the_page_shows_the_comparison_of_the_devices_that_are_no_boards(tmp_path):
+    names = ["a", "b", "board"]
+    devices = {name: draw_rows(seed, 100, [1, 1]) for seed, name in enumerate(names)}
+    make_site_topology(tmp_path, devices).replace(
+        "algorithm.rounds=2",
+        "algorithm.edge_steps=5",
+        "adapt.steps=20",
+        runtime="process",
+        edges=[{"name": "east", "devices": names, "gateway": {"devices": ["board"]}}],
+    ).save(tmp_path / "tree.yaml")
+    out = tmp_path / "run"
+    arguments = ["run", str(tmp_path / "tree.yaml"), "--page", "--out", str(out)]
+    with chromium() as tab, started(*arguments) as run:
+        tab.open(address(run))
+        wait_until(lambda: " on the devices: " in tab.text("body"), 3 * WAIT_S)
+        record = summary(out)["adaptation"]
+        own = [read_description(out, name)["adaptation"]["samples"] for name in names[:2]]
+        assert (sum(record["uses"].values()), record["samples"]) == (2, sum(own))
+        lines = format_adaptation_lines(record)
+        assert len(lines) == 3 and all(line in tab.text("body") for line in lines)
+        tab.picture(tmp_path / "page.png")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(4 * WAIT_S)
+def test_devices_adapt_on_flowers_engine(tmp_path):
+    out = tmp_path / "run"
+    keys = {"model": "linear", "devices": 2, "algorithm.rounds": 2}
+    with (
+        engine(tmp_path / "home", "--set", "edges.0.devices=1") as here,
+        here.run(**TINY | keys, topology="adapt: {steps: 20}", out=str(out)) as run,
+    ):
+        seen(run, "accuracy on the devices: alone ")
+        run.wait(WAIT_S)
+    assert sum(summary(out)["adaptation"]["uses"].values()) == 2
+    descriptions = tmp_path.glob("home/**/*-0.model/model.json")
+    assert ["adaptation" in json.loads(file.read_text()) for file in descriptions] == [True, True]

@@ -63,6 +63,20 @@ def test_devices_with_few_similar_samples_are_as_good_as_pooled(task, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_linear_model_on_few_similar_samples_is_as_good_as_pooled(tmp_path):
+    """With the 100 steps of the other tests, the common model has not converged."""
+    weights = np.linspace(-1, 1, 10)
+    devices = draw_devices(dict.fromkeys("abcdefg", weights), 30)
+    topology = make_site_topology(tmp_path, devices).replace("model=linear", "algorithm.rounds=20")
+    run = hierfl.run(topology, out=tmp_path / "run", progress=False)
+    new = draw_rows(50, 4000, weights)
+    pooled = LogisticRegression().fit(*map(np.concatenate, zip(*devices.values(), strict=True)))
+    for name in devices:
+        score = score_model(hierfl.load_model(run.folder, name=name), new)
+        assert score > pooled.score(*new) - MAX_GAP, name
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_labels_that_are_noise_score_at_chance_and_show_no_gain(tmp_path):
     """The best of three would score about 0.6 on 20 samples."""
