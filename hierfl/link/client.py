@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -38,6 +37,12 @@ from hierfl.membership.deadlines import UNFINISHED_WORK_S
 
 log = logging.getLogger(__name__)
 
+SIGNAL_POLL_S = 1.0
+"""The most seconds for which the serving thread sleeps.
+
+A signal that comes just before the thread falls asleep does not wake it, and Python runs the
+handler only when it wakes. A node without a parent has nothing else that would wake it.
+"""
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -306,7 +311,7 @@ def serve_clients(clients: Iterable[C], loop: LinkLoop | None = None) -> Iterato
             future.add_done_callback(lambda over: inbox.call(done.append, over))
         for _ in running:
             while not done:
-                inbox.run_one(math.inf)
+                inbox.run_one(inbox.now() + SIGNAL_POLL_S)
             yield done.popleft().result()
 
 
