@@ -22,9 +22,7 @@ from hierfl.membership.deadlines import ParentDeadlines
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import compute_quorum_size
 from hierfl.planning.mobility import load_move_plan
-from hierfl.protocol.messages import Report
 from hierfl.protocol.placement import DevicePlacement
-from hierfl.rounds.state import ParentState
 from hierfl.runs.participation import decode_absent_nodes
 from hierfl.runs.placement_record import (
     PlacementRecord,
@@ -36,6 +34,30 @@ log = logging.getLogger(__name__)
 
 RETRY_PAUSE_S = 0.5
 """Seconds before a round in which too few edges could take part is begun again."""
+
+
+class PlacementState(Protocol):
+    """What a placer reads and changes of its parent's state; see `ParentState`."""
+
+    round: int
+    placement: DevicePlacement
+    placement_serial: int
+
+
+class ChildReport(Protocol):
+    """What a placer reads of a child's result of a round; see `Report`."""
+
+    @property
+    def absent(self) -> str:
+        """`encode_absent_nodes` of an edge's own devices and guests."""
+
+    @property
+    def away(self) -> str:
+        """From a region, the `DevicePlacement.to_text` of the devices that were at other edges."""
+
+    @property
+    def unfinished(self) -> Collection[str]:
+        """The devices placed at an edge that have not finished the round."""
 
 
 class DevicePlacer:
@@ -75,7 +97,7 @@ class DevicePlacer:
 
     # -- the placement of a round ----------------------------------------------------------------
 
-    def place_devices(self, state: ParentState, is_retry: bool = False) -> None:
+    def place_devices(self, state: PlacementState, is_retry: bool = False) -> None:
         """Set `state.placement` for the round `state.round`, and choose the round's children.
 
         A placement from a checkpoint is kept, since edges may have finished the round with it.
@@ -106,7 +128,9 @@ class DevicePlacer:
             path = get_placement_record_path(self.record_folder, self._parent)
             append_placement(path, self._round, PlacementRecord(self._placement, missing))
 
-    def close_round(self, state: ParentState, reports: Mapping[str, Report]) -> dict[str, str]:
+    def close_round(
+        self, state: PlacementState, reports: Mapping[str, ChildReport]
+    ) -> dict[str, str]:
         """Note in `state.placement` what the next round must know of the finished one.
 
         Args:
@@ -134,7 +158,9 @@ class DevicePlacer:
                 away |= self._parse_region_moves(region, report)
         return away
 
-    def correct_absent_nodes(self, absent: list[str], reports: Mapping[str, Report]) -> list[str]:
+    def correct_absent_nodes(
+        self, absent: list[str], reports: Mapping[str, ChildReport]
+    ) -> list[str]:
         """Return a round's absent nodes, with each moved device as its present edge reports it."""
         placement = self._placement
         corrected = [name for name in absent if name not in placement.away]
@@ -147,7 +173,7 @@ class DevicePlacer:
             corrected += guests
         return corrected
 
-    def _parse_region_moves(self, region: str, report: Report) -> dict[str, str]:
+    def _parse_region_moves(self, region: str, report: ChildReport) -> dict[str, str]:
         """Return the devices that a region reports as away, except for nodes of other regions."""
         below = [inner.node for inner in self._config.tree.below(region)] if report.away else []
         edges = {node.name for node in below}
