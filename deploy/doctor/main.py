@@ -22,7 +22,7 @@ from hierfl.deploy.doctor.versions import (
     check_extras,
     check_versions,
 )
-from hierfl.deploy.flower_app.app import fingerprint_app_code, read_topology_app
+from hierfl.deploy.flower_app.app import fingerprint_app, read_topology_app
 from hierfl.deploy.launcher.local import group_devices_into_processes
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.process.ports import PortReservations
@@ -64,8 +64,10 @@ def run_checks(config: Config, node: str | None) -> Iterator[DoctorFinding]:
     yield from check_extras(config, {role_by_node[name] for name in nodes})
     yield flower.check_flower_version()
     yield flower.check_flower_behaviour(is_needed=config.app is not None)
+    model = ""
+    common = ""
     if config.app is not None:
-        model = yield from check_flower_app(config)
+        common = yield from check_flower_app(config)
     else:
         model = yield from _check_workload(config, node)
     yield from filter(
@@ -80,8 +82,8 @@ def run_checks(config: Config, node: str | None) -> Iterator[DoctorFinding]:
         yield from _check_whole_tree(config)
     else:
         for each in nodes:
-            yield from _check_node(config, each, model)
-        yield from _check_other_edges(config, nodes, model)
+            yield from _check_node(config, each, model, common)
+        yield from _check_other_edges(config, nodes, model, common)
 
 
 def _check_workload(config: Config, node: str | None) -> Generator[DoctorFinding, None, str]:
@@ -99,7 +101,7 @@ def _check_workload(config: Config, node: str | None) -> Generator[DoctorFinding
     return (yield from workload.check_workload(config, nodes))
 
 
-def _check_node(config: Config, node: str, model: str) -> Iterator[DoctorFinding]:
+def _check_node(config: Config, node: str, model: str, common: str) -> Iterator[DoctorFinding]:
     """Check the network, the certificate and the parent of one node."""
     listeners = _get_listen_addresses(config)
     parent = None if node == CLOUD else config.tree.parent_of(node)
@@ -116,12 +118,14 @@ def _check_node(config: Config, node: str, model: str) -> Iterator[DoctorFinding
     if certificate_finding.severity == "failure":
         return  # the remaining checks need the certificate
     if parent:
-        yield from tls.check_admission(config, node, model)
+        yield from tls.check_admission(config, node, model, common=common)
     else:
         yield tls.check_clock(config, node)
 
 
-def _check_other_edges(config: Config, nodes: Sequence[str], model: str) -> Iterator[DoctorFinding]:
+def _check_other_edges(
+    config: Config, nodes: Sequence[str], model: str, common: str
+) -> Iterator[DoctorFinding]:
     """Check the edges to which the devices of one process may move, each with one device.
 
     A device runs without its fallbacks, so with `failover` their failures are warnings.
@@ -135,7 +139,7 @@ def _check_other_edges(config: Config, nodes: Sequence[str], model: str) -> Iter
         for edge in reach.list_edges(node)[1:]
     }
     for edge, device in device_by_edge.items():
-        for finding in tls.check_admission(config, device, model, edge):
+        for finding in tls.check_admission(config, device, model, edge, common):
             if finding.severity == "failure" and config.failover is not None:
                 text = f"{finding.text} So {device} cannot fail over to {edge}."
                 yield replace(finding, severity="warning", text=text)
@@ -200,11 +204,11 @@ def check_flower_app(config: Config) -> Generator[DoctorFinding, None, str]:
     """Check that the Flower app is readable and its packages are installed.
 
     Returns:
-        The fingerprint of the app's code; "" if the app cannot be read.
+        The text of `fingerprint_app`; "" if the app cannot be read.
     """
     try:
         app = read_topology_app(config)
-        code = fingerprint_app_code(app.folder)
+        code = fingerprint_app(config, app).to_text()
     except ConfigError as error:
         yield make_failure_from_error("app", error, "See `hierfl docs flower-apps`.")
         return ""
@@ -212,5 +216,5 @@ def check_flower_app(config: Config) -> Generator[DoctorFinding, None, str]:
         text = f"{'; '.join(app.warnings)}."
         yield make_warning("app", text, "Install these versions if the app fails.")
     else:
-        yield make_ok("app", f"{app.folder} has its packages; its code is {code[:12]}")
+        yield make_ok("app", f"{app.folder} has its packages")
     return code

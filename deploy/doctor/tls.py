@@ -78,7 +78,7 @@ def check_revocation_list(config: Config) -> DoctorFinding | None:
 
 
 def check_admission(
-    config: Config, node: str, model: str = "", parent: str | None = None
+    config: Config, node: str, model: str = "", parent: str | None = None, common: str = ""
 ) -> Iterator[DoctorFinding]:
     """Check that a parent is up, that it would admit a node, and that the clocks agree.
 
@@ -90,6 +90,7 @@ def check_admission(
         node: the node's name.
         model: the fingerprint of the node's model, "" if it has none.
         parent: another edge that a device may use; None: the node's own parent.
+        common: the node's `EnvironmentFingerprint.to_text`; "": it is not compared.
     """
     node_identity = load_identity(config, node)
     parent = parent or config.tree.parent_of(node)
@@ -99,6 +100,7 @@ def check_admission(
         node,
         run="",
         model=model,
+        common=common,
         plan=compute_config_digest(config).to_text(),
         federation=config.name,
     )

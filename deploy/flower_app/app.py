@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import hashlib
+import json
 import logging
 import os
 import tomllib
@@ -19,8 +20,11 @@ from flwr.serverapp import ServerApp
 from packaging.requirements import InvalidRequirement, Requirement
 
 from hierfl.config import Config
+from hierfl.config.digest import HASH_HEX_DIGITS
+from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.config.requirements import parse_requirements
+from hierfl.config.user_modules import fingerprint_modules
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.link.flower_compat import (
     flatten_dict,
@@ -258,8 +262,25 @@ def check_dependencies_installed(file: str, dependencies: Sequence[str]) -> tupl
     return tuple(version_warnings)
 
 
+def fingerprint_app(config: Config, app: FlowerApp) -> EnvironmentFingerprint:
+    """Return what the nodes of an app compare, by the rules for a user's own modules.
+
+    These are the modules of its components and of the edges' strategy, with what they import from
+    the app's folder. Of pyproject.toml, only the names of the components and the run config count.
+    """
+    components = [app.server_reference, app.client_reference]
+    references = [*components, (config.app and config.app.edge_strategy) or ""]
+    modules = [reference.partition(":")[0] for reference in references if reference]
+    found = fingerprint_modules((app.folder, module) for module in modules)
+    settings = json.dumps([components, app.run_config], sort_keys=True).encode()
+    code = {**found.code, "pyproject.toml": hashlib.sha256(settings).hexdigest()[:HASH_HEX_DIGITS]}
+    return replace(found, code=code, tolerant=config.allow_differences)
+
+
 def fingerprint_app_code(folder: Path) -> str:
     """Return the SHA-256, in hex, of the names and contents of an app's pyproject.toml and modules.
+
+    Devices of releases up to 0.3.0 send this instead of `fingerprint_app`.
 
     Raises:
         ConfigError: if a file cannot be read.

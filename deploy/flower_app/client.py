@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 import logging
+import math
+from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import dataclass, field
 
-from flwr.app import Context, Message
+from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower_app.app import (
     derive_flower_run_id,
-    fingerprint_app_code,
+    fingerprint_app,
     load_app_component,
     read_topology_app,
     refuse_legacy_interface,
     route_flower_log_to_node,
 )
+from hierfl.deploy.flower_app.attendance import PLACEMENT_KEY, PlacementNotice, pop_record
 from hierfl.deploy.flower_app.node_metrics import NODE_METRICS_KEY
 from hierfl.flower import unchanged_arrays
 from hierfl.link import link_pb2 as pb
-from hierfl.link.client import LinkClient
-from hierfl.link.options import make_child_options
+from hierfl.link.client import LinkClient, serve_clients
+from hierfl.link.exchange import NO_REPLY_ERROR_CODE
+from hierfl.link.failover_client import FailoverClient
+from hierfl.link.options import ChildOptions, make_child_options, make_options_by_edge
+from hierfl.membership.deadlines import get_failover_delay_s
 from hierfl.process.heap import keep_freed_memory
 from hierfl.tls.policy import load_identity, warn_of_expiry
 
@@ -83,6 +90,60 @@ def _readdress_reply(reply: Message, request: Message) -> Message:
     return repeated
 
 
+class _DeviceAtParent(ClientApp):
+    """Answers the messages of one of the parents that a device may use.
+
+    Args:
+        device: the device.
+        parent: the parent's name.
+    """
+
+    def __init__(self, device: _AppDevice, parent: str) -> None:
+        super().__init__()
+        self._device = device
+        self._parent = parent
+        self._omits_unchanged_arrays = False
+
+    def handle_welcome(self, welcome: pb.Welcome) -> None:
+        """Note the parent's run, and what the parent understands."""
+        self._device.context.run_id = derive_flower_run_id(welcome.run)
+        self._omits_unchanged_arrays = welcome.revision >= MIN_REVISION_RESTORING_ARRAYS
+
+    def __call__(self, message: Message, context: Context) -> Message:
+        device = self._device
+        notice = pop_record(message.content, PLACEMENT_KEY, PlacementNotice)
+        last = device.notice
+        # An edge that was stopped or cut off must not take the device back to an old round.
+        if notice.placer == last.placer and notice.placement.serial < last.placement.serial:
+            return Message(Error(NO_REPLY_ERROR_CODE, "it is at another edge"), reply_to=message)
+        device.notice = notice
+        device.follow(self._parent)
+        device.app.omits_unchanged_arrays = self._omits_unchanged_arrays
+        return device.app(message, device.context)
+
+
+@dataclass
+class _AppDevice:
+    """What a device keeps when it changes its edge.
+
+    Attributes:
+        app: the user's ClientApp.
+        context: its context.
+        notice: that of the last message that the device has accepted.
+        follow: called with the parent whose message the device answers.
+    """
+
+    app: DeviceClientApp
+    context: Context
+    notice: PlacementNotice = field(default_factory=PlacementNotice)
+    follow: Callable[[str], None] = lambda parent: None
+
+    def make_client(self, parent: str, options: ChildOptions) -> LinkClient:
+        """Return the device's link to a parent."""
+        app = _DeviceAtParent(self, parent)
+        return LinkClient(**options, app=app, on_welcome=app.handle_welcome)
+
+
 def run_app_device(config: Config, name: str, own_name: str | None = None) -> None:
     """Serve as one device of a topology with an app, until the run is done.
 
@@ -108,19 +169,20 @@ def run_app_device(config: Config, name: str, own_name: str | None = None) -> No
     if config.tree.parent_of(name) != CLOUD:
         refuse_legacy_interface(app, "clientapp")
     ids = [child for children in config.tree.children.values() for child in children]
-    device_app = DeviceClientApp(app)
-
-    def handle_welcome(welcome: pb.Welcome) -> None:
-        client.context.node_id = 1 + ids.index(name)
-        client.context.run_id = derive_flower_run_id(welcome.run)
-        device_app.omits_unchanged_arrays = welcome.revision >= MIN_REVISION_RESTORING_ARRAYS
-
-    client = LinkClient(
-        **make_child_options(config, name, credentials),
-        app=device_app,
-        model=fingerprint_app_code(flower_app.folder),
-        on_welcome=handle_welcome,
-    )
-    client.context.run_config = flower_app.run_config
-    client.context.node_config = AppNodeConfigs(config).resolve(name)
-    client.serve()
+    node_config = AppNodeConfigs(config).resolve(name)
+    context = Context(0, 1 + ids.index(name), node_config, RecordDict(), flower_app.run_config)
+    device = _AppDevice(DeviceClientApp(app), context)
+    options = make_child_options(config, name, credentials)
+    options["common"] = fingerprint_app(config, flower_app).to_text()
+    parent = config.tree.parent_of(name)
+    if config.failover is None or parent not in config.tree.clusters:
+        device.make_client(parent, options).serve()
+        return
+    clients = {}
+    for edge, edge_options in make_options_by_edge(config, options, credentials).items():
+        edge_options["patience"] = math.inf  # only all edges together have a time limit
+        clients[edge] = device.make_client(edge, edge_options)
+    client = FailoverClient(clients, get_failover_delay_s(config), options["patience"])
+    device.follow = client.follow
+    for _ in serve_clients([client]):
+        pass

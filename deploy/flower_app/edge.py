@@ -10,17 +10,23 @@ from pathlib import Path
 from flwr.serverapp.strategy import Strategy
 
 from hierfl.config import Config
+from hierfl.config.reach import EdgeReach
 from hierfl.deploy.flower_app.app import (
     derive_flower_run_id,
+    fingerprint_app,
     read_topology_app,
     route_flower_log_to_node,
 )
 from hierfl.deploy.flower_app.edge_app import EdgeClientApp
 from hierfl.deploy.flower_app.edge_strategy import create_edge_strategy
+from hierfl.deploy.flower_app.members import make_exchange_members
+from hierfl.deploy.flower_app.reporting_app import ReportingClientApp
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
+from hierfl.deploy.flower_app.strategies import check_dp_sample_size
 from hierfl.edge.forwarding import ProgressForwarder
+from hierfl.edge.hosting import DeviceHost
 from hierfl.edge.joining import make_free_names
-from hierfl.errors import ConfigError
+from hierfl.errors import ConfigError, RunFailed
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.client import LinkClient
@@ -28,7 +34,10 @@ from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options, make_parent_options
 from hierfl.loader import add_search_folder
+from hierfl.membership.child import LinkNews
+from hierfl.membership.policy import count_needed_children
 from hierfl.rounds.attendance import AttendancePolicy, await_first_children
+from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.telemetry.presence import PresenceReporter
 from hierfl.telemetry.progress import LinkTraffic, ProgressMessage, StepDone, encode_progress_json
 from hierfl.telemetry.tier_traffic import TierTraffic
@@ -84,6 +93,8 @@ class AppEdgeProcess:
         self._name = name
         self._state_folder = state
         self._resources = ExitStack()
+        self._host: DeviceHost | None = None
+        self._is_interrupted = False
 
     def startup(self) -> None:
         """Load the strategy, and create the links to the parent and to the children.
@@ -100,22 +111,38 @@ class AppEdgeProcess:
         add_search_folder(self._app_section.path)  # the app may define its own codecs
         grid_options = make_parent_options(config, self._name)
         client_options = make_child_options(config, self._name, grid_options["credentials"])
+        if self._app_section.edge_strategy:  # otherwise an edge does not need the app
+            client_options["common"] = fingerprint_app(config, read_topology_app(config)).to_text()
         strategy = self._create_strategy(grid_options["least"] or len(grid_options["children"]))
+        if config.failover is not None:
+            check_dp_sample_size(strategy, count_needed_children(config, self._name))
         self._address = grid_options["address"]
         wait_for_address(self._address)
 
         self._started_at = time.monotonic()
-        self._forwarder = ProgressForwarder(config.tree, self._send_progress)
+        self._forwarder = ProgressForwarder(config.tree, self._send_progress, EdgeReach(config))
         free_names = make_free_names(config, self._name, self._state_folder)
         loop = self._resources.enter_context(LinkLoop())
         self._grid = FlowerAppGrid(
-            **grid_options, loop=loop, joining=free_names, on_progress=self._forwarder.receive
+            **grid_options,
+            loop=loop,
+            joining=free_names,
+            on_progress=self._handle_progress,
+            on_presence=self._handle_presence,
         )
+        self._grid.exchange_members = make_exchange_members(config, self._name, self._grid)
         self._app = self._create_client_app(strategy)
         self._presence = PresenceReporter(self._grid, self._send_progress, lambda: self._app.faults)
         self._client = LinkClient(
-            **client_options, app=self._app, loop=loop, on_welcome=self._handle_welcome
+            **client_options,
+            app=ReportingClientApp(self._app, self._grid),
+            loop=loop,
+            on_welcome=self._handle_welcome,
+            interrupt=self._interrupt,
         )
+        self._client.on_news = self._handle_news
+        if config.failover is not None and self._name in config.tree.clusters:
+            self._host = DeviceHost(self._grid, self._client, config.failover.after)
         # Last, because the reporter sends through the client as soon as it has started.
         self._resources.enter_context(self._grid)
         self._resources.enter_context(self._presence)
@@ -153,6 +180,7 @@ class AppEdgeProcess:
         else:
             rounds = self._app_section.edge_rounds
             timeout = self._config.quorum.step_timeout
+        members = self._grid.exchange_members
         return EdgeClientApp(
             self._name,
             self._grid,
@@ -163,22 +191,47 @@ class AppEdgeProcess:
             report_fault=self._report_fault,
             on_round=self._report_step,
             on_exchange=self._report_traffic,
+            count_devices=lambda: len(members.list_own_children()),
+            min_replies=members.minimum,
+            hold_nodes=self._grid.hold_nodes if members.minimum else None,
         )
 
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
-        """Begin to listen at the parent's first welcome; after a reconnection, repeat reports."""
+        """Begin to listen at the parent's first welcome."""
         # Flower takes the run id of the messages to the children from the task identity.
         ensure_task_identity(derive_flower_run_id(welcome.run))
         if self._grid.is_open:
+            return
+        wait_for_address(self._address)  # another process may have taken it since `startup`
+        self._grid.open(model=welcome.model, run=welcome.run, common=welcome.common)
+        self._presence.force_next_report()  # the parent learns whom this node waits for
+        attendance = AttendancePolicy.from_config(self._config, self._name)
+        try:
+            await_first_children(self._config, self._name, self._grid, attendance)
+        except RunFailed:
+            if not self._is_interrupted:  # otherwise the client knows how the run has ended
+                raise
+
+    def _handle_news(self, news: LinkNews) -> None:
+        """Handle a change of the link to the parent, in the event loop: a round may be stuck."""
+        if news is LinkNews.WELCOMED:
+            # The parent may have restarted, and progress is lost while it is disconnected.
             self._forwarder.resend_latest()
-        else:
-            wait_for_address(self._address)  # another process may have taken it since `startup`
-            self._grid.open(model=welcome.model, run=welcome.run)
-            self._presence.force_next_report()  # the parent learns whom this node waits for
-            if self._name in self._config.tree.minimums:
-                attendance = AttendancePolicy.from_config(self._config, self._name)
-                await_first_children(self._config, self._name, self._grid, attendance)
-        self._presence.force_next_report()
+            self._presence.force_next_report()
+        if self._host is not None:
+            self._host.handle_news(news)
+
+    def _handle_presence(self, child: str, is_attached: bool) -> None:
+        if self._host is not None:
+            self._host.plan_report()
+
+    def _handle_progress(self, child: str, data: bytes) -> None:
+        if not note_connected_nodes(self._grid.roster, self._config.tree, child, data):
+            self._forwarder.receive(child, data)
+
+    def _interrupt(self) -> None:
+        self._is_interrupted = True
+        self._grid.abort(f"the run has ended while {self._name} was waiting for its children")
 
     def _send_progress(self, progress: ProgressMessage) -> None:
         self._client.progress(encode_progress_json(progress))

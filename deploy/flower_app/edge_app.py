@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
@@ -15,7 +16,7 @@ from hierfl.deploy.flower_app import node_metrics
 from hierfl.deploy.flower_app.reply_checks import (
     find_invalid_replies,
 )
-from hierfl.deploy.flower_app.strategies import get_weight_key, unwrap_strategy
+from hierfl.deploy.flower_app.strategies import get_weight_key, lower_min_nodes, unwrap_strategy
 from hierfl.errors import RunFailed
 from hierfl.flower.compressed_grid import CompressedGrid
 from hierfl.flower.compression import ModelCompressor
@@ -92,6 +93,10 @@ class EdgeClientApp(ClientApp):
         on_round: called after each round of the strategy with the cloud's round, the round within
             it, both from 1, and the number of replies.
         on_exchange: called when the devices have replied to messages of any type.
+        on_dropped: called with the names of the devices whose replies are dropped.
+        count_devices: returns the number of devices that belong to the edge now; None: all.
+        min_replies: the fewest models with which a round counts, if as many devices were asked.
+        hold_nodes: see `StrategyInterceptor`.
 
     Attributes:
         faults: device -> why its last reply is missing or was dropped.
@@ -106,6 +111,10 @@ class EdgeClientApp(ClientApp):
     report_fault: Callable[[str], None]
     on_round: Callable[[int, int, int], None] = lambda number, step, replies: None
     on_exchange: Callable[[], None] = lambda: None
+    on_dropped: Callable[[list[str]], None] = lambda names: None
+    count_devices: Callable[[], int] | None = None
+    min_replies: int = 0
+    hold_nodes: Callable[[], AbstractContextManager[int]] | None = None
 
     def __post_init__(self) -> None:
         super().__init__()
@@ -173,15 +182,16 @@ class EdgeClientApp(ClientApp):
         # The strategy's rounds are numbered consecutively across the rounds of the cloud.
         first = (instruction.server_round - 1) * self.rounds + 1
         for number in range(first, first + self.rounds):
-            messages = [
-                *self.strategy.configure_train(
-                    number, arrays, instruction.copy_config(), self._grid
-                )
-            ]
+            config = instruction.copy_config()
+            with self._adopt_topology_minimum():
+                messages = [*self.strategy.configure_train(number, arrays, config, self._grid)]
             replies = self._exchange_with_devices(instruction, messages, arrays)
             successful = _select_successful(replies)
-            if is_private and len(successful) < max(len(messages), len(self._names)):
+            devices = self.count_devices() if self.count_devices else len(self._names)
+            if is_private and len(successful) < max(len(messages), devices):
                 raise self._make_failure("the cloud's noise is made for updates of all devices")
+            if self.faults and len(successful) < min(self.min_replies, len(messages)):
+                raise self._make_failure(f"fewer than {self.min_replies} nodes returned a model")
             merged, metrics = self.strategy.aggregate_train(number, replies)
             if merged is None:
                 raise self._make_failure("no device returned a model")
@@ -194,11 +204,23 @@ class EdgeClientApp(ClientApp):
             {key: arrays, **self._build_metrics_reply(instruction, successful, metrics)}
         )
 
+    @contextmanager
+    def _adopt_topology_minimum(self) -> Iterator[None]:
+        """Let the strategy go on with the devices that are there, once the minimum is."""
+        if self.hold_nodes is None:
+            yield
+            return
+        with self.hold_nodes() as nodes, lower_min_nodes(self.strategy, nodes):
+            yield
+
     def _run_evaluation(self, instruction: CloudInstruction) -> RecordDict:
-        messages = self.strategy.configure_evaluate(
-            instruction.server_round, instruction.arrays, instruction.copy_config(), self._grid
-        )
-        replies = self._exchange_with_devices(instruction, [*messages], None)
+        number = instruction.server_round
+        config = instruction.copy_config()
+        with self._adopt_topology_minimum():
+            messages = [
+                *self.strategy.configure_evaluate(number, instruction.arrays, config, self._grid)
+            ]
+        replies = self._exchange_with_devices(instruction, messages, None)
         metrics = self.strategy.aggregate_evaluate(instruction.server_round, replies)
         if metrics is None:
             raise self._make_failure("no device returned metrics")
@@ -225,6 +247,7 @@ class EdgeClientApp(ClientApp):
             )
             faults |= {node: f"{flaw}: its reply is left out" for node, flaw in found.items()}
             replies = [reply for reply in replies if reply.metadata.src_node_id not in found]
+            self.on_dropped([self._names[node] for node in found if node in self._names])
         self.faults = {self._names.get(node, f"node {node}"): why for node, why in faults.items()}
         for child, why in self.faults.items():
             self.report_fault(f"{child}: {why}")

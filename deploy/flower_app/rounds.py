@@ -10,8 +10,8 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from numbers import Real
 from pathlib import Path
@@ -29,13 +29,15 @@ from hierfl.cloud.views.base import (
     TrainingStarted,
     View,
 )
-from hierfl.config import Tree
+from hierfl.config import CLOUD, Tree
+from hierfl.deploy.flower_app.attendance import ExchangeAttendance, RoundAttendance
 from hierfl.deploy.flower_app.sizes import count_array_elements
 from hierfl.deploy.flower_app.strategies import DEFAULT_WEIGHT_KEY
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
 from hierfl.link.traffic import NO_FAULTS, FaultCounts, TrafficLedger
 from hierfl.planning.forecast import TrafficForecast
 from hierfl.runs.metric_keys import add_app_aliases, get_line_columns
+from hierfl.runs.participation import drop_unused_names
 from hierfl.telemetry.progress import DeviceStates, LinkTraffic, StepDone
 from hierfl.telemetry.tier_traffic import TierTraffic
 
@@ -109,6 +111,7 @@ class AppRoundTracker(View):
         num_parameters: the number of array elements in the app's model.
         current_failures: node -> reason, for the nodes whose last reply was an error.
         failures: node -> last reason, for all nodes that have failed at least once.
+        missed_rounds: node -> the number of finished rounds from which it was absent.
     """
 
     def __init__(
@@ -144,6 +147,8 @@ class AppRoundTracker(View):
         self.num_parameters = 0
         self.current_failures: dict[str, str] = {}
         self.failures: dict[str, str] = {}
+        self.missed_rounds = Counter[str]()
+        self._attendance = RoundAttendance()
 
     @property
     def current_round(self) -> int:
@@ -207,6 +212,15 @@ class AppRoundTracker(View):
             if self._file.last_line.get("round", 0) >= self._round_number:
                 self._file.resume(self._round_number - 1)
 
+    def observe_attendance(
+        self, message: Message, attendance: ExchangeAttendance, answered: Collection[str]
+    ) -> None:
+        """Add an exchange to the current round if it trains; see `FlowerAppGrid.on_attendance`."""
+        if _get_message_category(message) == "train":
+            with self._lock:
+                below = (name for child in answered for name in self._tree.names_below(child))
+                self._attendance.add_exchange(attendance, [*answered, *below])
+
     def observe_replies(self, replies: Iterable[tuple[str, Message]]) -> None:
         """Add (node name, reply) pairs to the metrics and failures of the current round."""
         with self._lock:
@@ -256,17 +270,20 @@ class AppRoundTracker(View):
     def _finish_round(self) -> None:
         """Write the line of the round that is over, if there is one."""
         if self._round_number:
-            metrics = self._build_round_metrics()
+            absent = self._attendance.list_absent(self._tree.names_below(CLOUD))
+            self.missed_rounds.update(absent)
+            metrics = self._build_round_metrics(absent)
             self.last_metrics = metrics
             # A round that was replayed from the journal already has its line.
             if metrics.round > self._file.last_line.get("round", 0):
                 self._file.append(add_app_aliases(metrics.to_json()))
                 self._view.handle(RoundEvaluated(metrics))
+        self._attendance = RoundAttendance()
         self._sums = {}
         self._voters_by_child = {}
         self._server_metrics = {}
 
-    def _build_round_metrics(self) -> RoundMetrics:
+    def _build_round_metrics(self, absent: Sequence[str]) -> RoundMetrics:
         evaluation_metrics = {
             name: value / weight if weight else None
             for kind in sorted(self._sums.keys() - {"train"}, reverse=True)  # evaluate comes last
@@ -280,6 +297,7 @@ class AppRoundTracker(View):
         values |= evaluation_metrics
         train_loss = values.pop("train_loss", None)
         lr = values.pop("lr", None)
+        missed = drop_unused_names(self._tree, self.missed_rounds, self._round_number)
         return RoundMetrics(
             round=self._round_number,
             steps=self._round_number * self._edge_rounds,
@@ -290,6 +308,9 @@ class AppRoundTracker(View):
             quorum=dict(self._voters_by_child),
             train_loss=train_loss,
             lr=lr,
+            absent=[name for name in absent if name in missed] or None,
+            missed_rounds=missed or None,
+            away=self._attendance.away or None,
         )
 
     def count_payload_bytes(self) -> dict[str, int]:
@@ -330,7 +351,10 @@ class AppRoundTracker(View):
 
     def _count_voters_below(self, node: str) -> int:
         """Return how many devices took part in the last step of a child of the cloud."""
-        return sum(self._voters.get(one.node.name, 0) for one in self._tree.below(node)) or 1
+        names = [one.node.name for one in self._tree.below(node)]
+        absent = self._attendance.list_absent(names)
+        edges = (name for name in names if name in self._tree.clusters and name not in absent)
+        return sum(self._voters.get(edge, 0) for edge in edges) or 1
 
 
 def _get_message_category(message: Message) -> str:

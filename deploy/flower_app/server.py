@@ -36,12 +36,14 @@ from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower_app.app import (
     AppConfigValue,
     derive_flower_run_id,
+    fingerprint_app,
     fingerprint_app_code,
     load_app_component,
     read_topology_app,
     refuse_legacy_interface,
 )
 from hierfl.deploy.flower_app.journal import ReplyJournal
+from hierfl.deploy.flower_app.members import make_exchange_members
 from hierfl.deploy.flower_app.resume_notice import ResumeNotice
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
@@ -57,6 +59,7 @@ from hierfl.rounds.attendance import (
     await_first_children,
 )
 from hierfl.runs.metric_keys import add_app_aliases
+from hierfl.runs.participation import count_participating_nodes, describe_missed_rounds
 from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.telemetry.progress import DeviceStates
 from hierfl.units import format_bytes, format_count
@@ -97,8 +100,8 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     observers = LinkEventAdapter(state, out)
 
     def handle_progress(child: str, data: bytes) -> None:
-        note_connected_nodes(grid.roster, tree, child, data)
-        observers.handle_progress(child, data)
+        if not note_connected_nodes(grid.roster, tree, child, data):
+            observers.handle_progress(child, data)
 
     grid: FlowerAppGrid = FlowerAppGrid(
         **make_parent_options(config, CLOUD),
@@ -107,6 +110,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         on_progress=handle_progress,
         on_presence=observers.handle_presence,
     )
+    grid.exchange_members = make_exchange_members(config, CLOUD, grid)
     run_id = derive_flower_run_id(journal.run)
     ensure_task_identity(run_id)
     grid.set_run(Run.create_empty(run_id))
@@ -114,13 +118,11 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         out, display_config.steps_after(1), grid.ledger, grid.float32_ledger, tree, state
     )
     grid.round_tracker = rounds
-    devices = {node: tree.devices_below(name) or 1 for node, name in grid.names.items()}
-    interceptor = StrategyInterceptor(devices, rounds, _print_and_log)
+    grid.on_attendance = rounds.observe_attendance
+    interceptor = _make_interceptor(config, grid, rounds)
     grid.strategy_interceptor = interceptor
-    if config.app is not None and "edge" in tree.roles.values():
+    if interceptor.edge_rounds:
         refuse_legacy_interface(app, "serverapp")
-        interceptor.edge_rounds = tree.most_rounds * config.app.edge_rounds
-        interceptor.edge_strategy = config.app.edge_strategy
     notice = ResumeNotice(journal, rounds, _print_and_log)
     grid.before_sending = notice.announce
     state.add_views(rounds, NodeProblemPrinter())
@@ -130,7 +132,11 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         grid,
         observers.track_link(grid, lambda: rounds.current_failures),
     ):
-        address = grid.open(model=fingerprint_app_code(flower_app.folder), run=journal.run)
+        address = grid.open(
+            model=fingerprint_app_code(flower_app.folder),
+            run=journal.run,
+            common=fingerprint_app(config, flower_app).to_text(),
+        )
         state.handle(Listening(address))
         await_first_children(config, CLOUD, grid, AttendancePolicy.from_config(config, CLOUD))
         with closing(rounds), interceptor.intercept_strategies():
@@ -145,7 +151,27 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     journal.delete()
     if not launched:  # the user did not choose the folder of a service or a container
         print(f"the ServerApp's working folder, with the files that it saves: {Path.cwd()}")
-    print(traffic_text, *format_traffic_lines(summary), f"results: {out}", sep="\n")
+    absences = [summary.absences] if summary.absences else []
+    print(traffic_text, *format_traffic_lines(summary), *absences, f"results: {out}", sep="\n")
+
+
+def _make_interceptor(
+    config: Config, grid: FlowerAppGrid, rounds: AppRoundTracker
+) -> StrategyInterceptor:
+    """Return what adapts the ServerApp's strategies to the topology."""
+    tree = config.tree
+    members = grid.exchange_members
+    interceptor = StrategyInterceptor(
+        {node: tree.devices_below(name) or 1 for node, name in grid.names.items()},
+        rounds,
+        _print_and_log,
+        hold_nodes=grid.hold_nodes if members.minimum else None,
+        count_placed_devices=lambda node: members.count_devices(grid.names[node]),
+    )
+    if config.app is not None and "edge" in tree.roles.values():
+        interceptor.edge_rounds = tree.most_rounds * config.app.edge_rounds
+        interceptor.edge_strategy = config.app.edge_strategy
+    return interceptor
 
 
 def _format_message_totals(traffic: TwoWayTraffic, seconds: float) -> str:
@@ -257,16 +283,21 @@ def _build_summary(
     """Build a run's summary from `make_display_config`'s topology and the ServerApp's seconds."""
     traffic = grid.ledger.traffic()
     last = rounds.last_metrics
-    roles = list(config.tree.roles.values())
+    tree = config.tree
+    finished = last.round if last else 0
+    missed = (last.missed_rounds if last else None) or {}
+    devices = [name for name, role in tree.roles.items() if role == "device"]
     steps = last.steps if last else 0
     wall = last.wall_s if last else round(seconds, 3)
     return Summary(
         algorithm=config.algorithm.name,
         model=config.model_name,
         parameters=rounds.num_parameters,
-        devices=roles.count("device"),
-        edges=roles.count("edge"),
-        rounds=last.round if last else 0,
+        devices=count_participating_nodes(devices, rounds.missed_rounds, finished),
+        edges=count_participating_nodes(tree.clusters, rounds.missed_rounds, finished),
+        rounds=finished,
+        missed_rounds=missed or None,
+        absences=describe_missed_rounds(tree, missed, finished) or None,
         steps=steps,
         figures=last.figures if last else {},
         wall_s=wall,

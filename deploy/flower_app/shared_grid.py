@@ -5,21 +5,32 @@ from __future__ import annotations
 import threading
 import uuid
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from typing import Any
 
-from flwr.app import Message
+from flwr.app import Message, RecordDict
 
+from hierfl.deploy.flower_app.attendance import (
+    ATTENDANCE_KEY,
+    PLACEMENT_KEY,
+    AttendanceReport,
+    ExchangeAttendance,
+    PlacementNotice,
+    make_record,
+    pop_record,
+)
 from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
+from hierfl.deploy.flower_app.members import POLL_S, ExchangeMembers
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.sizes import compute_float32_payload
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
-from hierfl.errors import RunFailed
+from hierfl.errors import PayloadError, RunFailed, TooFewMembers
 from hierfl.flower import unchanged_arrays
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply, is_train_message
-from hierfl.link.exchange import MessageExchange
+from hierfl.link.exchange import MessageExchange, is_missing_reply
 from hierfl.link.flower_compat import set_message_id
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.traffic import TrafficDirection, TrafficLedger
@@ -36,7 +47,8 @@ class FlowerAppGrid(LinkGrid):
     at once, and then collect the replies one after the other.
 
     `get_node_ids` includes disconnected children that are expected to return. A message to such a
-    child is delivered when it reconnects, within the limits of the timeout and the quorum.
+    child is delivered when it reconnects, within the limits of the timeout and the quorum. Between
+    two exchanges, `get_node_ids` waits until the minimum of children is there.
 
     Args:
         address: see `LinkGrid`.
@@ -48,6 +60,9 @@ class FlowerAppGrid(LinkGrid):
 
     Attributes:
         float32_ledger: counts what `ledger` would count if all numbers were float32.
+        exchange_members: says which children take part; replace it before the grid opens.
+        on_attendance: called at the end of an exchange with its first message, who was absent, and
+            the children whose replies are no errors.
         round_tracker: observes all messages and their replies, if set.
         strategy_interceptor: checks all messages before they are sent, if set.
         before_sending: called before each exchange whose replies are not in the journal.
@@ -64,7 +79,14 @@ class FlowerAppGrid(LinkGrid):
         super().__init__(address, children, **options)
         self.float32_ledger = TrafficLedger()
         self._journal = journal
+        self.exchange_members = ExchangeMembers(self)
+        self.on_attendance: Callable[[Message, ExchangeAttendance, Collection[str]], None] = (
+            lambda message, attendance, answered: None
+        )
         self._known_node_ids: list[int] = []
+        self._held_node_ids: list[int] = []
+        self._open_exchanges = set[_LiveExchange]()
+        self._owner = threading.current_thread()
         self.round_tracker: AppRoundTracker | None = None
         self.strategy_interceptor: StrategyInterceptor | None = None
         self.before_sending: Callable[[], None] = lambda: None
@@ -86,14 +108,33 @@ class FlowerAppGrid(LinkGrid):
         return [*self._known_node_ids]
 
     def _list_expected_node_ids(self) -> list[int]:
-        attached = set(super().get_node_ids())
-        roster = self.roster
-        return [
-            node_id
-            for node_id, name in self.names.items()
-            if not roster[name].is_banned
-            and (node_id in attached or roster[name].member.standing is MemberStanding.AWAITED)
-        ]
+        members = self.exchange_members
+        names = members.choose_children() if self._may_choose_children else members.list_children()
+        node_ids = {self.roster.node_ids[name] for name in names}
+        if len(node_ids) < len(self._held_node_ids):
+            return self._held_node_ids
+        return sorted(node_ids | self._pushed.get_needed_nodes())
+
+    @property
+    def _may_choose_children(self) -> bool:
+        """Whether this thread may wait for children, and place devices anew."""
+        # Flower's older ServerApps ask from a thread that must end with the run.
+        is_owner = threading.current_thread() is self._owner
+        return is_owner and self.is_open and not self._open_exchanges
+
+    @contextmanager
+    def hold_nodes(self) -> Iterator[int]:
+        """Yield the number of nodes, below which `get_node_ids` does not fall within the block.
+
+        A strategy counts its nodes, and then waits for as many. It would wait for ever for a node
+        that has died in between.
+        """
+        outer = self._held_node_ids
+        self._held_node_ids = self.get_node_ids()
+        try:
+            yield len(self._held_node_ids)
+        finally:
+            self._held_node_ids = outer
 
     def start_exchange(
         self, messages: list[Message], timeout: float | None, *, pushed: bool = False
@@ -101,7 +142,7 @@ class FlowerAppGrid(LinkGrid):
         """Send messages, unless the journal has their replies; see `BaseGrid.start_exchange`.
 
         Collecting the replies raises RunFailed if all children were asked to train, and every reply
-        is an error.
+        is an error, or so many that fewer than the minimum are left.
         """
         if self.strategy_interceptor is not None:
             self.strategy_interceptor.check_messages(messages)
@@ -113,11 +154,18 @@ class FlowerAppGrid(LinkGrid):
         digest = journal.start_hashing(messages)
         saved = journal.recall_replies(digest, messages)
         if saved is not None:
+            attendance = ExchangeAttendance()
+            if saved and saved[-1].has_content() and ATTENDANCE_KEY in saved[-1].content:
+                attendance = pop_record(saved.pop().content, ATTENDANCE_KEY, ExchangeAttendance)
+            answered = [self.names[one.metadata.src_node_id] for one in saved if one.has_content()]
+            self._record_attendance(messages, attendance, answered)
             if pushed:
                 request_ids = (reply.metadata.reply_to_message_id for reply in saved)
                 self._saved_ranks.update(zip(request_ids, count()))
             return _SavedExchange(self, messages, saved)
         save = partial(journal.save_replies, digest, nodes=self._known_node_ids)
+        if self.roster.membership.policy.fails_over:
+            digest.result()  # the placement, which differs after a restart, must not be hashed
         exchange = _LiveExchange(self, messages, timeout, save)
         # Hashing must be done before the ServerApp continues, since it may change the messages.
         digest.result()
@@ -137,6 +185,12 @@ class FlowerAppGrid(LinkGrid):
         self._last_errors = all_errors
         self._has_successful_reply |= any(not reply.has_error() for reply in new_replies)
         self._first_error_reply = self._first_error_reply or next(iter(all_errors), None)
+
+    def _record_attendance(
+        self, messages: Sequence[Message], attendance: ExchangeAttendance, answered: Collection[str]
+    ) -> None:
+        if messages:
+            self.on_attendance(messages[0], attendance, answered)
 
     def _record_metrics(self, replies: Sequence[Message]) -> None:
         if self.round_tracker is not None:
@@ -165,7 +219,7 @@ class FlowerAppGrid(LinkGrid):
         Flower's older ServerApps do not fail in this case.
         """
         if self._first_error_reply is not None and not self._has_successful_reply:
-            raise self._make_all_failed_error(self._first_error_reply)
+            raise self._make_failed_nodes_error(self._first_error_reply)
 
     def describe_last_errors(self) -> list[str]:
         """Return a line for each of the first nodes that failed in the last exchange."""
@@ -174,16 +228,20 @@ class FlowerAppGrid(LinkGrid):
             for one in self._last_errors[:MAX_SHOWN_ERRORS]
         ]
 
-    def _make_all_failed_error(self, reply: Message) -> RunFailed:
+    def _make_failed_nodes_error(
+        self, reply: Message, problem: str = "every node failed"
+    ) -> RunFailed:
         name = self.names[reply.metadata.src_node_id]
         return RunFailed(
-            f"every node failed; {name} said: {get_error_reason(reply)}",
+            f"{problem}; {name} said: {get_error_reason(reply)}",
             "See the logs of the nodes.",
         )
 
 
 class _LiveExchange:
     """An exchange with the children of a `FlowerAppGrid`, which is counted, checked and saved.
+
+    A child that is dismissed, or sits the exchange out, has no reply, like one that is late.
 
     Args:
         grid: sends the messages.
@@ -200,19 +258,35 @@ class _LiveExchange:
         save: Callable[[list[bytes]], None] | None = None,
     ) -> None:
         self._grid = grid
+        self._members = grid.exchange_members
+        self._messages = messages
         self._save = save
+        limits = [limit for limit in (timeout, grid._max_timeout) if limit is not None]
+        self._timeout = min(limits, default=None)
         self._serialized: list[bytes] = []
-        self._errors: list[Message] = []
-        self._num_requests = len(messages)
-        self._asks_all_to_train = len(messages) >= len(grid.names) and all(
-            map(is_train_message, messages)
-        )
+        self._is_closed = False
+        self._is_training = bool(messages) and all(map(is_train_message, messages))
+        node_ids = {message.metadata.dst_node_id for message in messages}
+        self._recipients = {name for node_id, name in grid.names.items() if node_id in node_ids}
         grid.before_sending()
         if grid.round_tracker is not None:
             grid.round_tracker.drop_unreplayed_rounds()
-        limits = [limit for limit in (timeout, grid._max_timeout) if limit is not None]
-        with grid._send_lock:
-            self._stream = grid.stream(messages, timeout=min(limits, default=None))
+        if messages and grid._may_choose_children:
+            self._members.prepare_exchange(self._recipients)
+        self._spared = {*self._members.list_children()} - self._recipients
+        self._is_sample = bool(self._spared)
+        self._send()
+        grid._open_exchanges.add(self)
+
+    def _send(self) -> None:
+        grid = self._grid
+        messages = self._messages
+        self._errors: list[Message] = []
+        self._reports: dict[str, AttendanceReport] = {}
+        self._lacks_model = set[str]()
+        self._able = self._recipients.intersection(self._members.list_children())
+        with grid._send_lock, _add_notice(messages, self._members.notice):
+            self._stream = grid.stream(messages, timeout=self._timeout)
         grid._count_float32_bytes(messages, "down")
         # Replies omit the arrays that have not changed; `collect` restores them from here.
         self._sent_arrays = {
@@ -230,34 +304,147 @@ class _LiveExchange:
 
     def collect(self, *, wait: bool) -> list[Message]:
         grid = self._grid
-        with grid._collect_lock:
-            replies = self._stream.collect(wait=wait)
+        if self._is_closed:
+            return []
+        try:
+            replies = self._receive_replies(wait)
+            if wait:
+                replies = self._repeat_until_enough(replies)
+        except BaseException:
+            grid._open_exchanges.discard(self)
+            raise
         if not (replies or self.is_over):
             return []
-        grid._count_float32_bytes(replies, "up")
-        for reply in replies:
-            unchanged_arrays.restore_unchanged_arrays(
-                reply, self._sent_arrays.pop(reply.metadata.reply_to_message_id)
-            )
-        self._errors += [reply for reply in replies if reply.has_error()]
-        grid._record_errors(replies, self._errors)
-        self._check_some_node_trained()
         # Serialized now, because the ServerApp may modify the replies once it has them.
         if self._save is not None:
             self._serialized += serialize_replies(replies)
-            if self.is_over:
-                self._save(self._serialized)
+        if self.is_over:
+            self._close()
+        grid._record_errors(replies, self._errors)
+        self._check_enough_trained()
+        if self._save is not None and self.is_over:
+            self._save(self._serialized)
         grid._record_metrics(replies)
         return replies
 
-    def _check_some_node_trained(self) -> None:
-        """Raise RunFailed if all nodes failed: Flower's strategies go on with the old model."""
+    def _receive_replies(self, wait: bool) -> list[Message]:
+        grid = self._grid
+        with grid._collect_lock:
+            if self._is_sample and grid.roster.least:
+                received = self._collect_sample(wait)
+            else:
+                received = self._stream.collect(wait=wait)
+        grid._count_float32_bytes(received, "up")
+        return [reply for reply in received if self._accept_reply(reply)]
+
+    def _collect_sample(self, wait: bool) -> list[Message]:
+        """Collect replies without those of children that have left, while enough others are there.
+
+        The quorum counts all children. Those that were not asked cannot complete it.
+        """
+        grid = self._grid
+        replies = list[Message]()
+        while True:
+            if len(self._members.list_children()) >= (grid.roster.least or 0):
+                for node_id in [*self._stream.needed_nodes]:
+                    if grid.roster.of(node_id).member.standing is MemberStanding.RELEASED:
+                        self._stream.disregard(node_id)
+            replies += self._stream.collect(wait=False)
+            if self.is_over or not wait:
+                return replies
+            grid.requests.inbox.run_one(grid.now() + POLL_S)
+
+    def _accept_reply(self, reply: Message) -> bool:
+        """Restore and note a reply; return False if it only says that its child is absent."""
+        roster = self._grid.roster
+        child = roster.of(reply.metadata.src_node_id)
+        sent_arrays = self._sent_arrays.pop(reply.metadata.reply_to_message_id)
+        unchanged_arrays.restore_unchanged_arrays(reply, sent_arrays)
+        if reply.has_content():
+            try:
+                report = pop_record(reply.content, ATTENDANCE_KEY, AttendanceReport)
+            except PayloadError as error:
+                self._grid.suspend(child.node_id, str(error))
+                return False
+            self._reports[child.name] = report
+            return True
+        if is_missing_reply(reply) and roster.min_members is not None:
+            roster.dismiss(child, get_error_reason(reply))
+        if not child.member.in_round:
+            return False
         # A node that lacks the model has not failed, since `OneBit` sends the whole model next.
+        if is_missing_model_reply(reply):
+            self._lacks_model.add(child.name)
+        self._errors.append(reply)
+        return True
+
+    def _repeat_until_enough(self, replies: list[Message]) -> list[Message]:
+        """With `failover`, send the messages again while dismissals leave too few replies."""
+        members = self._members
+        roster = self._grid.roster
+        if self._is_sample or roster.min_members is None:
+            return replies
+        needed = min(members.minimum, len(self._recipients))
+        while (count := len(self._reports) + len(self._lacks_model)) < needed:
+            if sum(roster[name].member.in_round for name in self._able) >= needed:
+                break  # children have failed, and would do so again
+            problem = TooFewMembers(f"only {count} of the {needed} nodes that it needs are left")
+            children = {*members.wait_before_retry(problem)}
+            if len(children & self._recipients) < needed:
+                # Others have taken their place, but the sender has no messages for these.
+                self._reports = {}
+                self._lacks_model = set()
+                self._errors = []
+                return []
+            self._send()
+            replies = self._receive_replies(wait=True)
+        return replies
+
+    def _close(self) -> None:
+        """Record who has taken part."""
+        grid = self._grid
+        self._is_closed = True
+        grid._open_exchanges.discard(self)
+        if not self._messages:
+            return
+        attendance = self._members.close_exchange(self._reports, self._spared | self._lacks_model)
+        grid._record_attendance(self._messages, attendance, self._reports)
+        if self._save is not None and attendance != ExchangeAttendance():
+            content = RecordDict({ATTENDANCE_KEY: make_record(attendance)})
+            self._serialized += serialize_replies([Message(content, reply_to=self._messages[0])])
+
+    def _check_enough_trained(self) -> None:
+        """Raise RunFailed if too many nodes failed: Flower's strategies go on with the others."""
         failures = [reply for reply in self._errors if not is_missing_model_reply(reply)]
-        if self._asks_all_to_train and len(failures) == self._num_requests:
-            raise self._grid._make_all_failed_error(
-                min(failures, key=lambda reply: reply.metadata.src_node_id)
+        if not failures or not self._is_training or self._is_sample:
+            return
+        first = min(failures, key=lambda reply: reply.metadata.src_node_id)
+        names = self._grid.names
+        asked = sum(names[one.metadata.dst_node_id] in self._able for one in self._messages)
+        left = asked - len(failures)
+        if left <= 0 and not self._reports:
+            raise self._grid._make_failed_nodes_error(first)
+        if max(left, len(self._reports)) < self._members.minimum:
+            problem = f"{len(failures)} of {asked} nodes failed"
+            raise self._grid._make_failed_nodes_error(
+                first, f"{problem}, and a round needs {self._members.minimum}"
             )
+
+
+@contextmanager
+def _add_notice(messages: Sequence[Message], notice: PlacementNotice | None) -> Iterator[None]:
+    """Put a notice into messages while they are sent; their sender may use the contents again."""
+    if notice is None:
+        yield
+        return
+    record = make_record(notice)
+    for message in messages:
+        message.content[PLACEMENT_KEY] = record
+    try:
+        yield
+    finally:
+        for message in messages:
+            message.content.pop(PLACEMENT_KEY, None)
 
 
 class _SavedExchange:

@@ -8,8 +8,8 @@ for the mean of fewer updates, or of larger updates, so such setups are refused.
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from flwr.serverapp.strategy import (
@@ -48,6 +48,22 @@ def cap_min_nodes(strategy: Strategy | OlderStrategy, children: int) -> list[str
                 reduced.append(f"{name}={getattr(layer, name)}")
                 setattr(layer, name, children)
     return reduced
+
+
+@contextmanager
+def lower_min_nodes(strategy: Strategy, children: int) -> Iterator[list[str]]:
+    """Apply `cap_min_nodes` within the block, since the minimums also set the size of samples."""
+    minimums = [
+        (layer, name, getattr(layer, name))
+        for layer in unwrap_strategy(strategy)
+        for name in MIN_NODES_ATTRIBUTES
+        if getattr(layer, name, 0) > children
+    ]
+    try:
+        yield cap_min_nodes(strategy, children)
+    finally:
+        for layer, name, value in minimums:
+            setattr(layer, name, value)
 
 
 def unwrap_strategy(strategy: Strategy | OlderStrategy) -> list[object]:

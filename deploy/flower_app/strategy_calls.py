@@ -7,7 +7,7 @@ training loop, whether `Strategy.start` or the app's own, calls the strategy's m
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
 from inspect import signature
@@ -24,6 +24,7 @@ from hierfl.deploy.flower_app.strategies import (
     check_dp_sample_size,
     check_dp_with_edges,
     get_weight_key,
+    lower_min_nodes,
     unwrap_strategy,
 )
 from hierfl.flower.wire import is_train_message
@@ -52,6 +53,9 @@ class StrategyInterceptor:
         report_warning: receives warnings.
         edge_rounds: the maximum number of an edge's rounds per round of the ServerApp; 0: no edges.
         edge_strategy: the edges' strategy, if the user has chosen one.
+        hold_nodes: `FlowerAppGrid.hold_nodes`, if the topology says how many nodes suffice; None:
+            a strategy waits for its own minimum.
+        count_placed_devices: returns the devices at the child with a node id, if they can move.
     """
 
     devices: Mapping[int, int]
@@ -59,6 +63,8 @@ class StrategyInterceptor:
     report_warning: Callable[[str], None]
     edge_rounds: int = 0
     edge_strategy: str | None = None
+    hold_nodes: Callable[[], AbstractContextManager[int]] | None = None
+    count_placed_devices: Callable[[int], int | None] = lambda node_id: None
     _warned: set[str] = field(default_factory=set)
 
     def check_messages(self, messages: Iterable[Message]) -> None:
@@ -93,13 +99,33 @@ class StrategyInterceptor:
         self.round_tracker.weight_key = get_weight_key(strategy)
         if self.edge_rounds:
             self._check_with_edges(strategy)
-        messages: list[Message] = list(method(*args, **kwargs))
+        with self._adopt_topology_minimum(strategy):
+            messages: list[Message] = list(method(*args, **kwargs))
         if messages and is_train_message(messages[0]):
-            devices = sum(self.devices.get(one.metadata.dst_node_id, 0) for one in messages)
+            devices = sum(self._count_devices(one.metadata.dst_node_id) for one in messages)
             check_dp_sample_size(strategy, devices)
         if self.edge_rounds:
             node_metrics.request_node_metrics(strategy, messages)
         return messages
+
+    def _count_devices(self, node_id: int) -> int:
+        placed = self.count_placed_devices(node_id) if node_id in self.devices else None
+        return self.devices.get(node_id, 0) if placed is None else placed
+
+    @contextmanager
+    def _adopt_topology_minimum(self, strategy: Strategy) -> Iterator[None]:
+        """Let a strategy go on with the nodes that are there, once the topology's minimum is."""
+        if self.hold_nodes is None:
+            yield
+            return
+        with self.hold_nodes() as nodes, lower_min_nodes(strategy, nodes) as minima:
+            if minima and "minima" not in self._warned:
+                self._warned.add("minima")
+                self.report_warning(
+                    f"warning: the strategy goes on below its {', '.join(minima)}, since the "
+                    "topology lets fewer nodes suffice"
+                )
+            yield
 
     def _check_with_edges(self, strategy: Strategy) -> None:
         """Refuse privacy that edges would weaken; warn of code that will see only averages."""

@@ -133,16 +133,30 @@ def fingerprint_user_code(
             import.
         key: if not "", only the module that this configuration key names is included.
     """
-    files: dict[str, str] = {}
-    external_packages = {*packages}
+    modules = []
     for module, module_key in iter_module_references(config):
         loads_own_data = module_key == "data.dataset" and config.data.is_own
         if key not in ("", module_key) or loads_own_data:
             continue
         try:
-            root = find_import_root(module)
+            modules.append((find_import_root(module), module))
         except ModuleNotFoundError:  # edges do not need the user's modules
             continue
+    return fingerprint_modules(modules, packages)
+
+
+def fingerprint_modules(
+    modules: Iterable[tuple[Path | None, str]], packages: Iterable[str] = ()
+) -> EnvironmentFingerprint:
+    """Return the hashes of modules and of what they import, and the versions of their packages.
+
+    Args:
+        modules: pairs of a folder, None for an installed package, and a module's name.
+        packages: the names of further packages whose versions matter.
+    """
+    files: dict[str, str] = {}
+    external_packages = {*packages}
+    for root, module in modules:
         if root is None:
             external_packages.add(module.partition(".")[0])
         else:

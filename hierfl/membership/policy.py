@@ -70,8 +70,7 @@ class MembershipPolicy:
             is_strict=is_edge and config.repeat is not None,
             fails_over=config.failover is not None,
             has_minimum=parent in tree.min_children,
-            # The parents of a Flower app do not know where its rounds end.
-            suspends_crashing=config.app is None and _can_spare_child(config, parent),
+            suspends_crashing=_can_spare_child(config, parent),
             waits_for_slow=bool(config.quorum.wait_for_slow_edges) and not is_edge,
             later=tree.later,
             needs={

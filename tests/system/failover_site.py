@@ -102,7 +102,7 @@ class Site:
         self.run = folder / "run"
         self._ports = ports
 
-    def configure(self, text):
+    def configure(self, text, task="paced:Paced"):
         """Write the topology, with a free port for each PORT, and make its certificates."""
         while "PORT" in text:
             text = text.replace("PORT", repr(self._ports.reserve_port("", "127.0.0.1:0")), 1)
@@ -111,7 +111,8 @@ class Site:
             shutil.copy(module.__file__, self.folder)
         (self.folder / "slow").touch()
         topology = self.folder / "t.yaml"
-        topology.write_text(f"name: t\ntask: paced:Paced\nsecurity: {{certs: certs}}\n{text}")
+        text = f"task: {task}\n{text}" if task else text
+        topology.write_text(f"name: t\nsecurity: {{certs: certs}}\n{text}")
         made = hierfl("certs", "t.yaml", "--out", "certs", cwd=self.folder)
         assert made.returncode == 0, made.stderr
         self.config = load_config(topology)

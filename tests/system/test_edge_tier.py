@@ -223,7 +223,7 @@ def test_a_device_with_another_app_is_turned_away(tmp_path: Path) -> None:
         done = hierfl(
             "device", "tree.yaml", "--name", "east-0", "--set", f"app.path={copy}", cwd=tmp_path
         )
-    assert done.returncode == 1 and "has another model than this federation" in done.stderr
+    assert done.returncode == 1 and "task.py at east-0 differs from the cloud" in done.stderr
     assert "Traceback" not in done.stderr
 
 
