@@ -2,7 +2,7 @@ name: postcodes
 app:
   path: app
   node_config: {scans: "data/{name}"}
-cloud: {min_edges: 1}
+failover: {after: 10}
 edges:
   - {name: east, devices: [harbour]}
   - {name: west, devices: [hill]}

@@ -22,7 +22,7 @@ from hierfl.deploy.resolver import format_pins
 from hierfl.deploy.ssh.package import prepare_install_package
 from tests.system import machines
 from tests.system.containers import DOCKER, ROOT
-from tests.system.harness import ENVIRONMENT, metrics
+from tests.system.harness import ENVIRONMENT, metrics, summary
 from tests.system.test_containers import (  # noqa: F401
     COMPOSE_IN_IMAGE,
     engine,
@@ -36,14 +36,13 @@ from tests.system.test_machines import Federation
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(3600)]
 
-WHEELS = Path("/var/tmp/hierfl-test-wheels")
-"""The lab's package index. It stays for the next test; the machines have a /tmp of their own."""
+WHEELS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hierfl/test-wheels"
+"""The lab's package index, which stays in the user's cache for the next test."""
 
 ROUNDS = 400
 """Enough for most of them to follow the loss of an edge."""
 
-LAST_OFFICES = ["harbour"]
-"""The devices that take part after the edge west is lost."""
+OFFICES = ["harbour", "hill"]
 
 
 def copy_example(folder):
@@ -61,15 +60,20 @@ def check_results(model_file, run, data):
     model = torch.nn.Sequential(torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))
     model.load_state_dict(torch.load(model_file))
     hits = []
-    for office in LAST_OFFICES:
+    for office in OFFICES:
         file = data / office / "scans.jsonl"
         scans = [json.loads(line) for line in file.read_text().splitlines()]
         for scan in scans[int(0.8 * len(scans)) :][: int(0.2 * len(scans))]:
             hits.append(model(torch.tensor(scan["pixels"])).argmax().item() == scan["digit"])
     last = metrics(run)[-1]
     assert last["round"] == ROUNDS
-    assert metrics(run)[0]["quorum"].keys() == {"east", "west"}
-    assert last["quorum"].keys() == {"east"}
+    assert any(line["quorum"] == {"east": 1, "west": 1} for line in metrics(run))
+    assert (last["quorum"], last["away"], last["absent"]) == (
+        {"east": 2},
+        {"hill": "east"},
+        ["west"],
+    )
+    assert summary(run)["absences"].startswith("absent: west in ")
     assert last["accuracy"] == pytest.approx(sum(hits) / len(hits), abs=1e-3)
     assert last["accuracy"] > 0.8
 
@@ -131,7 +135,7 @@ def test_in_containers(project):  # noqa: F811
         assert project.execute("hill", "ls", "data").split() == ["hill"]
         project.wait_for_log("cloud", "ROUND 2/")
         project.type("docker compose kill west")
-        project.wait_for_exit("cloud", *LAST_OFFICES)
+        project.wait_for_exit("cloud", *OFFICES)
 
         assert "training with PyTorch 2.8.0" in project.read_log("cloud")
         fetch = "docker cp postcodes-cloud:/work ."
