@@ -407,7 +407,7 @@ class Dataset(ConfigSection):
         name: a built-in data set or `module:function`; a plain text in place of the mapping means
             this key.
         format: the reader of another file format, such as the `module:Class` of your own.
-        options: the options of the reader that `format` names.
+        options: the options of the reader that `format` names, or arguments of `module:function`.
     """
 
     name: NonEmptyText | None = None
@@ -443,14 +443,14 @@ class Dataset(ConfigSection):
         if len([key for key, value in self if key != "options" and value is not None]) != 1:
             readers = ", ".join(self._list_format_keys())
             raise make_validation_error(f"should be a name, or one of {readers} with its keys")
-        if self.options is not None and self.format is None:
+        if self.options is not None and self.format is None and ":" not in (self.name or ""):
             raise make_validation_error("options: needs the key format, which names their reader")
         return self
 
     @model_serializer
     def _serialize_shorthand(self) -> Any:
         if self.name is not None:
-            return self.name
+            return {"name": self.name, "options": self.options} if self.options else self.name
         key, settings = self.reader
         if isinstance(settings, ConfigSection):
             return {key: settings.model_dump(mode="json")}

@@ -463,9 +463,13 @@ def _check_moving_devices(config: Config) -> None:
     """Refuse the keys that conflict with `failover` or `mobility`, one of which is set."""
     key = "failover" if config.failover is not None else "mobility"
     tree = config.tree
-    if config.app is not None:
+    if config.app is not None and config.mobility is not None:
         raise make_validation_error(
-            f"{key}: should not be set with app: the strategy of an edge has a fixed list of nodes"
+            "mobility: should not be set with app, which has no fixed rounds"
+        )
+    if config.app is not None and not tree.clusters:
+        raise make_validation_error(
+            "failover: needs edges with devices; to go on with fewer nodes, set cloud.min_edges"
         )
     if config.overlap.rounds:
         raise make_validation_error(

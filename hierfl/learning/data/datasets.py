@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import inspect
+from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,11 @@ import numpy.typing as npt
 import torch
 
 from hierfl.config import Config
-from hierfl.errors import DataError, format_pip_command
+from hierfl.errors import ConfigError, DataError, format_pip_command
 from hierfl.learning.data.idx_format import (
     read_idx,
 )
+from hierfl.learning.data.loader_results import is_sample_collection
 from hierfl.learning.data.preprocessing import InputStandardizer
 from hierfl.learning.data.readers.base import (
     ReadRequest,
@@ -29,7 +31,9 @@ from hierfl.learning.runtime.dataset_sources import (
 )
 from hierfl.learning.runtime.torch_settings import import_torchvision
 from hierfl.learning.runtime.user_code import (
+    accepts_any_keyword,
     call_user_function,
+    import_user_object,
     is_user_reference,
     make_unknown_name_error,
 )
@@ -72,7 +76,7 @@ def load_configured_dataset(config: Config, node: Node, targets: TargetKind) -> 
         with report_memory_error(node.root):
             return make_reader(dataset).load(request)
     if is_user_reference(dataset.name):
-        return _load_user_dataset(dataset.name, node, root)
+        return _load_user_dataset(config, dataset.name, node, root)
     if root is not None and not root.is_dir():
         raise DataError(f"{root}: there is no such folder", "It is data.root.")
     return load_builtin_dataset(dataset.name, root)
@@ -169,7 +173,7 @@ def _load_digits() -> Data:
     return Data(*splits, standard=InputStandardizer(torch.tensor(4.884), torch.tensor(6.017)))
 
 
-def _load_user_dataset(name: str, node: Node, root: Path | None) -> Data:
+def _load_user_dataset(config: Config, name: str, node: Node, root: Path | None) -> Data:
     """Call the user's function, which returns Data or (train, test)."""
     arguments: dict[str, Any] = {
         "root": root,
@@ -177,13 +181,53 @@ def _load_user_dataset(name: str, node: Node, root: Path | None) -> Data:
         "name": node.name,
         "edge": node.edge,
         "role": node.role,
+        **_offer_flower_arguments(config, name, node),
+        **(config.data.dataset.options or {}),
     }
     loaded = call_user_function(name, _DATASET_KEY, **arguments)
     if isinstance(loaded, Data):
         return loaded
+    if isinstance(loaded, Mapping) and "train" in loaded:  # such as Hugging Face's DatasetDict
+        return Data(loaded["train"], loaded.get("validation", loaded.get("test")))
+    # A list of two or three tuples may as well be the splits.
+    if is_sample_collection(loaded) and not (isinstance(loaded, list) and len(loaded) <= 3):
+        return Data(loaded)
     if not isinstance(loaded, tuple | list) or len(loaded) != 2:
         raise DataError(
             f"{name} must return hierfl.Data or (train, test), not {type(loaded).__name__}",
-            "Each of them is (inputs, targets) or a map-style Dataset.",
+            "Each of them is (inputs, targets), a map-style Dataset or a DataLoader.",
         )
     return Data(*loaded)
+
+
+def _offer_flower_arguments(config: Config, name: str, node: Node) -> dict[str, int]:
+    """Return the arguments of a Flower app's `load_data` that the user's function declares.
+
+    Raises:
+        ConfigError: if the function needs a device's number, or lacks the parameter of an option.
+    """
+    function = import_user_object(name, _DATASET_KEY)
+    if not callable(function):
+        return {}
+    parameters = inspect.signature(function).parameters
+    required = {key for key, one in parameters.items() if one.default is one.empty}
+    options = config.data.dataset.options or {}
+    if not accepts_any_keyword(function) and (unknown := options.keys() - parameters.keys()):
+        raise ConfigError(
+            f"{_DATASET_KEY}.options",
+            f"{name} has no parameter {min(unknown)!r}",
+            f"It has {', '.join(parameters) or 'none'}.",
+        )
+    offered = {"batch_size": config.algorithm.batch_size} if "batch_size" in required else {}
+    if config.data.is_own:
+        # Data that are evaluated elsewhere than on a device are not divided.
+        devices = config.tree.devices if node.name in config.tree.devices else (node.name,)
+        partition = {"partition_id": devices.index(node.name), "num_partitions": len(devices)}
+        offered |= {key: value for key, value in partition.items() if key in parameters}
+    elif "partition_id" in required - options.keys():
+        raise ConfigError(
+            "data.partition",
+            f"{name} takes partition_id, so it divides the data itself",
+            "Set data.partition: {kind: own}.",
+        )
+    return offered

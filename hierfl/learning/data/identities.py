@@ -90,7 +90,8 @@ def _list_sample_files(samples: SampleSet) -> Sequence[str]:
     if isinstance(dataset, ImageFolderDataset):
         return dataset.files
     if type(dataset).__module__ == "torchvision.datasets.folder":
-        return [file for file, _ in getattr(dataset, "samples", ())]
+        files = getattr(dataset, "samples", ())
+        return [files[index][0] for index in samples.indices.tolist()] if files else ()
     return ()
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from itertools import chain, pairwise
 from typing import Any, NoReturn
 
@@ -36,6 +36,9 @@ class SampleSet(ABC):
 
     runs_user_code = False
     """Whether making a batch runs the user's code, which can use random numbers."""
+
+    varies_in_shape = False
+    """Whether the inputs' shape depends on the batch, as with a `collate_fn` that pads."""
 
     encoding: EncoderInfo | None = None
     """How `data.encoder` embedded the inputs; in a table, embeddings follow the other columns."""
@@ -392,13 +395,20 @@ class DatasetSamples(SampleSet):
     Args:
         dataset: a torch Dataset with `__len__`, `__getitem__` and optionally `__getitems__`.
         indices: the indices of the samples, int64 [n]; None: all.
+        collate: the user's function that makes a batch of a list of samples; None: PyTorch's.
     """
 
     runs_user_code = True
 
-    def __init__(self, dataset: Dataset[Any], indices: torch.Tensor | None = None) -> None:
+    def __init__(
+        self,
+        dataset: Dataset[Any],
+        indices: torch.Tensor | None = None,
+        collate: Callable[[list[Any]], Batch] | None = None,
+    ) -> None:
         assert isinstance(dataset, Sized)
         self.dataset = dataset
+        self.collate = collate
         self.name = type(dataset).__name__
         if indices is None:
             with guard_user_code(f"{self.name}.__len__"):
@@ -413,26 +423,45 @@ class DatasetSamples(SampleSet):
         return len(self.indices)
 
     def get_batch(self, where: torch.Tensor | slice) -> Batch:
-        sample_indices = self.indices[where].tolist()
-        if hasattr(self.dataset, "__getitems__"):
-            with guard_user_code(f"{self.name}.__getitems__"):
-                items = self.dataset.__getitems__(sample_indices)
-        else:
-            items = []
-            try:
-                for index in sample_indices:
-                    items.append(self.dataset[index])
-            except BaseException:  # a guard for each sample would slow down every step
-                with guard_user_code(f"sample {index} of {self.name}"):
-                    raise
-        return pytree.tree_map_only(torch.Tensor, to_storage_dtype, _collate_samples(items))
+        items = read_items(self.dataset, self.indices[where].tolist())
+        if self.collate is None:
+            return pytree.tree_map_only(torch.Tensor, to_storage_dtype, _collate_samples(items))
+        with guard_user_code("collate_fn"):
+            batch = convert_mappings_to_dicts(self.collate(items))
+        batch = pytree.tree_map(as_tensor, batch, is_leaf=_is_number_list)
+        first = next(iter(pytree.tree_leaves(batch)), torch.zeros(0))
+        if first.shape[:1] != (len(items),):
+            raise DataError(
+                f"collate_fn makes the shape {tuple(first.shape)} of {len(items)} samples",
+                "The first dimension must be the sample, as with batch_first=True.",
+            )
+        return batch
 
     def take_subset(self, indices: torch.Tensor) -> DatasetSamples:
         """Return a subset of the same Dataset."""
-        return DatasetSamples(self.dataset, self.indices[indices])
+        subset = DatasetSamples(self.dataset, self.indices[indices], self.collate)
+        subset.varies_in_shape = self.varies_in_shape
+        return subset
 
     def describe_sample(self, index: int) -> str:
         return f"sample {int(self.indices[index])}"
+
+
+def read_items(dataset: Any, indices: list[int]) -> list[Any]:
+    """Return some samples of a map-style Dataset; raise UserCodeError if it fails."""
+    name = type(dataset).__name__
+    items: list[Any] = []
+    if hasattr(dataset, "__getitems__"):
+        with guard_user_code(f"{name}.__getitems__"):
+            items = dataset.__getitems__(indices)
+        return items
+    try:
+        for index in indices:
+            items.append(dataset[index])
+    except BaseException:  # a guard for each sample would slow down every step
+        with guard_user_code(f"sample {index} of {name}"):
+            raise
+    return items
 
 
 def get_stored_targets(samples: SampleSet) -> torch.Tensor | None:
@@ -442,9 +471,9 @@ def get_stored_targets(samples: SampleSet) -> torch.Tensor | None:
     targets that the samples have: with a `target_transform`, or if a user's subclass defines
     `__getitem__`.
     """
-    if not isinstance(samples, DatasetSamples) or getattr(
-        samples.dataset, "target_transform", None
-    ):
+    if not isinstance(samples, DatasetSamples) or samples.collate is not None:
+        return None
+    if getattr(samples.dataset, "target_transform", None):
         return None
     reader = getattr(type(samples.dataset).__getitem__, "__module__", None) or ""
     if reader.partition(".")[0] not in ("torchvision", "hierfl"):
@@ -556,15 +585,16 @@ def _get_first_item(data: Any) -> Any:
 
 def detect_text_samples(samples: SampleSet) -> SampleSet:
     """Return a Dataset's samples as `TextSamples` if its items are texts or (text, target)."""
-    if not isinstance(samples, DatasetSamples) or not len(samples):
+    if not isinstance(samples, DatasetSamples) or not len(samples) or samples.collate:
         return samples
     dataset = samples.dataset
+    indices = samples.indices.tolist()
     with guard_user_code(samples.name), seeded_rng(0, user_code=True):
-        if isinstance(first := dataset[0], str):
-            return TextSamples([[dataset[i] for i in range(len(samples))]])
+        if isinstance(first := dataset[indices[0]], str):
+            return TextSamples([[dataset[i] for i in indices]])
         if not isinstance(_get_first_item(first), str) or len(first) != 2:
             return samples
-        texts, targets = zip(*(dataset[i] for i in range(len(samples))), strict=True)
+        texts, targets = zip(*(dataset[i] for i in indices), strict=True)
     return TextSamples([texts], to_storage_dtype(_collate_samples([*targets])))
 
 

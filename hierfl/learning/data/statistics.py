@@ -188,12 +188,16 @@ class _FactsAccumulator:
         shape = tuple(inputs.shape[1:])
         dtype = str(inputs.dtype).removeprefix("torch.")
         dtype = "float32" if dtype == "float64" else dtype  # what the model receives
-        if self.dtype and (shape, dtype) != (self.shape, self.dtype):
+        if (
+            self.dtype
+            and (shape, dtype) != (self.shape, self.dtype)
+            and not samples.varies_in_shape
+        ):
             before = f"{self.dtype} {self.shape}"
             raise DataError(
                 f"inputs are {dtype} {shape} from sample {start} on, but {before} before"
             )
-        self.shape = shape
+        self.shape = None if samples.varies_in_shape else shape
         self.dtype = dtype
         if 0 in shape:
             raise DataError(f"inputs are empty: their shape is {shape}")

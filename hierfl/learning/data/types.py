@@ -44,8 +44,8 @@ class Data:
     """A node's training and test samples, with the names of their classes and columns.
 
     Attributes:
-        train: the training samples: a map-style torch Dataset, which is read sample by sample, or
-            tensors [n, ...] (one, a tuple or a dict).
+        train: the training samples: a map-style Dataset or a DataLoader, which is read sample by
+            sample, a list of samples, or tensors [n, ...] (one, a tuple or a dict).
         test: the samples for evaluation, in the same form; None: there are none.
         labels: the names of this node's classes 0, 1, ...; with names, nodes can number their
             classes differently. None: the numbers are the same at all nodes.
@@ -63,6 +63,8 @@ class Data:
         origins: the file, series and time of each training row, from the reader `csv`.
         notes: what a built-in reader has left out or could not check.
         allows_nan: whether an input can be NaN, as with `missing: mean` of the reader `csv`.
+        keys: for samples that are mappings, the keys of the input and the target; None: they have
+            usual names, such as `image` and `label`.
     """
 
     train: Any
@@ -78,6 +80,7 @@ class Data:
     origins: RowOrigins | None = None
     notes: Sequence[DataNote] = ()
     allows_nan: bool = False
+    keys: Sequence[str] | None = None
 
     def __post_init__(self) -> None:
         """Normalize class and column names to Unicode NFC, so that they match between nodes."""

@@ -11,6 +11,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import Dataset, Npz
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, DataError
+from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.profiling import measure_profile
 from hierfl.learning.data.readers.base import (
@@ -42,7 +43,7 @@ from hierfl.learning.training.node_data import (
     prepare_samples,
 )
 from hierfl.learning.training.setup import prepare_evaluation_samples
-from hierfl.learning.training.tasks import Task
+from hierfl.learning.training.tasks import Task, choose_sample_form
 
 
 def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -> dict[str, float]:
@@ -109,6 +110,8 @@ def load_samples_from_path(
     run.task.config = config
     with guard_user_code(run.config.task):
         data = run.task.load(make_node(config, CLOUD))
+    if ":" in config.task or ":" in str(config.data.dataset):
+        data = convert_loader_results(data, choose_sample_form(run.task, targets))
     data = convert_to_samples(config, data, run.facts)
     samples = data.train if data.test is None else data.test
     if not len(samples):

@@ -12,6 +12,7 @@ from torch import nn
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, DataError
+from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.data.readers.images import UnlabeledImageDataset
 from hierfl.learning.data.samples import (
     Batch,
@@ -33,7 +34,7 @@ from hierfl.learning.training.node_data import (
     convert_to_samples,
     prepare_samples,
 )
-from hierfl.learning.training.tasks import Task, add_placeholder_targets
+from hierfl.learning.training.tasks import Task, add_placeholder_targets, choose_sample_form
 
 PREDICTION_BATCH_SIZE = 64
 
@@ -103,7 +104,8 @@ class TorchPredictor(BasePredictor):
             inputs = UnlabeledImageDataset(images, self.image_mode)
         elif self.facts.encoding and images is inputs and hasattr(images[0], "shape"):
             inputs = DatasetSamples(inputs)  # type: ignore[arg-type]  # they may differ in size
-        given = as_samples(inputs)
+        form = choose_sample_form(self._task, needs_targets=False)
+        given = as_samples(convert_loader_results(Data(inputs), form).train)
         samples = convert_to_samples(self._config, Data(given), self.facts).train
         if not len(samples):
             raise DataError("there are no samples")

@@ -34,6 +34,7 @@ from hierfl.learning.data.constant_features import (
 from hierfl.learning.data.dataframes import convert_dataframes
 from hierfl.learning.data.fingerprints import hash_samples
 from hierfl.learning.data.image_tensors import is_channels_last
+from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.data.partition import SampleIndices, partition_samples
 from hierfl.learning.data.partition_function import partition_by_function
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
@@ -73,7 +74,7 @@ from hierfl.learning.runtime.user_code import (
 )
 from hierfl.learning.splitting.layout import Integers
 from hierfl.learning.training.forecast_layout import describe_missing_past, share_target_scaling
-from hierfl.learning.training.tasks import Task, make_task
+from hierfl.learning.training.tasks import Task, choose_sample_form, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
 
 log = logging.getLogger(__name__)
@@ -154,7 +155,8 @@ def load_node_data(config: Config, name: str = CLOUD) -> NodeData:
     """
     task = copy(make_task(config))  # the topology may name one object for all nodes of a process
     node = make_node(config, name)
-    if config.data.is_own and node.role == "cloud" and not _has_data_folder(config, node):
+    is_own_cloud = config.data.is_own and node.role == "cloud"
+    if is_own_cloud and (not _has_data_folder(config, node) or _loads_partitions(config, task)):
         return _load_cloud_test_data(config, task, node) or NodeData(
             task, None, None, None, Data(None)
         )
@@ -169,9 +171,20 @@ def list_loader_node_arguments(config: Config, task: Task) -> frozenset[str]:
     if reference is None or not is_user_reference(reference):
         return frozenset()
     function = import_user_object(reference, "data.dataset")
-    if not callable(function) or accepts_any_keyword(function):
+    if not callable(function):
         return NODE_ARGUMENTS
-    return NODE_ARGUMENTS.intersection(inspect.signature(function).parameters)
+    if (
+        accepts_any_keyword(function)
+        and "partition_id" not in inspect.signature(function).parameters
+    ):
+        return NODE_ARGUMENTS
+    return (NODE_ARGUMENTS | {"partition_id"}).intersection(inspect.signature(function).parameters)
+
+
+def _loads_partitions(config: Config, task: Task) -> bool:
+    """Return whether the user's function knows only devices: the cloud would get their samples."""
+    arguments = list_loader_node_arguments(config, task)
+    return "partition_id" in arguments and arguments.isdisjoint({"node", "role"})
 
 
 def _load_cloud_test_data(config: Config, task: Task, node: Node) -> NodeData | None:
@@ -214,6 +227,9 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         if not isinstance(data, Data):
             raise DataError(f"load must return hierfl.Data, not {type(data).__name__}")
         with guard_user_code(loader_name):
+            if is_user_reference(loader_name):
+                form = choose_sample_form(task)
+                data = convert_loader_results(data, form, config.algorithm.batch_size)
             folders = [
                 split for split in (data.train, data.test) if isinstance(split, ImageFolderDataset)
             ]

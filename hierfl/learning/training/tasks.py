@@ -18,6 +18,7 @@ from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
 from hierfl.learning.data.datasets import load_configured_dataset
+from hierfl.learning.data.loader_results import SampleForm
 from hierfl.learning.data.samples import Batch
 from hierfl.learning.data.statistics import IGNORE_INDEX
 from hierfl.learning.data.types import Data, ModelShapes, Node, TargetKind
@@ -112,6 +113,17 @@ class Task:
     def form(self, facts: Facts) -> ModelShapes:
         """Return the input and output shapes with which the model of the key `model` is built."""
         return ModelShapes(facts.shape, facts.classes, None)
+
+
+def choose_sample_form(task: Task, needs_targets: bool = True) -> SampleForm:
+    """Return what a task takes of a sample that is a mapping, for training or for predictions."""
+    if task.targets in ("classes", "values"):
+        if needs_targets:
+            return "pair"
+        return (
+            "input" if task.facts.dtype else "unchanged"
+        )  # no dtype: an input is a mapping itself
+    return "unchanged" if is_user_reference(task.config.task) else "input"
 
 
 def add_placeholder_targets(batch: Batch, facts: Facts) -> Batch:

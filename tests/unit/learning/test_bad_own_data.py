@@ -290,7 +290,7 @@ def module(folder: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> str:
         (ITEM.format("return X[index], 1 // (7 - index)"), "sample 7 of E failed:\n"),
         (ITEM.format("sys.exit(index == 7)"), "SystemExit"),
         (ITEM.format("return X[index], 'cat'"), "a sample has a str, 'cat'"),
-        (ITEM.format("return {'x': X[index], 'label': 1}"), "a sample is a dict with 'x', 'label'"),
+        (ITEM.format("return {'a': X[index], 'b': 1}"), "a sample is a dict with 'a', 'b'"),
         (
             ITEM.format("return X[index], torch.zeros(1 + index % 2)"),
             "different shapes: (1,), (2,) (In __getitem__, pad or cut sequences to one length.)",

@@ -1,0 +1,276 @@
+"""Turns what PyTorch users have into samples: DataLoaders, lists, and samples that are mappings.
+
+Hugging Face's `Dataset` is a map-style data set of mappings. Nothing here reads more than a few
+samples, or keeps any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain, islice
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from torch.utils import _pytree as pytree
+from torch.utils import data as torch_data
+
+from hierfl.errors import DataError
+from hierfl.learning.data.samples import (
+    Batch,
+    DatasetSamples,
+    as_samples,
+    as_tensor,
+    convert_mappings_to_dicts,
+    read_items,
+)
+from hierfl.learning.data.types import Data
+from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.runtime.user_code import guard_user_code
+from hierfl.units import join_names
+
+SampleForm = Literal["pair", "input", "unchanged"]
+"""What a task takes of a sample that is a mapping: (input, target), the input, or the mapping."""
+
+INPUT_KEYS = ("image", "img", "pixel_values", "text", "features", "input", "inputs", "x")
+TARGET_KEYS = ("label", "labels", "target", "targets", "mask", "y")
+
+MAX_SAMPLER_PASSES = 10
+"""A sampler is read until it ends, or has drawn so many times the length of its data set."""
+
+SHAPE_PROBE_SAMPLES = 32
+"""The number of samples with which a `collate_fn` is tried, to find out whether it pads."""
+
+
+def convert_loader_results(data: Data, form: SampleForm, batch_size: int | None = None) -> Data:
+    """Return data in which DataLoaders, lists of samples and mappings are converted.
+
+    Other splits are unchanged. What is not used of the converted ones is added to the remarks.
+
+    Args:
+        data: the result of the user's code.
+        form: what the task takes.
+        batch_size: that of training; None: the data are not trained on.
+
+    Raises:
+        DataError: if a DataLoader has no indices, or a mapping's input and target are not known.
+    """
+    remarks = list(data.remarks)
+    if isinstance(data.train, torch_data.DataLoader) and batch_size is not None:
+        remarks += _describe_unused_settings(data.train, batch_size)
+    converter = _SplitConverter(form, data.keys, remarks)
+    train = converter.convert(data.train)
+    test = converter.convert(data.test)
+    if train is data.train and test is data.test:
+        return data
+    return replace(data, train=train, test=test, remarks=tuple(dict.fromkeys(remarks)))
+
+
+def is_sample_collection(data: object) -> bool:
+    """Return whether an object is a DataLoader, a map-style data set or a list of samples."""
+    if isinstance(data, list):
+        first = data[0] if data else None
+        return isinstance(first, tuple | Mapping) or _is_pair_in_list(first)
+    is_hugging_face = hasattr(data, "__getitems__")
+    return is_hugging_face or isinstance(data, torch_data.DataLoader | torch_data.Dataset)
+
+
+def _is_pair_in_list(sample: object) -> bool:
+    """Return whether a sample is [input, target], and not a row of numbers or of texts."""
+    if not isinstance(sample, list) or len(sample) != 2:
+        return False
+    if isinstance(sample[0], list):
+        return not isinstance(sample[1], list)
+    return getattr(sample[0], "ndim", 0) > 0 or hasattr(sample[0], "getbands")
+
+
+@dataclass
+class _SplitConverter:
+    """Converts the training or the test split; see `convert_loader_results`."""
+
+    form: SampleForm
+    keys: Sequence[str] | None
+    remarks: list[str]
+
+    def convert(self, split: Any) -> Any:
+        """Return a split as samples, or as it is if `as_samples` can take it."""
+        if isinstance(split, torch_data.DataLoader):
+            return self._convert_loader(split)
+        if isinstance(split, Mapping) and self.form != "unchanged":  # a tensor for each key
+            return _select_entries(self._choose_keys(split), split)
+        if isinstance(split, torch_data.TensorDataset | torch_data.IterableDataset):
+            return split
+        is_indexed = isinstance(split, Sized) and hasattr(split, "__getitem__")
+        is_plain_class = (
+            is_indexed and not hasattr(split, "shape") and not isinstance(split, _TREES)
+        )
+        if not (is_indexed and is_sample_collection(split)) and not is_plain_class:
+            return split
+        samples = self._convert_dataset(DatasetSamples(split))
+        return samples if isinstance(split, list) or samples.dataset is not split else split
+
+    def _convert_loader(self, loader: torch_data.DataLoader[Any]) -> Any:
+        dataset = loader.dataset
+        if isinstance(dataset, torch_data.IterableDataset) or not isinstance(dataset, Sized):
+            return as_samples(dataset)  # raises the error
+        indices = _list_sampled_indices(loader, len(dataset))
+        if loader.collate_fn is not torch_data.default_collate:
+            return self._convert_collated(DatasetSamples(dataset, indices, loader.collate_fn))
+        if isinstance(dataset, torch_data.TensorDataset) and indices is None:
+            return dataset
+        return self._convert_dataset(DatasetSamples(dataset, indices))
+
+    def _convert_dataset(self, samples: DatasetSamples) -> DatasetSamples:
+        """Return samples whose items are converted before they are collated."""
+        dataset = samples.dataset
+        is_list = isinstance(dataset, list)
+        if not len(samples) or (self.form == "unchanged" and not is_list):
+            return samples
+        with seeded_rng(0, user_code=True):
+            (first,) = read_items(dataset, samples.indices[:1].tolist())
+        convert: Callable[[Any], Any]
+        if isinstance(first, Mapping) and self.form != "unchanged":
+            convert = partial(_select_entries, self._choose_keys(first))
+        elif is_list and isinstance(first, tuple | list) and not hasattr(first, "_fields"):
+            convert = _convert_number_lists
+        else:
+            return samples
+        return DatasetSamples(_ConvertedDataset(dataset, convert), samples.indices)
+
+    def _convert_collated(self, samples: DatasetSamples) -> DatasetSamples:
+        """Return samples whose batches are converted after the user's `collate_fn`."""
+        collate = samples.collate
+        assert collate is not None
+        probe = samples.indices[:SHAPE_PROBE_SAMPLES].tolist()
+        with seeded_rng(0, user_code=True):
+            items = read_items(samples.dataset, probe)
+            with guard_user_code("collate_fn"):
+                batches = [collate([item]) for item in items]
+        if batches and isinstance(batches[0], Mapping) and self.form != "unchanged":
+            select = partial(_select_entries, self._choose_keys(batches[0]))
+            batches = [*map(select, batches)]
+            samples.collate = lambda items: select(collate(items))
+        inputs = (pytree.tree_leaves(convert_mappings_to_dicts(one))[:1] for one in batches)
+        shapes = {tuple(getattr(leaf, "shape", ())) for leaf in chain.from_iterable(inputs)}
+        samples.varies_in_shape = len(shapes) > 1
+        return samples
+
+    def _choose_keys(self, sample: Mapping[Any, Any]) -> tuple[str, ...]:
+        """Return the keys of the input and, if the task takes one and there is one, the target."""
+        names = [*sample]
+        keys = tuple(self.keys or _find_keys(names, self.form))
+        if self.keys and self.form == "pair" and len(keys) == 2 and names == [keys[0]]:
+            keys = keys[:1]  # samples for a prediction
+        keys = keys[: 2 if self.form == "pair" else 1]
+        if not keys or not all(key in sample for key in keys):
+            raise DataError(
+                f"a sample is a dict with {join_names([*map(repr, names)], 8)}, and it is not "
+                "known which are the input and the target",
+                'Name them: hierfl.Data(train, test, keys=("image", "digit")). A model with '
+                "several inputs needs a task of your own, which gets the dict.",
+            )
+        if self.form == "pair" and (unused := [repr(one) for one in names if one not in keys]):
+            used = " and ".join(map(repr, keys))
+            self.remarks.append(f"of each sample, {used} are used, but not {join_names(unused, 8)}")
+        return keys
+
+
+_TREES = (str, bytes, tuple, list, Mapping)
+"""The kinds of indexed objects whose items are not samples."""
+
+
+def _find_keys(names: Sequence[Any], form: SampleForm) -> list[str]:
+    """Return the keys that the usual names give, of the input and the target; [] if unclear."""
+    inputs = [name for name in names if name in INPUT_KEYS]
+    targets = [name for name in names if name in TARGET_KEYS]
+    others = [name for name in names if name not in (*inputs, *targets)]
+    if len(others) == 1 and not inputs and len(targets) == len(names) - 1:
+        inputs = others
+    elif len(names) == 2 and len(inputs) == 1:
+        targets = targets or others
+    if len(inputs) != 1 or (form == "pair" and len(names) > 1 and len(targets) != 1):
+        return []
+    return [*inputs, *targets[:1]]
+
+
+def _select_entries(keys: Sequence[str], sample: Mapping[str, Any]) -> Batch:
+    """Return (input, target) of a sample or a batch, or only the input."""
+    try:
+        entries = _convert_number_lists([sample[key] for key in keys])
+    except KeyError as error:
+        raise DataError(f"a sample lacks {error}, unlike the first") from None
+    return entries if len(entries) > 1 else entries[0]
+
+
+def _convert_number_lists(parts: Iterable[Any]) -> tuple[Any, ...]:
+    """Return a sample with a tensor for each list of numbers, which collating would transpose."""
+    return tuple(as_tensor(part) if _has_only_numbers(part) else part for part in parts)
+
+
+def _has_only_numbers(part: object) -> bool:
+    if not isinstance(part, list) or not part:
+        return False
+    return isinstance(part[0], int | float | np.number) or _has_only_numbers(part[0])
+
+
+class _ConvertedDataset(torch_data.Dataset[Any]):
+    """A Dataset that converts each sample of another one when it is read."""
+
+    def __init__(self, dataset: Any, convert: Callable[[Any], Any]) -> None:
+        self._dataset = dataset
+        self._convert = convert
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.__getitems__([index])[0]
+
+    def __getitems__(self, indices: list[int]) -> list[Any]:
+        return [*map(self._convert, read_items(self._dataset, indices))]
+
+
+def _list_sampled_indices(loader: torch_data.DataLoader[Any], count: int) -> torch.Tensor | None:
+    """Return the indices that a DataLoader can draw, ascending, int64 [n]; None: all `count`."""
+    batches = loader.batch_sampler
+    if batches is None:
+        raise DataError(
+            "a DataLoader with batch_size=None has batches instead of samples",
+            "Return a Dataset whose items are single samples.",
+        )
+    sampler = batches.sampler if type(batches) is torch_data.BatchSampler else None
+    drawn: Iterable[Any]
+    if type(sampler) is torch_data.RandomSampler:  # it may draw only some in each pass
+        drawn = range(len(sampler.data_source))
+    elif type(sampler) is torch_data.WeightedRandomSampler:
+        drawn = sampler.weights.nonzero().flatten().tolist()
+    else:
+        drawn = chain.from_iterable(batches) if sampler is None else sampler
+    with guard_user_code("the sampler"), seeded_rng(0, user_code=True):
+        found = [*islice(drawn, MAX_SAMPLER_PASSES * count)]
+    try:
+        indices = torch.tensor([*map(int, found)], dtype=torch.int64)
+    except (TypeError, ValueError):
+        raise DataError("the sampler of a DataLoader must give whole numbers") from None
+    if len(outside := indices[(indices >= count) | (indices < -count)]):
+        raise DataError(f"a sampler has the index {outside[0]}, but there are {count} samples")
+    indices = torch.from_numpy(np.unique(indices.remainder(max(count, 1)).numpy()))
+    return None if len(indices) == count else indices
+
+
+def _describe_unused_settings(loader: torch_data.DataLoader[Any], batch_size: int) -> list[str]:
+    """Return a warning about the settings of a DataLoader that would have an effect elsewhere."""
+    is_weighted = isinstance(loader.sampler, torch_data.WeightedRandomSampler)
+    settings = {
+        f"batch_size={loader.batch_size} (algorithm.batch_size is {batch_size})": (
+            loader.batch_size not in (None, batch_size)
+        ),
+        "the batches of batch_sampler": loader.batch_size is None,
+        "the sampler's weights (see loss.balance)": is_weighted,
+        "drop_last": loader.drop_last,
+        "num_workers": loader.num_workers > 0,
+    }
+    unused = [name for name, is_set in settings.items() if is_set]
+    return [f"not used of the DataLoader: {', '.join(unused)}"] if unused else []
