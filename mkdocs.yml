@@ -57,6 +57,7 @@ nav:
       - Performance: performance.md
       - Upgrading: upgrading.md
   - Reference:
+      - What works together: conflicts.md
       - Limits of inputs: limits.md
       - Python API: api.md
       - Architecture: architecture.md

@@ -14,6 +14,8 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from hierfl.config import Config, make_config
+from hierfl.config.conflicts import list_refused_keys
+from hierfl.config.features import RunMode
 from hierfl.config.read import parse_yaml
 from hierfl.config.renamed_keys import find_name_in_use, list_key_names
 from hierfl.errors import ConfigError
@@ -81,13 +83,9 @@ _FORBIDDEN_TOPOLOGY_KEYS = {
     "cloud": "set link-address",
     "security": "set certs and security.insecure",
     "runtime": "each node is a process",
-    "hosts": "each device is a process",
     "machines": "the nodes are discovered on the SuperLink",
-    "app": "this is a Flower app itself",
-    "repeat": "each `flwr run` is one run",
     "proxy": "links are direct",
-    "failover": "a SuperNode belongs to the SuperLink of one edge",
-    "mobility": "a SuperNode belongs to the SuperLink of one edge",
+    **list_refused_keys(RunMode.ENGINE),
 }
 """The topology keys that cannot be set in the run config's `topology`, with the reason."""
 
@@ -166,10 +164,13 @@ def _nest_topology_keys(run_config: Mapping[str, RunConfigValue]) -> dict[str, A
     given = parse_yaml(str(run_config.get(TOPOLOGY_KEY, "")), TOPOLOGY_KEY) or {}
     if not isinstance(given, dict):
         raise ConfigError(TOPOLOGY_KEY, f"should be keys of a topology, got {given!r:.80}")
-    for key in _FORBIDDEN_TOPOLOGY_KEYS.keys() & given.keys():
-        raise ConfigError(
-            f"{TOPOLOGY_KEY}: {key}", f"cannot be set here: {_FORBIDDEN_TOPOLOGY_KEYS[key]}"
-        )
+    refused = [
+        f"{TOPOLOGY_KEY}: {key}: cannot be set here: {reason}"
+        for key, reason in _FORBIDDEN_TOPOLOGY_KEYS.items()
+        if key in given
+    ]
+    if refused:
+        raise ConfigError("", "\n".join(refused))
     return _deep_merge(tree, given)
 
 

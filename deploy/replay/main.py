@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hierfl.algorithms import load_algorithm_class
-from hierfl.algorithms.common_scales import SECURE_SUM_VARIANTS
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, View
 from hierfl.config import CLOUD, Config
+from hierfl.config.conflicts import check_conflicts
+from hierfl.config.features import RunMode
 from hierfl.config.stored_reading import describe_release_changes
 from hierfl.datastats.facts import Facts
 from hierfl.deploy.launcher.in_process import can_devices_undo_rounds, run_with_loaded_data
@@ -51,7 +51,7 @@ def replay_run(config: Config, folder: Path) -> None:
         RunFailed: if a step or the final model differs.
         HierflError: the run is not finished, its record cannot be read, or data are not here.
     """
-    _check_privacy_allows_replay(config)
+    check_conflicts(config, RunMode.REPLAY)
     summary = read_summary(folder / "summary.json")
     if summary is None:  # summary.json is the last file that a run writes
         raise ConfigError(
@@ -83,22 +83,6 @@ def replay_run(config: Config, folder: Path) -> None:
                 REPRODUCIBILITY_HINT,
             )
     print(f"model {replayed_hash}: the same bits as in the run")
-
-
-def _check_privacy_allows_replay(config: Config) -> None:
-    """Raise ConfigError if the run's steps depend on secrets that were not stored."""
-    if config.is_noisy:
-        raise ConfigError(
-            "privacy",
-            "the secrets that the noise depends on are deleted at the end of a run, so "
-            "the steps cannot be repeated",
-        )
-    if config.is_masked and load_algorithm_class(config.algorithm.name) in SECURE_SUM_VARIANTS:
-        raise ConfigError(
-            "privacy",
-            f"with secure-sum, the ballots of {config.algorithm.name} have another "
-            "form, which cannot be repeated without masks",
-        )
 
 
 def _check_schedule_allows_replay(config: Config, folder: Path) -> None:

@@ -26,7 +26,7 @@ from hierfl.algorithms.ef_lion import EFLion, EFLionRound
 from hierfl.algorithms.ef_signsgd import EFSignRound, EFSignSGD
 from hierfl.algorithms.opening import EmptyRoundOpening
 from hierfl.codecs.scales import RowColumnMeans
-from hierfl.errors import ConfigError, PayloadError
+from hierfl.errors import PayloadError
 from hierfl.numerics.bit_planes import pack_bit_planes, unpack_bit_planes
 from hierfl.numerics.buffers import PackedBits
 from hierfl.numerics.layout import Layout
@@ -62,16 +62,6 @@ class CommonScalesMixin(Algorithm, EmptyRoundOpening):
         super().__init__(layout, settings)
         self.common_means = RowColumnMeans(layout)
         self.levels = max(1, MAX_BALLOT_SUM // max(1, settings.summed))
-        if (method := settings.options.get("aggregation", "clip")) not in ("clip", "mean"):
-            raise ConfigError(
-                "algorithm.options.aggregation",
-                f"should not be {method} with secure-sum: it compares the devices' ballots",
-            )
-        if settings.options.get("fraction", 1) != 1:
-            raise ConfigError(
-                "algorithm.options.fraction",
-                "should be 1 with secure-sum: a masked ballot has all coordinates",
-            )
 
     # -- device ----------------------------------------------------------------------------------
 

@@ -184,31 +184,16 @@ def _wait_for_next_run(
 def _check_runtime(config: Config, *, on_testbed: bool, resume: bool) -> None:
     """Check that the runtime supports the options, and that all nodes have valid certificates."""
     from hierfl.config.boards import refuse_boards
+    from hierfl.config.conflicts import check_conflicts, list_runtime_modes
+    from hierfl.config.features import RunMode
     from hierfl.tls.policy import load_identity
 
     if on_testbed:
         refuse_boards(config.tree, "a testbed")
-    if config.runtime == "process":
-        for name in config.tree.roles:
-            load_identity(config, name)
-        if config.moves_devices and on_testbed:
-            key = "failover" if config.failover is not None else "mobility"
-            reason = "on a testbed, a device has a link to its own edge only"
-            raise ConfigError(key, reason, f"Leave it out: --set {key}=null.")
-        if config.hosts and on_testbed:
-            raise ConfigError(
-                "hosts",
-                "on a testbed, each device has its own link and therefore its own process",
-                "Remove hosts: --set 'hosts={}'.",
-            )
-    elif on_testbed:
-        raise ConfigError("--testbed", "runtime: memory has no links", "Set runtime=process.")
-    elif resume:
-        raise ConfigError(
-            "--resume",
-            "a run with runtime: memory has no checkpoints",
-            "Start it again, with another folder.",
-        )
+    modes = [RunMode.TESTBED] * on_testbed + [RunMode.RESUME] * resume
+    check_conflicts(config, *modes, *list_runtime_modes(config))
+    for name in config.tree.roles if config.runtime == "process" else ():
+        load_identity(config, name)
 
 
 def validate(topology: TopologyArgument, sets: OverridesOption = []) -> None:  # noqa: B006

@@ -1793,7 +1793,7 @@ hierfl.planning.privacy:spent hierfl.planning.privacy:compute_spent_epsilon
 hierfl.planning.privacy:with_noise hierfl.planning.privacy:resolve_privacy_noise
 hierfl.planning.sums hierfl.planning.ballot_sums
 hierfl.planning.sums:ballot_size hierfl.planning.ballot_sums:count_masked_ballot_bytes
-hierfl.planning.sums:check_sums hierfl.planning.ballot_sums:check_secure_sum_config
+hierfl.planning.sums:check_sums hierfl.compat.adapters.conflicts:check_sums
 hierfl.planning.sums:total_of hierfl.planning.ballot_sums:get_ballot_sum_factory
 hierfl.planning.transit hierfl.planning.link_timing
 hierfl.planning.transit:Direction hierfl.planning.link_timing:OneWayLinkModel

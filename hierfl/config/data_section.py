@@ -546,19 +546,6 @@ class Data(FormerDataKeys):
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Data:
-        if self.window is not None and self.dataset.csv is None:
-            raise make_validation_error(
-                "window: needs the reader csv; your own code returns its series itself"
-            )
-        if self.encoder is not None and self.augment:
-            raise make_validation_error(
-                "augment: should be empty with an encoder: it sees each sample once, and a varied "
-                "one would need the whole network in each step"
-            )
-        if self.encoder is not None and self.window is not None:
-            raise make_validation_error(
-                "window: should be null with an encoder, which sees single samples"
-            )
         csv = self.dataset.csv or Csv()
         both = {*(csv.target or ())} & {*(csv.features or ())}
         # Only in a forecast is a feature earlier than the target.
@@ -580,14 +567,7 @@ class Data(FormerDataKeys):
             raise make_validation_error(
                 "dataset.csv.class_from: needs the key window, which is 1 for single rows"
             )
-        if self.dataset.sound is not None and self.encoder is not None:
-            raise make_validation_error("encoder: takes pictures and texts, but no sound")
         holds_out_recordings = self.has_recordings or self.dataset.sound is not None
-        if self.transforms and holds_out_recordings:
-            raise make_validation_error(
-                "transforms: should be empty for sound, and with stride or class_from: they are "
-                "for pictures"
-            )
         if self.split == "shuffled" and holds_out_recordings:
             raise make_validation_error(
                 "split: should be groups for sound, and with stride or class_from, so that whole "

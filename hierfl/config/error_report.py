@@ -43,6 +43,9 @@ _MESSAGES_BY_ERROR_TYPE = {
     "union_tag_not_found": "should have the key kind: own, iid, dirichlet, shards or disjoint",
 }
 
+CONFLICT_ERROR_TYPE = "conflict"
+"""The type of the validation error whose context has the `ConfigError` about all conflicts."""
+
 _STRING_ERROR_TYPES = {"path_type", "string_type"}
 
 _URL_KEYS = ("proxy", "metrics.otlp")
@@ -62,7 +65,12 @@ def convert_validation_error(
         sets: the keys set with `--set`, each with the option's text, to name the option.
         root: the model of the whole configuration.
     """
-    problems = [_describe_problem(detail, root) for detail in error.errors(include_url=False)]
+    details = error.errors(include_url=False)
+    if details[0]["type"] == CONFLICT_ERROR_TYPE:
+        conflict: ConfigError = details[0]["ctx"]["error"]
+        conflict.hint = (f"This is in {file}.\n" if file else "") + str(conflict.hint)
+        return conflict
+    problems = [_describe_problem(detail, root) for detail in details]
     given = [_find_set_option(path, sets) for path, _ in problems]
     if len(problems) == 1:
         path, message = problems[0]

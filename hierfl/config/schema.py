@@ -8,11 +8,19 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import yaml
-from pydantic import AfterValidator, BeforeValidator, Field, WrapValidator, model_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    ValidationInfo,
+    WrapValidator,
+    model_validator,
+)
 
 from hierfl.config.adapt_section import AdaptationSettings, expand_adapt_shorthand
 from hierfl.config.addresses import split_address
 from hierfl.config.boards import check_boards, list_gateway_addresses
+from hierfl.config.conflicts import KEYS_REPLACED_BY_APP, check_key_conflicts
 from hierfl.config.data_section import Data
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.formats import convert_for_nodes, drop_unused_new_keys, make_format_header
@@ -66,31 +74,8 @@ from hierfl.redaction import hide_value_secrets
 
 MIN_EPSILON = 0.01
 
-_KEYS_REPLACED_BY_APP = (
-    "seed",
-    "task",
-    "model",
-    "start_from",
-    "start_matching",
-    "data",
-    "loss",
-    "evaluate",
-    "adapt",
-    "device",
-    "algorithm",
-    "weights",
-    "downlink",
-    "uplink",
-    "channel",
-    "overlap",
-    "faults",
-    "privacy",
-    "report_loss",
-    "personal",
-    "watts",
-    "radio_watts",
-    "meter",
-)
+CHECKS_CONFLICTS = "checks_conflicts"
+"""The key in pydantic's validation context that, if false, lets conflicts pass; for tests."""
 
 
 def _expand_app_shorthand(value: Any) -> Any:
@@ -220,19 +205,15 @@ class Config(FormerConfigKeys):
         return Tree(self.edges, self.cloud)
 
     @model_validator(mode="after")
-    def _check_consistency(self) -> Config:
+    def _check_consistency(self, info: ValidationInfo) -> Config:
         _check_tree(self)
-        check_boards(self)
-        if self.app is not None:
-            _check_app(self)
-        if self.overlap.rounds:
-            _check_overlap(self)
-        if self.privacy is not None:
-            _check_privacy(self, self.privacy)
-        _check_training(self)
         _check_named_nodes(self)
-        if self.moves_devices:
-            _check_moving_devices(self)
+        if (info.context or {}).get(CHECKS_CONFLICTS, True):
+            check_key_conflicts(self)
+            check_boards(self)
+        if self.privacy is not None:
+            _check_privacy(self.privacy)
+        _check_training(self)
         return self
 
     def to_yaml(self) -> str:
@@ -252,7 +233,7 @@ class Config(FormerConfigKeys):
         return _dump_yaml(drop_unused_new_keys(self, self._to_raw_config()))
 
     def _to_raw_config(self) -> dict[str, Any]:
-        tree = self.model_dump(mode="json", exclude={*_KEYS_REPLACED_BY_APP} if self.app else None)
+        tree = self.model_dump(mode="json", exclude={*KEYS_REPLACED_BY_APP} if self.app else None)
         move_former_keys_last(tree)
         return tree
 
@@ -405,118 +386,10 @@ def _check_tree(config: Config) -> None:
                 raise make_validation_error(
                     f"{tree.key_of(name)}.{key}: should not be more than its {count} {below}"
                 )
-        if name in tree.clusters and config.algorithm.samples_devices:
-            is_share = config.algorithm.participation < 1
-            rule = "participation: should be 1" if is_share else "selection: should not be set"
-            raise make_validation_error(
-                f"algorithm.{rule}: the devices of {name} may join and leave, "
-                "and those that are drawn for a round may not be there"
-            )
 
 
-def _check_app(config: Config) -> None:
-    """Refuse keys that a Flower app defines itself, or that need several nodes in one process."""
-    for key in _KEYS_REPLACED_BY_APP:
-        if getattr(config, key) != Config.model_fields[key].get_default(call_default_factory=True):
-            raise make_validation_error(f"{key}: should not be set: the Flower app defines it")
-    for key, _, _, node in config.tree.inner:
-        if node.uplink != Uplink():
-            raise make_validation_error(
-                f"{key}.uplink: should not be set: the Flower app defines it"
-            )
-    if config.runtime != "process":
-        raise make_validation_error(
-            "runtime: should be process: a Flower app needs a process for each node"
-        )
-    if config.speeds:
-        raise make_validation_error("speeds: should not be set: a Flower app runs in real time")
-    if config.hosts:
-        raise make_validation_error(
-            "hosts: should not be set: a Flower app needs a process for each device"
-        )
-    if config.repeat is not None:
-        raise make_validation_error("repeat: should not be set: a Flower app has one run")
-
-
-def _check_overlap(config: Config) -> None:
-    """Refuse keys that conflict with overlap, where devices never hold the newest base model."""
-    if config.tree.has_regions:
-        raise make_validation_error(
-            "overlap.rounds: should be 0 with regions: only edges run ahead"
-        )
-    if config.evaluate.at == "devices":
-        raise make_validation_error(
-            "evaluate.at: should be cloud: with overlap, devices are one global model behind"
-        )
-    if config.algorithm.adapt_lr:
-        raise make_validation_error(
-            "algorithm.adapt_lr: should be false: with overlap, edges compute the learning rates"
-        )
-    if config.personal:
-        raise make_validation_error(
-            "personal: should not be set with overlap.rounds: only devices can evaluate the model, "
-            "and they lag one global model behind"
-        )
-
-
-def _check_moving_devices(config: Config) -> None:
-    """Refuse the keys that conflict with `failover` or `mobility`, one of which is set."""
-    key = "failover" if config.failover is not None else "mobility"
-    tree = config.tree
-    if config.app is not None and config.mobility is not None:
-        raise make_validation_error(
-            "mobility: should not be set with app, which has no fixed rounds"
-        )
-    if config.app is not None and not tree.clusters:
-        raise make_validation_error(
-            "failover: needs edges with devices; to go on with fewer nodes, set cloud.min_edges"
-        )
-    if config.overlap.rounds:
-        raise make_validation_error(
-            f"{key}: should not be set with overlap.rounds: edges that run ahead start their "
-            "rounds from different models, so a device cannot change between them"
-        )
-    if config.is_masked:
-        raise make_validation_error(
-            f"{key}: should not be set with privacy.kind: secure-sum: a device shares masks only "
-            "with devices whose certificates name its own edge, so that an edge cannot surround "
-            "it with devices of its choice and read its vote"
-        )
-    if config.failover is None and (config.repeat is not None or tree.min_children):
-        raise make_validation_error(
-            "mobility: needs failover if nodes may be missing, as with repeat, least or a minimum"
-        )
-    for device, edges in config.allowed_edges.items():
-        own_edge = tree.parent_of(device)
-        for edge in edges:
-            if tree.parent_of(edge) != tree.parent_of(own_edge):
-                raise make_validation_error(
-                    f"allowed_edges.{device}: should not include {edge} with {key}: only the edges "
-                    f"of {tree.parent_of(own_edge)} have the same model as {own_edge}"
-                )
-
-
-def _check_privacy(config: Config, privacy: Privacy) -> None:
-    """Check `epsilon` and `delta`, and refuse keys that would reveal a device's data."""
-    if config.evaluate.at == "devices":
-        raise make_validation_error(
-            "evaluate.at: should be cloud: privacy does not let devices send metrics"
-        )
-    if config.algorithm.round_time:
-        raise make_validation_error(
-            "algorithm.round_time: should not be set with privacy, whose noise and masks are made "
-            "for a number of steps that is known before"
-        )
-    if config.personal:
-        raise make_validation_error(
-            "personal: should not be set with privacy: these parameters are trained without its "
-            "noise, and the votes on the others depend on them"
-        )
-    if config.algorithm.selection is not None and config.is_masked:
-        raise make_validation_error(
-            "algorithm.selection: should not be set with privacy.kind: secure-sum: an edge that "
-            "chooses the voters could surround a device with its own, and read that device's vote"
-        )
+def _check_privacy(privacy: Privacy) -> None:
+    """Check that `epsilon` and `delta` are complete."""
     if privacy.total_epsilon is not None and not privacy.is_noisy:
         raise make_validation_error("privacy.total_epsilon: needs privacy.epsilon and delta")
     if privacy.kind == "secure-sum" and not privacy.epsilon + privacy.delta:  # masks, no noise
@@ -531,23 +404,10 @@ def _check_privacy(config: Config, privacy: Privacy) -> None:
         raise make_validation_error(
             "privacy.delta: should be above 0, and below 1 / the samples of a device"
         )
-    if config.data.is_own and config.data.standardize != "none":
-        raise make_validation_error(
-            "data.standardize: should be none: each sample of a device changes the mean and the "
-            "deviation of its data, which privacy does not cover"
-        )
-    if config.algorithm.clip is not None:
-        raise make_validation_error(
-            "algorithm.clip: should not be set with privacy, which has privacy.clip"
-        )
-    if config.loss.balance:
-        raise make_validation_error(
-            "loss.balance: should not be set with privacy, which lets no device send counts"
-        )
 
 
 def _check_training(config: Config) -> None:
-    """Check `warmup` and `round_time`, and that keys fit the task and the partition."""
+    """Check `warmup` and `round_time`, and that an attack has attackers."""
     algorithm = config.algorithm
     timeout = config.quorum.round_timeout
     if algorithm.warmup >= algorithm.rounds:
@@ -559,20 +419,8 @@ def _check_training(config: Config) -> None:
         raise make_validation_error(
             f"algorithm.round_time: should be above 0 and below quorum.round_timeout, {timeout:g} s"
         )
-    if config.loss.balance and config.task != "classification" and ":" not in config.task:
-        raise make_validation_error("loss.balance: belongs to task: classification")
-    if config.faults.label_flip and config.task != "classification" and ":" not in config.task:
-        raise make_validation_error("faults.label_flip: belongs to task: classification")
-    if config.evaluate.false_alarms and config.task != "reconstruction" and ":" not in config.task:
-        raise make_validation_error("evaluate.false_alarms: belongs to task: reconstruction")
     if config.faults.attack is not None and not config.faults.colluding:
         raise make_validation_error("faults.attack: needs devices in faults.colluding")
-    if config.repeat is not None and config.repeat.when is not None and not config.data.is_own:
-        raise make_validation_error("repeat.when: belongs to data.partition: {kind: own}")
-    if config.personal and config.evaluate.at == "cloud":
-        raise make_validation_error(
-            "evaluate.at: should be devices: the cloud has no personal parameters"
-        )
 
 
 def _check_named_nodes(config: Config) -> None:

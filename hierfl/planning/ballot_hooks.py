@@ -12,12 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from hierfl.algorithms import BUILT_IN_ALGORITHMS
-from hierfl.algorithms.base import Algorithm, BallotFormat, Settings
-from hierfl.algorithms.hier_signsgd import MajorityVote
+from hierfl.algorithms.base import BallotFormat
 from hierfl.config import Config
 from hierfl.config.sections import Channel
-from hierfl.errors import ConfigError
 from hierfl.numerics.ballot_channels import detect_majority_by_energy, flip_float_bits, flip_signs
 from hierfl.planning.hooks import load_hook
 
@@ -89,53 +86,3 @@ def vote_over_the_air(
     """Replace all ballots by the signs that the edge detects, which so become the majority."""
     snr_db = DEFAULT_SNR_DB if channel.snr_db is None else channel.snr_db
     return dict.fromkeys(ballots, detect_majority_by_energy([*ballots.values()], snr_db, rng))
-
-
-def check_ballot_hooks(config: Config, algorithm: Algorithm) -> None:
-    """Raise ConfigError if the attack or the channel cannot be loaded or used in this run."""
-    if load_attack(config) is not None:
-        _check_ballots_readable(config, algorithm, "faults.colluding")
-    if load_channel(config, algorithm.ballot_format) is None:
-        return
-    is_fsk = config.channel is not None and config.channel.kind == "fsk"
-    if is_fsk and not _takes_plain_majority(algorithm):
-        raise ConfigError(
-            "channel",
-            f"fsk detects the majority of signs, which {config.algorithm.name} does not use",
-            _list_suitable_algorithms(algorithm, _takes_plain_majority),
-        )
-    _check_ballots_readable(config, algorithm, "channel")
-
-
-def _check_ballots_readable(config: Config, algorithm: Algorithm, key: str) -> None:
-    if config.runtime != "memory":
-        raise ConfigError(
-            key,
-            f"should not be set with runtime: {config.runtime}: it is emulated in one process",
-            "Set runtime: memory.",
-        )
-    if config.is_masked:
-        raise ConfigError(
-            key, "should not be set with privacy.kind: secure-sum, whose ballots are masked"
-        )
-    if algorithm.ballot_format is None:
-        suitable = _list_suitable_algorithms(algorithm, lambda one: one.ballot_format is not None)
-        raise ConfigError(
-            key,
-            f"needs a sign or a float32 for each coordinate, which these ballots of "
-            f"{config.algorithm.name} do not have",
-            f"{suitable} An algorithm of your own states its ballot_format.",
-        )
-
-
-def _takes_plain_majority(algorithm: Algorithm) -> bool:
-    return isinstance(algorithm.edge_round(algorithm.edge_state(), [1]), MajorityVote)
-
-
-def _list_suitable_algorithms(algorithm: Algorithm, suits: Callable[[Algorithm], bool]) -> str:
-    names = [
-        name
-        for name, kind in BUILT_IN_ALGORITHMS.items()
-        if suits(kind(algorithm.layout, Settings()))
-    ]
-    return f"Suitable with their default options: {', '.join(names)}."

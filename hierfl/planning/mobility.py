@@ -1,4 +1,4 @@
-"""Planned moves of devices (`mobility`), and whether an algorithm can follow moving devices."""
+"""Planned moves of devices (`mobility`)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from hierfl.algorithms.base import Algorithm
 from hierfl.config import Config
 from hierfl.errors import ConfigError
 from hierfl.numerics.rng import make_keyed_generator
@@ -59,18 +58,3 @@ def move_at_random(
     if not other_edges or rng.random() >= probability:
         return last
     return other_edges[rng.integers(len(other_edges))]
-
-
-def check_algorithm_follows_moves(config: Config, algorithm_type: type[Algorithm]) -> None:
-    """Raise ConfigError if an algorithm keeps state of a cluster, but cannot renew it."""
-    for method, renewal, what in (
-        ("learn", "renew_device_state", "devices learn from their cluster's decisions"),
-        ("receive", "renew_edge_state", "edges keep what the cloud has sent them"),
-    ):
-        has_state = getattr(algorithm_type, method) is not getattr(Algorithm, method)
-        if has_state and getattr(algorithm_type, renewal) is getattr(Algorithm, renewal):
-            raise ConfigError(
-                "failover" if config.failover is not None else "mobility",
-                f"should not be set with {config.algorithm.name}, whose {what}",
-                f"Define its method {renewal}; see hierfl.Algorithm.",
-            )

@@ -13,14 +13,16 @@ from hierfl.algorithms import BUILT_IN_ALGORITHMS, load_algorithm_class
 from hierfl.algorithms.base import Algorithm, Settings
 from hierfl.algorithms.common_scales import SECURE_SUM_VARIANTS
 from hierfl.algorithms.noisy_sum import NoisySumSignSGD
-from hierfl.algorithms.opening import OpeningLengths, RoundOpening, get_round_opening
+from hierfl.algorithms.opening import OpeningLengths, get_round_opening
 from hierfl.algorithms.rates import add_rate_factors, resolve_rate_factors
 from hierfl.algorithms.schedule import LearningRateSchedule, adapt_lr_to_steepness
 from hierfl.codecs import CODECS, AnyCodec, halve_zeros, make_codec, share_out, try_codec
 from hierfl.codecs.rounding import Rounding
 from hierfl.config import Config, Hop
+from hierfl.config.conflicts import check_conflicts, list_runtime_modes
 from hierfl.config.digest import ConfigDigest, compute_config_digest
 from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.features import AlgorithmTrait
 from hierfl.config.types import get_spec_name, get_spec_options
 from hierfl.errors import ConfigError
 from hierfl.link.frames import compute_frame_limit
@@ -28,16 +30,13 @@ from hierfl.loader import import_object
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.wireless import RadioChannel
-from hierfl.planning.ballot_hooks import check_ballot_hooks
-from hierfl.planning.ballot_sums import check_secure_sum_config, count_masked_ballot_bytes
+from hierfl.planning.ballot_hooks import load_attack, load_channel
+from hierfl.planning.ballot_sums import count_masked_ballot_bytes
 from hierfl.planning.hooks import load_hook
-from hierfl.planning.mobility import (
-    MAX_PLACEMENT_BYTES_PER_DEVICE,
-    check_algorithm_follows_moves,
-    load_move_plan,
-)
+from hierfl.planning.mobility import MAX_PLACEMENT_BYTES_PER_DEVICE, load_move_plan
 from hierfl.planning.privacy import resolve_privacy_noise
 from hierfl.planning.simulation_notes import describe_simulation_gaps
+from hierfl.planning.traits import find_class_traits, find_instance_traits
 from hierfl.protocol.evaluation_sums import MAX_EVALUATION_BYTES as MAX_METRICS_BYTES
 from hierfl.tls.policy import refuse_plain_text_exposure
 
@@ -243,14 +242,13 @@ def resolve_config(config: Config) -> Config:
     The learning rate can depend on the model, too: see `make_lr_schedule`.
 
     Raises:
-        ConfigError: if the algorithm does not exist, if an option or a codec does not suit it, or
+        ConfigError: if the algorithm does not exist, if a key or a codec does not suit it, or
             if nodes would communicate without encryption beyond this machine.
     """
     if config.app is not None:
         refuse_plain_text_exposure(config)
         return config
     algorithm_type = load_algorithm_class(config.algorithm.name)
-    config = resolve_privacy_noise(config, algorithm_type)
     adapt = config.algorithm.adapt_lr
     if adapt is None:
         adapt = (
@@ -263,32 +261,28 @@ def resolve_config(config: Config) -> Config:
         "uplink.codec": config.uplink.codec or algorithm_type.uplink,
     }
     resolved = replace_config_values(config, defaults)
-    if config.channel is not None and config.channel.averages:
-        _check_channel(config, algorithm_type)
-    if config.overlap.rounds:
-        _check_overlap(config, algorithm_type)
-    if config.algorithm.round_time:
-        _check_round_time(config, algorithm_type)
-    if config.moves_devices:
-        check_algorithm_follows_moves(config, algorithm_type)
-        load_move_plan(config)
+    check_conflicts(config, traits=_find_algorithm_traits(resolved, algorithm_type))
+    resolved = resolve_privacy_noise(resolved)
+    load_move_plan(config)
     if config.algorithm.selection is not None:
         load_hook(config.algorithm.selection, "algorithm.selection")
-    if config.privacy is not None and algorithm_type.measure_device is not Algorithm.measure_device:
-        raise ConfigError(
-            "privacy",
-            f"should not be set with {config.algorithm.name}, whose measure_device sends numbers "
-            "without noise or masks",
-        )
     # Planning for a placeholder model reveals bad options and codecs before any data are loaded.
     plan = make_plan(resolved, PLACEHOLDER_LAYOUT, 0)
     _check_user_codecs(resolved, plan)
-    check_ballot_hooks(config, plan.algorithm)
-    if config.is_masked:
-        check_secure_sum_config(config, plan.algorithm)
+    load_attack(config)
+    load_channel(config, plan.algorithm.ballot_format)
     if config.runtime == "process":
         refuse_plain_text_exposure(config)
     return resolved
+
+
+def _find_algorithm_traits(config: Config, kind: type[Algorithm]) -> frozenset[AlgorithmTrait]:
+    """Return the traits of the configured algorithm, as far as a conflict can depend on them."""
+    traits = find_class_traits(kind)
+    if config.is_masked or config.channel is not None or config.faults.colluding:
+        plain = replace_config_values(config, {"privacy": None, "channel": None})
+        traits |= find_instance_traits(_make_algorithm(plain, PLACEHOLDER_LAYOUT, 1))
+    return traits
 
 
 def collect_config_notes(config: Config, steepness: float) -> list[str]:
@@ -348,12 +342,7 @@ def _get_default_lr(config: Config, algorithm_type: type[Algorithm]) -> float:
 
 def check_runtime(config: Config) -> None:
     """Raise ConfigError if nodes may join and leave, but all of them run in one process."""
-    if config.runtime == "memory" and config.tree.least:
-        raise ConfigError(
-            "runtime",
-            "memory: nodes cannot join and leave in one process",
-            "Set runtime: process, or remove `least`.",
-        )
+    check_conflicts(config, *list_runtime_modes(config))
 
 
 def check_options(config: Config) -> None:
@@ -386,54 +375,6 @@ def _check_user_codecs(config: Config, plan: RunPlan) -> None:
     ):
         if codec is not None and ":" in str(hop.codec):
             try_codec(f"{section}.codec", codec, PLACEHOLDER_LAYOUT)
-
-
-def _check_overlap(config: Config, algorithm_type: type[Algorithm]) -> None:
-    """Raise ConfigError if the algorithm needs the average of the last round."""
-    if issubclass(algorithm_type, RoundOpening) or algorithm_type.learn is not Algorithm.learn:
-        raise ConfigError(
-            "overlap.rounds",
-            f"should be 0 with {config.algorithm.name}, whose devices compare themselves with the "
-            "average of all clusters at each round's start",
-        )
-
-
-def _check_round_time(config: Config, algorithm_type: type[Algorithm]) -> None:
-    """Raise ConfigError if the algorithm needs the same number of steps at all edges."""
-
-    def reason(kind: type[Algorithm]) -> str:
-        if not kind.counts_steps:
-            return "whose report does not say how many steps it holds"
-        if kind.learn is not Algorithm.learn:
-            return "whose devices compare their steps with equally many steps of all clusters"
-        return ""
-
-    if why := reason(algorithm_type):
-        suitable = [name for name, known in BUILT_IN_ALGORITHMS.items() if not reason(known)]
-        raise ConfigError(
-            "algorithm.round_time",
-            f"should not be set with {config.algorithm.name}, {why}",
-            f"Suitable algorithms: {', '.join(suitable)}.",
-        )
-
-
-def _check_channel(config: Config, algorithm_type: type[Algorithm]) -> None:
-    """Raise ConfigError if a radio channel cannot be emulated."""
-    if config.runtime != "memory":
-        raise ConfigError(
-            "channel",
-            f"with runtime: {config.runtime}, ballots are separate messages, so signals do not "
-            "add up",
-            "A channel is emulated in one process: set runtime: memory.",
-        )
-    if not algorithm_type.over_the_air:
-        suitable = [name for name, known in BUILT_IN_ALGORITHMS.items() if known.over_the_air]
-        raise ConfigError(
-            "channel",
-            f"a channel computes averages of vectors, which {config.algorithm.name} does not use",
-            f"Suitable algorithms: {', '.join(suitable)}. For signs, there are the kinds errors "
-            "and fsk.",
-        )
 
 
 def _make_uplink_codec(

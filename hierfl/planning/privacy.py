@@ -13,9 +13,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from pathlib import Path
 
-from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Algorithm
-from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.config import Config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.sections import Privacy
@@ -30,35 +28,18 @@ NOISE_MULTIPLIER_STEP = 0.001
 """Noise multipliers are rounded up to a multiple of this, so that all machines compute the same."""
 
 
-def resolve_privacy_noise(config: Config, algorithm_type: type[Algorithm]) -> Config:
+def resolve_privacy_noise(config: Config, algorithm_type: type[Algorithm] | None = None) -> Config:
     """Fill in the noise multiplier for differential privacy, and turn off the reporting of losses.
 
     Args:
         config: the configuration; without differential privacy it is returned unchanged.
-        algorithm_type: the class of the configured algorithm.
+        algorithm_type: not used; earlier releases pass it.
 
     Raises:
-        ConfigError: if the algorithm does not use sign votes, if dp-accounting is not installed, or
-            if no noise is sufficient.
+        ConfigError: if dp-accounting is not installed, or if no noise is sufficient.
     """
     if config.privacy is None or not config.privacy.is_noisy:
         return config
-    if config.privacy.shares_noise and algorithm_type is not HierSignSGD:
-        raise ConfigError(
-            "privacy.noise",
-            f"should be own with {config.algorithm.name}: only the devices of "
-            "hier-signsgd can share the noise",
-        )
-    if not algorithm_type.sign_votes:
-        suitable = ", ".join(
-            name for name, known in BUILT_IN_ALGORITHMS.items() if known.sign_votes
-        )
-        raise ConfigError(
-            "privacy",
-            f"devices of {config.algorithm.name} send more than the signs of one "
-            "gradient per step, to which no noise is added",
-            f"Suitable: {suitable}.",
-        )
     steps = config.steps_after(config.algorithm.rounds)
     noise = config.privacy.noise_multiplier or find_min_noise_multiplier(config.privacy, steps)
     return replace_config_values(config, {"privacy.noise_multiplier": noise, "report_loss": False})

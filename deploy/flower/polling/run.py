@@ -29,7 +29,9 @@ from hierfl.clients.privacy_ledger import PrivacyLedger
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.main import train_on_grid
 from hierfl.config import CLOUD, Config, read_config
+from hierfl.config.conflicts import check_conflicts
 from hierfl.config.digest import shared_config_values
+from hierfl.config.features import RunMode
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.deploy.flower.cloud import open_run_folder, resolve_discovered_config
@@ -46,7 +48,6 @@ from hierfl.deploy.flower.submission import submit_edge_run
 from hierfl.deploy.flower.subtree import build_subtree, collect_edge_subtrees
 from hierfl.edge.inner_node import make_inner_node
 from hierfl.edge.inner_node import make_inner_node_app as edge_app
-from hierfl.errors import ConfigError
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.learning.training.node_data import NodeData, load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
@@ -77,13 +78,7 @@ def run_polling_cloud(
     config = resolve_discovered_config(
         run_config, own, {"edges": collect_edge_subtrees(edges.subtrees)}
     )
-    if config.is_masked:
-        raise ConfigError(
-            "privacy.kind",
-            "should not be secure-sum with link = flower: each message can be processed by another "
-            "process, and keys do not leave a process",
-            "Set link = stream.",
-        )
+    check_conflicts(config, RunMode.FLOWER_LINK)
     configure_torch()
     config_yaml = drop_cloud_secrets(config).to_node_yaml()
 

@@ -1,0 +1,358 @@
+"""The features that can exclude each other: how each is recognized, and how it is switched off.
+
+`hierfl.config.conflicts` has the pairs. The configuration is typed as `Any` in both modules,
+because `Config` calls them while it validates itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+from operator import attrgetter
+from typing import Any
+
+from hierfl.config.dotted_keys import find_key_section
+from hierfl.limits import MIN_MASKED_BALLOTS
+
+KeyChanges = Mapping[str, object]
+"""New values by dotted key."""
+
+
+class RunMode(Enum):
+    """A way of running that a command chooses; the values are their names in messages."""
+
+    ONE_PROCESS = "runtime: memory"
+    RESUME = "--resume"
+    TESTBED = "--testbed"
+    REPLAY = "hierfl replay"
+    ENGINE = "Flower's engine"
+    FLOWER_LINK = "link = flower"
+
+
+class AlgorithmTrait(Enum):
+    """What an algorithm does that some feature cannot work with; the values describe it."""
+
+    NO_PLAIN_SIGNS = "whose devices send more than the signs of one gradient per step"
+    NO_SHARED_NOISE = "whose devices do not send noisy gradients for a sum"
+    SINGLE_BALLOTS = "whose edges need each device's ballot"
+    MEASURES_DEVICES = "whose devices log numbers with measure_device"
+    NEEDS_AVERAGE = "whose devices compare themselves with the average of all clusters"
+    NEEDS_EQUAL_STEPS = "whose reports or devices need equally many steps at all edges"
+    NO_RENEWAL = "whose state lacks renew_device_state or renew_edge_state"
+    NO_FLOAT_MEAN = "whose edges do not average vectors of float32"
+    NO_PLAIN_MAJORITY = "whose edges do not take a plain majority of signs"
+    CODED_BALLOTS = "whose ballots have neither a sign nor a float32 for each coordinate"
+    COMMON_SCALES = "whose masked ballots are integers with common scales"
+
+
+OPTION_TRAITS = frozenset(
+    {AlgorithmTrait.SINGLE_BALLOTS, AlgorithmTrait.NO_PLAIN_MAJORITY, AlgorithmTrait.CODED_BALLOTS}
+)
+"""The traits that can depend on `algorithm.options`; the others follow from the class."""
+
+BUILT_IN_TRAITS: Mapping[str, str] = {
+    "hier-signsgd": ("NO_FLOAT_MEAN"),
+    "dc-hier-signsgd": ("NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_AVERAGE NO_FLOAT_MEAN"),
+    "hier-sgd": ("NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_PLAIN_MAJORITY"),
+    "ef-lion": ("NO_PLAIN_SIGNS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES"),
+    "ef-signsgd": (
+        "NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES"
+    ),
+    "tally-corrected": ("NO_SHARED_NOISE NEEDS_AVERAGE NEEDS_EQUAL_STEPS NO_FLOAT_MEAN"),
+    "sparse-signsgd": ("NO_SHARED_NOISE NO_FLOAT_MEAN NO_PLAIN_MAJORITY CODED_BALLOTS"),
+    "hier-qsgd": (
+        "NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY "
+        "CODED_BALLOTS"
+    ),
+    "hier-fedavg": ("NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_PLAIN_MAJORITY"),
+    "ef-fedavg": ("NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES"),
+    "distributed-lion": ("NO_SHARED_NOISE NO_FLOAT_MEAN"),
+    "distributed-lion-mean": ("NO_SHARED_NOISE NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY"),
+    "z-signfedavg": ("NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY"),
+    "sto-signsgd": ("NO_SHARED_NOISE NO_FLOAT_MEAN"),
+    "signsgd-fv": ("NO_SHARED_NOISE SINGLE_BALLOTS NO_FLOAT_MEAN NO_PLAIN_MAJORITY"),
+    "sparseloco": (
+        "NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY "
+        "CODED_BALLOTS"
+    ),
+}
+"""The names of each built-in algorithm's traits with its default options.
+
+`hierfl.planning.traits` reads them from the classes, which this layer cannot import. With this
+copy, which a test keeps equal, one error has the conflicts of keys and those of the algorithm.
+"""
+
+
+def get_built_in_traits(algorithm: str) -> frozenset[AlgorithmTrait]:
+    """Return the traits of a built-in algorithm; none for any other name."""
+    return frozenset(AlgorithmTrait[name] for name in BUILT_IN_TRAITS.get(algorithm, "").split())
+
+
+@dataclass(frozen=True)
+class RunSetup:
+    """A `Config`, the traits of its algorithm, and the ways in which it is run."""
+
+    config: Any
+    traits: frozenset[AlgorithmTrait] = frozenset()
+    modes: frozenset[RunMode] = frozenset()
+
+
+@dataclass(frozen=True, eq=False)
+class Feature:
+    """One side of a conflict.
+
+    Attributes:
+        name: its name in messages and in the manual; keys are in backticks.
+        is_on: returns whether a setup has the feature.
+        switch_off: returns the changes after which a `Config` lacks it; none if keys cannot do so.
+        trait: set if the feature is a kind of algorithm.
+        mode: set if the feature is a way of running.
+    """
+
+    name: str
+    is_on: Callable[[RunSetup], object]
+    switch_off: Callable[[Any], KeyChanges] = lambda config: {}
+    trait: AlgorithmTrait | None = None
+    mode: RunMode | None = None
+
+
+def get_default(config: Any, key: str) -> object:
+    """Return the default of a dotted key whose section exists."""
+    section, name = find_key_section(config, key)
+    return type(section).model_fields[name].get_default(call_default_factory=True)
+
+
+def make_key_feature(key: str) -> Feature:
+    """Return the feature that a dotted key differs from its default."""
+    defaults: list[object] = []  # looked up once: pydantic copies a default for each call
+
+    def is_on(setup: RunSetup) -> bool:
+        if not defaults:
+            defaults.append(get_default(setup.config, key))
+        return bool(attrgetter(key)(setup.config) != defaults[0])
+
+    return Feature(f"`{key}`", is_on, lambda config: {key: get_default(config, key)})
+
+
+def _make_feature(
+    name: str, is_on: Callable[[Any], object], off: KeyChanges | None = None
+) -> Feature:
+    return Feature(name, lambda setup: is_on(setup.config), lambda config: off or {})
+
+
+def make_algorithm_feature(trait: AlgorithmTrait) -> Feature:
+    """Return the feature that the algorithm has a trait."""
+    name = "hier-sgd" if trait is AlgorithmTrait.NO_FLOAT_MEAN else "hier-signsgd"
+
+    def replace_algorithm(config: Any) -> KeyChanges:
+        # Options and the codec of the reports belong to the algorithm that is replaced.
+        defaults = {key: get_default(config, key) for key in ("algorithm.options", "uplink")}
+        given = {"algorithm.options": config.algorithm.options, "uplink": config.uplink}
+        changes = {} if config.algorithm.name == name else {"algorithm.name": name}
+        return changes | {key: one for key, one in defaults.items() if given[key] != one}
+
+    return Feature(
+        f"an algorithm {trait.value}", lambda setup: trait in setup.traits, replace_algorithm, trait
+    )
+
+
+def make_mode_feature(mode: RunMode) -> Feature:
+    """Return the feature that a command runs the topology in some way."""
+    name = mode.value if mode is RunMode.ENGINE else f"`{mode.value}`"
+    off = {"runtime": "process"} if mode is RunMode.ONE_PROCESS else {}
+    return Feature(name, lambda setup: mode in setup.modes, lambda config: off, mode=mode)
+
+
+def make_other_task_feature(task: str) -> Feature:
+    """Return the feature that the task is built in, and is not `task`."""
+    return _make_feature(
+        f"a task other than `{task}`",
+        lambda config: config.task != task and ":" not in config.task,
+    )
+
+
+def _make_node_feature(name: str, find_changes: Callable[[Any], KeyChanges]) -> Feature:
+    """Return a feature of some nodes, which is on as long as there are changes to make."""
+    return Feature(name, lambda setup: find_changes(setup.config), find_changes)
+
+
+def _reset_edge_uplinks(config: Any) -> KeyChanges:
+    default = get_default(config, "uplink")
+    return {f"{key}.uplink": default for key, *_, one in config.tree.inner if one.uplink != default}
+
+
+def _remove_least(config: Any) -> KeyChanges:
+    return {f"{config.tree.key_of(name)}.least": None for name in config.tree.least}
+
+
+def _restrict_allowed_edges(config: Any) -> KeyChanges:
+    parent_of = config.tree.parent_of
+    restricted = {
+        device: tuple(edge for edge in edges if parent_of(edge) == parent_of(parent_of(device)))
+        for device, edges in config.allowed_edges.items()
+    }
+    return {} if restricted == config.allowed_edges else {"allowed_edges": restricted}
+
+
+def _count_fewest_devices(config: Any) -> int:
+    return min(map(len, config.tree.clusters.values()), default=MIN_MASKED_BALLOTS)
+
+
+def _samples_too_few(config: Any) -> bool:
+    devices = _count_fewest_devices(config)
+    voters = config.algorithm.participation * devices
+    return bool(devices >= MIN_MASKED_BALLOTS and voters <= MIN_MASKED_BALLOTS - 1 + 1e-9)
+
+
+def _remove_secure_sum(config: Any) -> KeyChanges:
+    """Return the changes that remove the masks, and keep differential privacy if it is set."""
+    if not config.is_noisy:
+        return {"privacy": None}
+    return {"privacy.kind": "sign-dp"} | ({"privacy.noise": None} if config.privacy.noise else {})
+
+
+def _make_channel_feature(name: str, is_on: Callable[[Any], object]) -> Feature:
+    return _make_feature(
+        name, lambda config: config.channel is not None and is_on(config.channel), {"channel": None}
+    )
+
+
+# -- the tree and its processes --------------------------------------------------------------------
+
+APP = make_key_feature("app")
+HOSTS = make_key_feature("hosts")
+SPEEDS = make_key_feature("speeds")
+REPEAT = make_key_feature("repeat")
+FAILOVER = make_key_feature("failover")
+MOBILITY = make_key_feature("mobility")
+OVERLAP = make_key_feature("overlap.rounds")
+MEMORY = _make_feature("`runtime: memory`", lambda c: c.runtime == "memory", {"runtime": "process"})
+PROCESSES = _make_feature(
+    "`runtime: process`", lambda c: c.runtime == "process", {"runtime": "memory"}
+)
+REGIONS = _make_feature("regions", lambda c: c.tree.has_regions)
+LEAST = _make_node_feature("`least`", _remove_least)
+EDGE_UPLINK = _make_node_feature("an edge's `uplink`", _reset_edge_uplinks)
+FOREIGN_EDGES = _make_node_feature("`allowed_edges` of another parent", _restrict_allowed_edges)
+MOBILITY_ALONE = _make_feature(
+    "`mobility` without `failover`", lambda c: c.mobility and not c.failover, {"mobility": None}
+)
+OPTIONAL_NODES = _make_feature(
+    "`repeat`, `least` or a minimum of nodes", lambda c: c.repeat or c.tree.min_children
+)
+OPTIONAL_DEVICES = _make_feature(
+    "`least` or `min_devices` of an edge",
+    lambda c: c.tree.min_children.keys() & c.tree.clusters.keys(),
+)
+SMALL_CLUSTER = _make_feature(
+    "an edge with fewer than three devices",
+    lambda c: _count_fewest_devices(c) < MIN_MASKED_BALLOTS,
+)
+
+# -- training and evaluation -----------------------------------------------------------------------
+
+PERSONAL = make_key_feature("personal")
+BALANCE = make_key_feature("loss.balance")
+ROUND_TIME = make_key_feature("algorithm.round_time")
+PARTICIPATION = make_key_feature("algorithm.participation")
+SELECTION = make_key_feature("algorithm.selection")
+GRADIENT_CLIP = make_key_feature("algorithm.clip")
+FALSE_ALARMS = make_key_feature("evaluate.false_alarms")
+ADAPT_LR = _make_feature(
+    "`algorithm.adapt_lr`", lambda c: c.algorithm.adapt_lr, {"algorithm.adapt_lr": False}
+)
+FEW_PARTICIPANTS = _make_feature(
+    "`algorithm.participation` of fewer than three devices",
+    _samples_too_few,
+    {"algorithm.participation": 1.0},
+)
+EVALUATION_AT_CLOUD = _make_feature(
+    "`evaluate.at: cloud`", lambda c: c.evaluate.at == "cloud", {"evaluate.at": "devices"}
+)
+EVALUATION_AT_DEVICES = _make_feature(
+    "`evaluate.at: devices`", lambda c: c.evaluate.at == "devices", {"evaluate.at": None}
+)
+SINGLE_BALLOT_OPTIONS = Feature(
+    "`aggregation` or `fraction` of an `ef-` algorithm",
+    lambda setup: (
+        AlgorithmTrait.COMMON_SCALES in setup.traits
+        and (
+            setup.config.algorithm.options.get("aggregation", "clip") not in ("clip", "mean")
+            or setup.config.algorithm.options.get("fraction", 1) != 1
+        )
+    ),
+    lambda config: {
+        "algorithm.options": {
+            name: value
+            for name, value in config.algorithm.options.items()
+            if name not in ("aggregation", "fraction")
+        }
+    },
+)
+
+# -- data ------------------------------------------------------------------------------------------
+
+ENCODER = make_key_feature("data.encoder")
+AUGMENT = make_key_feature("data.augment")
+TRANSFORMS = make_key_feature("data.transforms")
+WINDOW = Feature(
+    "`data.window`",
+    lambda setup: setup.config.data.window,
+    lambda config: {
+        f"data.{key}": None
+        for key in ("window", "stride", "horizon")
+        if dict(config.data)[key] is not None
+    },
+)
+NO_TABLES = _make_feature("a reader other than `csv`", lambda c: c.data.dataset.csv is None)
+SOUND = _make_feature("the reader `sound`", lambda c: c.data.dataset.sound)
+RECORDINGS = _make_feature(
+    "sound, `data.stride` or `class_from`", lambda c: c.data.has_recordings or c.data.dataset.sound
+)
+SHARED_DATA = _make_feature("a partition other than `own`", lambda c: not c.data.is_own)
+NEW_ROWS_TRIGGER = _make_feature(
+    "`repeat.when`", lambda c: c.repeat and c.repeat.when, {"repeat": None}
+)
+MEASURED_SCALING = _make_feature(
+    "standardizing devices' own data",
+    lambda c: c.data.is_own and c.data.standardize != "none",
+    {"data.standardize": "none"},
+)
+OWN_WEIGHTS = _make_feature(
+    "`weights: examples` with devices' own data",
+    lambda c: c.data.is_own and c.weights != "equal",
+    {"weights": "equal"},
+)
+
+# -- channels and attacks --------------------------------------------------------------------------
+
+CHANNEL = make_key_feature("channel")
+AVERAGING_CHANNEL = _make_channel_feature("an analog or digital `channel`", lambda it: it.averages)
+BALLOT_CHANNEL = _make_channel_feature(
+    "a `channel` that changes ballots", lambda it: not it.averages
+)
+FSK_CHANNEL = _make_channel_feature("`channel.kind: fsk`", lambda it: it.kind == "fsk")
+LABEL_FLIP = make_key_feature("faults.label_flip")
+COLLUSION = Feature(
+    "`faults.colluding`",
+    lambda setup: setup.config.faults.colluding,
+    lambda config: (
+        {"faults.colluding": ()} | ({"faults.attack": None} if config.faults.attack else {})
+    ),
+)
+
+# -- privacy ---------------------------------------------------------------------------------------
+
+PRIVACY = make_key_feature("privacy")
+SECURE_SUM = Feature(
+    "`privacy.kind: secure-sum`", lambda setup: setup.config.is_masked, _remove_secure_sum
+)
+NOISE = _make_feature("`privacy.epsilon`", lambda c: c.is_noisy, {"privacy": None})
+SHARED_NOISE = _make_feature(
+    "shared noise", lambda c: c.is_noisy and c.privacy.shares_noise, {"privacy.noise": "own"}
+)
+MASKED_ERROR_FEEDBACK = Feature(
+    "`secure-sum` and an `ef-` algorithm",
+    lambda setup: setup.config.is_masked and AlgorithmTrait.COMMON_SCALES in setup.traits,
+)

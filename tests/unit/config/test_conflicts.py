@@ -1,0 +1,218 @@
+"""The table of conflicts: each row is found and reported, and its remedy gives a valid topology."""
+
+from __future__ import annotations
+
+import shlex
+from itertools import combinations
+
+import pytest
+
+from hierfl.algorithms import BUILT_IN_ALGORITHMS
+from hierfl.algorithms.base import Settings
+from hierfl.algorithms.hier_signsgd import HierSignSGD
+from hierfl.config import features as f
+from hierfl.config import load_config
+from hierfl.config.conflicts import ALL_CONFLICTS, check_conflicts, list_runtime_modes
+from hierfl.config.conflicts_page import build_conflicts_page
+from hierfl.config.features import AlgorithmTrait, RunMode
+from hierfl.errors import ConfigError
+from hierfl.planning.plan import PLACEHOLDER_LAYOUT, resolve_config
+from hierfl.planning.traits import find_class_traits, find_instance_traits
+from tests.manual.pages import ROOT
+
+# With a noise multiplier, the accountant is not imported.
+BUDGET = "epsilon: 4, delta: 0.00001, noise_multiplier: 20"
+OWN = "data.partition={kind: own}"
+TABLES = "data.dataset={csv: {target: y}}"
+REGIONS = (
+    "edges=[{name: r, edges: [{name: a, devices: 3}]}, {name: s, edges: [{name: b, devices: 3}]}]"
+)
+
+SETTINGS = {
+    "`app`": ["app=some-app"],
+    "`seed`": ["seed=2"],
+    "`task`": ["task=regression"],
+    "`model`": ["model=mlp"],
+    "`start_from`": ["start_from=model.pt"],
+    "`start_matching`": ["start_matching=position"],
+    "`data`": ["data.validation=0.1"],
+    "`loss`": ["loss.error=absolute"],
+    "`evaluate`": ["evaluate.every=2"],
+    "`adapt`": ["adapt=true"],
+    "`device`": ["device=auto"],
+    "`algorithm`": ["algorithm.rounds=3"],
+    "`weights`": ["weights=equal"],
+    "`downlink`": ["downlink.codec=sign"],
+    "`uplink`": ["uplink.codec=tally"],
+    "`channel`": ["channel={kind: errors}"],
+    "`overlap`": ["overlap.rounds=1"],
+    "`faults`": ["faults.sign_flip=[east-0]"],
+    "`privacy`": ["privacy={kind: secure-sum}"],
+    "`report_loss`": ["report_loss=false"],
+    "`personal`": ["personal=[head.*]"],
+    "`watts`": ["watts={cloud: 2}"],
+    "`radio_watts`": ["radio_watts={east: {send: 1}}"],
+    "`meter`": ["meter={cloud: echo 1}"],
+    "`hosts`": ["hosts={laptop: [east-0, east-1]}"],
+    "`speeds`": ["speeds={east-0: 10ms}"],
+    "`repeat`": ["repeat={every: 1h}"],
+    "`failover`": ["failover={}"],
+    "`mobility`": ["mobility={probability: 0.1}"],
+    "`overlap.rounds`": ["overlap.rounds=1"],
+    "`loss.balance`": ["loss.balance=true"],
+    "`algorithm.round_time`": ["algorithm.round_time=1s"],
+    "`algorithm.participation`": ["algorithm.participation=0.9"],
+    "`algorithm.selection`": ["algorithm.selection=tests.truth.commuters:rest_one_device"],
+    "`algorithm.clip`": ["algorithm.clip=1"],
+    "`algorithm.adapt_lr`": ["algorithm.adapt_lr=true"],
+    "`evaluate.false_alarms`": ["evaluate.false_alarms=0.01"],
+    "`data.encoder`": ["data.encoder=some/encoder"],
+    "`data.augment`": ["data.augment=[RandomHorizontalFlip]"],
+    "`data.transforms`": ["data.transforms=[Grayscale]"],
+    "`faults.label_flip`": ["faults.label_flip=[east-0]"],
+    "a task other than `classification`": ["task=regression"],
+    "a task other than `reconstruction`": [],
+    f.EDGE_UPLINK.name: [
+        "edges=[{name: r, uplink: {codec: sign}, edges: [{name: a, devices: 3}]}]"
+    ],
+    f.MEMORY.name: ["runtime=memory"],
+    f.PROCESSES.name: [],
+    f.REGIONS.name: [REGIONS],
+    f.LEAST.name: ["edges.0.least=3"],
+    f.FOREIGN_EDGES.name: [REGIONS, "allowed_edges={a-0: [a, b]}"],
+    f.MOBILITY_ALONE.name: ["mobility={probability: 0.1}"],
+    f.OPTIONAL_NODES.name: ["cloud.min_edges=1"],
+    f.OPTIONAL_DEVICES.name: ["edges.0.min_devices=3"],
+    f.SMALL_CLUSTER.name: ["edges.1.devices=2"],
+    f.FEW_PARTICIPANTS.name: ["algorithm.participation=0.6"],
+    f.EVALUATION_AT_CLOUD.name: ["evaluate.at=cloud"],
+    f.EVALUATION_AT_DEVICES.name: ["evaluate.at=devices"],
+    f.SINGLE_BALLOT_OPTIONS.name: ["algorithm={name: ef-lion, options: {aggregation: median}}"],
+    f.WINDOW.name: [TABLES, "data.window=3", "data.horizon=2"],
+    f.NO_TABLES.name: ["data.dataset=digits"],
+    f.SOUND.name: ["data.dataset={sound: {}}"],
+    f.RECORDINGS.name: ["data.dataset={sound: {}}"],
+    f.SHARED_DATA.name: [],
+    f.NEW_ROWS_TRIGGER.name: ["repeat={when: {rows: 10}}"],
+    f.MEASURED_SCALING.name: [OWN],
+    f.OWN_WEIGHTS.name: [OWN],
+    f.AVERAGING_CHANNEL.name: ["channel={kind: analog}"],
+    f.BALLOT_CHANNEL.name: ["channel={kind: errors}"],
+    f.FSK_CHANNEL.name: ["channel={kind: fsk}"],
+    f.COLLUSION.name: ["faults.colluding=[east-0]"],
+    f.SECURE_SUM.name: ["privacy={kind: secure-sum}"],
+    f.NOISE.name: [f"privacy={{{BUDGET}}}"],
+    f.SHARED_NOISE.name: [f"privacy={{kind: secure-sum, {BUDGET}}}"],
+    f.MASKED_ERROR_FEEDBACK.name: ["privacy={kind: secure-sum}", "algorithm.name=ef-lion"],
+}
+"""For each feature's name, options that switch it on in the default federation."""
+
+
+class UnusualAlgorithm(HierSignSGD):
+    """Has the traits that no built-in algorithm has."""
+
+    def measure_device(self, state, at):
+        return {"norm": 1.0}
+
+    def receive(self, state, payload):
+        pass
+
+
+def switch_on(feature):
+    if feature.mode is not None:
+        return ["runtime=memory"] if feature.mode is RunMode.ONE_PROCESS else []
+    if feature.trait is None:
+        return SETTINGS[feature.name]
+    names = [name for name in f.BUILT_IN_TRAITS if feature.trait in f.get_built_in_traits(name)]
+    return [f"algorithm.name={names[-1] if names else f'{__name__}:UnusualAlgorithm'}"]
+
+
+def validate(sets, modes=(), file=None):
+    config = resolve_config(load_config(file, sets))
+    check_conflicts(config, *modes, *list_runtime_modes(config))
+
+
+def read_remedy(error):
+    """Return the options that an error advises, as a shell would pass them."""
+    _, found, command = str(error.hint).partition("or add: ")
+    return shlex.split(command.splitlines()[0])[1::2] if found else []
+
+
+@pytest.mark.parametrize(
+    "row", ALL_CONFLICTS, ids=lambda row: f"{row.first.name}+{row.second.name}"
+)
+def test_each_conflict_is_reported_and_its_remedy_validates(row):
+    sets = [*switch_on(row.first), *switch_on(row.second)]
+    modes = {row.first.mode, row.second.mode} - {None, RunMode.ONE_PROCESS}
+    if any(one.startswith(("channel", "faults.coll")) for one in sets):
+        sets += [] if row.first is f.PROCESSES or row.second is f.APP else ["runtime=memory"]
+    with pytest.raises(ConfigError) as refusal:
+        validate(sets, modes)
+    assert row.reason.replace("`", "") in refusal.value.message
+    if modes & {RunMode.RESUME, RunMode.REPLAY}:  # a stored run keeps its keys
+        assert not read_remedy(refusal.value)
+        modes = ()
+    validate([*sets, *read_remedy(refusal.value)], modes)
+
+
+def test_one_set_of_changes_resolves_any_two_conflicts_of_keys():
+    rows = [row for row in ALL_CONFLICTS if not (row.first.mode or row.second.mode)]
+    rows = [row for row in rows if row.second is not f.APP]
+    resolved = 0
+    for one, other in [*combinations(rows, 2)][::7]:
+        sides = (one.first, one.second, other.first, other.second)
+        sets = [option for side in sides for option in switch_on(side)]
+        if any("Unusual" in option for option in sets):
+            continue
+        try:
+            validate(sets)
+        except ConfigError as error:
+            if "docs conflicts" in str(error.hint):  # otherwise the options contradict each other
+                validate([*sets, *read_remedy(error)])
+                resolved += 1
+    assert resolved > 50
+
+
+def test_all_conflicts_are_in_one_error_and_privacy_stays():
+    sets = [
+        f"privacy={{kind: secure-sum, {BUDGET}}}",
+        "algorithm={name: ef-lion, round_time: 1s, clip: 1}",
+        "loss.balance=true",
+        OWN,
+    ]
+    with pytest.raises(ConfigError) as refusal:
+        load_config(None, sets)
+    keys = [line.split(":")[0].strip() for line in refusal.value.message.splitlines()[1:]]
+    wanted = {"algorithm.name", "algorithm.round_time", "algorithm.clip", "loss.balance"}
+    assert wanted | {"data.standardize"} <= {*keys}
+    config = resolve_config(load_config(None, [*sets, *read_remedy(refusal.value)]))
+    assert config.privacy.shares_noise
+
+
+def test_the_keys_that_boards_refuse_are_reported_with_the_others():
+    sets = [
+        "model=mlp",
+        TABLES,
+        OWN,
+        "edges.0.gateway={devices: [east-0]}",
+        "algorithm={name: hier-sgd, adapt_lr: true}",
+        "overlap.rounds=1",
+    ]
+    with pytest.raises(ConfigError) as refusal:
+        load_config(None, sets)
+    for key in ("algorithm.name", "overlap.rounds", "algorithm.adapt_lr"):
+        assert f"\n  {key}: " in refusal.value.message
+    assert load_config(None, [*sets, *read_remedy(refusal.value)]).edges[0].gateway is not None
+
+
+def test_the_listed_traits_are_those_of_the_classes():
+    assert [*f.BUILT_IN_TRAITS] == [*BUILT_IN_ALGORITHMS]
+    for name, kind in BUILT_IN_ALGORITHMS.items():
+        of_instance = find_instance_traits(kind(PLACEHOLDER_LAYOUT, Settings()))
+        assert of_instance <= f.OPTION_TRAITS
+        assert find_class_traits(kind) | of_instance == f.get_built_in_traits(name), name
+    assert AlgorithmTrait.NO_RENEWAL in find_class_traits(UnusualAlgorithm)
+
+
+def test_the_page_is_generated_from_the_table():
+    assert (ROOT / "docs" / "conflicts.md").read_text() == build_conflicts_page()
