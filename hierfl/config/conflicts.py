@@ -202,7 +202,7 @@ CONFLICTS: dict[str, list[Conflict]] = {
         _impossible(
             f.AVERAGING_CHANNEL,
             algorithms(Trait.NO_FLOAT_MEAN),
-            "it computes that average; for signs, there are the kinds errors and fsk",
+            "it computes averages of vectors; for signs, there are the kinds errors and fsk",
         ),
         _not_built(f.PROCESSES, f.CHANNEL, "a channel is emulated in one process"),
         _not_built(f.PROCESSES, f.COLLUSION, "the attack is emulated in one process"),

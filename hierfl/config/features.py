@@ -35,7 +35,7 @@ class AlgorithmTrait(Enum):
 
     NO_PLAIN_SIGNS = "whose devices send more than the signs of one gradient per step"
     NO_SHARED_NOISE = "whose devices do not send noisy gradients for a sum"
-    SINGLE_BALLOTS = "whose edges need each device's ballot"
+    SINGLE_BALLOTS = "whose edges need each ballot"
     MEASURES_DEVICES = "whose devices log numbers with measure_device"
     NEEDS_AVERAGE = "whose devices compare themselves with the average of all clusters"
     NEEDS_EQUAL_STEPS = "whose reports or devices need equally many steps at all edges"

@@ -183,7 +183,7 @@ def test_all_kinds_and_none_are_other_runs() -> None:
 @pytest.mark.parametrize(
     ("sets", "path", "why"),
     [
-        (["runtime=process"], "channel", "ballots are separate messages"),
+        (["runtime=process"], "runtime", "emulated in one process"),
         (
             ["algorithm.name=hier-signsgd", "algorithm.lr=0.01"],
             "channel",

@@ -119,7 +119,7 @@ def test_quantities_must_be_numbers():
 
 
 def test_devices_with_privacy_send_no_quantities():
-    with pytest.raises(ConfigError, match=r"privacy: .* measure_device"):
+    with pytest.raises(ConfigError, match=r"measure_device, .* privacy"):
         toy([OWN + "Measuring", "privacy.kind=secure-sum"])
 
 

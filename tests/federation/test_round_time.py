@@ -150,9 +150,9 @@ class OwnChange(HierSignSGD):
         ("algorithm.round_time=10sec", "such as 500ms, 10s"),
         ("algorithm.round_time=0s", "above 0"),
         ("algorithm.round_time=10min", "below quorum.round_timeout, 600 s"),
-        ("algorithm.name=hier-sgd", "does not say how many steps"),
-        (f"algorithm.name={__name__}:OwnChange", "does not say how many steps"),
-        ("algorithm.name=tally-corrected", "compare their steps"),
+        ("algorithm.name=hier-sgd", "equally many steps"),
+        (f"algorithm.name={__name__}:OwnChange", "equally many steps"),
+        ("algorithm.name=tally-corrected", "equally many steps"),
         ("privacy={kind: secure-sum}", "with privacy"),
     ],
 )

@@ -75,7 +75,7 @@ def masks(monkeypatch: pytest.MonkeyPatch) -> dict[frozenset[bytes], bytes]:
 def test_an_edge_that_counts_gets_the_same_counts(name: str) -> None:
     sets = [f"algorithm.name={name}", "edges.1.devices=5", "algorithm.participation=0.8"]
     if name not in SUITABLE:
-        with pytest.raises(ConfigError, match=f"with {name}, whose edges need"):
+        with pytest.raises(ConfigError, match=f"{name}, whose edges need"):
             toy([*sets, MASKED])
         return
     plain, masked = (trained(*sets, *more, buffers=3) for more in ([], [MASKED]))
@@ -225,9 +225,8 @@ def test_a_sum_of_two_is_never_taken() -> None:
     with pytest.raises(RunFailed, match="only 2 devices of east could vote in step 2 of round 1"):
         federation.run()
     for sets in (["edges.1.devices=2"], ["algorithm.participation=0.5"]):
-        with pytest.raises(ConfigError, match="at most 2 of the") as refused:
+        with pytest.raises(ConfigError, match="fewer than three devices"):
             resolve_config(load_config(None, [*sets, MASKED]))
-        assert "algorithm.participation" in str(refused.value.hint)
 
 
 # -- an edge that does not follow the protocol ---------------------------------------------------

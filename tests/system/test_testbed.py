@@ -304,7 +304,7 @@ def test_the_next_start_removes_leftovers_of_a_killed_launcher(tmp_path: Path) -
         (["testbed", "cut", "east-7", "--run", "elsewhere"], "no testbed is running in"),
         (
             ["run", *NETNS, "--set", "runtime=memory"],
-            "--testbed: runtime: memory has no links",
+            "runtime: should be process with --testbed",
         ),
     ],
 )

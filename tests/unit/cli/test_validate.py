@@ -196,4 +196,4 @@ def test_the_forms_of_the_data_sets_are_the_true_ones() -> None:
 def test_nodes_cannot_join_a_run_in_memory(hierfl: Run, topology: Path) -> None:
     result = hierfl("validate", topology, "--set", "edges.east.least=1", "--set", "runtime=memory")
     assert result.code == 2
-    assert "runtime: memory: nodes cannot join and leave" in result.err
+    assert "with least: nodes cannot join and leave" in result.err

@@ -381,7 +381,7 @@ def test_init_proposes_an_encoder(
     [
         ((TEXTS, CLASSES), {"encoder": "no_such:thing"}, "no_such"),
         ((TEXTS, CLASSES), {"encoder": f"{__name__}:Colors"}, "must return a module and"),
-        ((TEXTS, CLASSES), {"augment": ["RandomHorizontalFlip"]}, "augment: should be empty"),
+        ((TEXTS, CLASSES), {"augment": ["RandomHorizontalFlip"]}, "augment: should not be set"),
         ((TEXTS, CLASSES[1:]), {}, "there are 8 texts, but targets"),
         ((["a", None], [0, 1]), {}, "sample 1 is not a text"),
     ],

@@ -101,7 +101,7 @@ def test_an_algorithm_that_sends_more_than_signs_is_refused_by_name(name: str) -
         return
     with pytest.raises(ConfigError, match=f"devices of {name} send more than the signs") as refused:
         config(f"algorithm.name={name}")
-    assert "Suitable: hier-signsgd, " in str(refused.value.hint)
+    assert "--set algorithm.name=hier-signsgd" in str(refused.value.hint)
 
 
 def test_less_noise_than_the_budget_takes_is_refused() -> None:

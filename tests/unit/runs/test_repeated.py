@@ -72,7 +72,7 @@ def test_wrong_times():
     ):
         with pytest.raises(ConfigError, match="repeat"):
             load_config(None, [f"repeat={keys}"])
-    with pytest.raises(ConfigError, match=r"repeat.when: belongs to data.partition"):
+    with pytest.raises(ConfigError, match=r"repeat.when .* a partition other than own"):
         load_config(None, ["repeat={when: {rows: 5}}"])
 
 
