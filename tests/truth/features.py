@@ -5,8 +5,15 @@ A new feature gets an entry in `FEATURES`; CONTRIBUTING.md describes this.
 
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
+
+from hierfl.config import Config
+from hierfl.config.conflicts import ALL_CONFLICTS
+from hierfl.config.features import RunSetup, get_built_in_traits
+from hierfl.config.schema import CHECKS_CONFLICTS
 
 Choice = tuple[str, str]
 """The name of a feature, and one of its values."""
@@ -154,34 +161,11 @@ def parse_choices(text: str) -> Pair:
     return frozenset(tuple(word.split("=")) for word in text.split())
 
 
-_REFUSALS = {
-    "task=regression balance=on": "loss.balance",
-    "task=reconstruction balance=on": "loss.balance",
+_UNFIT_DATA = {
     "task=regression partition=classes": "class",
     "task=reconstruction partition=classes": "partition",
-    "personal=on evaluate_at=cloud": "evaluate.at",
-    "personal=on privacy=sign-dp": "personal",
-    "personal=on privacy=secure-sum": "personal",
-    "evaluate_at=devices privacy=sign-dp": "evaluate.at",
-    "evaluate_at=devices privacy=secure-sum": "evaluate.at",
-    "standardize=unset privacy=sign-dp": "data.standardize",
-    "standardize=device privacy=sign-dp": "data.standardize",
-    "privacy=secure-sum algorithm=hier-sgd": "hier-sgd",
-    "privacy=sign-dp algorithm=ef-lion": "privacy",
-    "privacy=sign-dp algorithm=hier-sgd": "privacy",
-    "privacy=sign-dp algorithm=ef-fedavg": "privacy",
-    "balance=on privacy=sign-dp": "loss.balance",
-    "failover=on privacy=secure-sum": "failover",
-    "mobility=on privacy=secure-sum": "secure-sum",
-    "selection=on privacy=secure-sum": "secure-sum",
-    "selection=on joining=on": "algorithm.selection",
-    "channel=on privacy=secure-sum": "secure-sum",
-    "channel=on resume=on": "channel",
-    "channel=on joining=on": "channel",
-    "channel=on failover=on": "channel",
     "task=regression reader=images": "images",
     "task=regression reader=sound": "sound",
-    "reader=sound encoder=on": "encoder",
     **{
         f"forecast=on {choice}": "forecaster"
         for choice in (
@@ -190,15 +174,10 @@ _REFUSALS = {
             *("window=off", "window=padded"),
         )
     },
+    # These follow from a refused pair with the only task that suits `false_alarms`.
     **{
         f"alarms=on {choice}": "false_alarms"
-        for choice in ("task=classification", "task=regression", "balance=on", "partition=classes")
-    },
-    "alarms=on forecast=on": "false_alarms",
-    **{
-        f"{choice} window={window}": "window"
-        for choice in ("encoder=on", "reader=npz", "reader=images", "reader=sound")
-        for window in ("on", "recordings", "padded")
+        for choice in ("balance=on", "partition=classes", "forecast=on")
     },
     **{
         f"reader={reader} container={container}": "rotated"
@@ -211,9 +190,63 @@ _REFUSALS = {
         for missing in MISSING_RULES
     },
 }
+"""Pairs that no key excludes: the data lack classes or values, or the reader has no such key."""
 
-REFUSED = {parse_choices(text): name for text, name in _REFUSALS.items()}
-"""The pairs that hierfl refuses, each with the name that its error must contain."""
+
+def nest_keys(dotted: dict[str, Any], reader: str) -> dict[str, Any]:
+    """Return the keys of a topology, given by dotted paths."""
+    keys: dict[str, Any] = {}
+    for path, value in copy.deepcopy(dotted).items():
+        *parents, last = path.format(reader=reader).split(".")
+        section = keys
+        for parent in parents:
+            section = section.setdefault(parent, {})
+        section[last] = value
+    return keys
+
+
+def _make_setup(name: str, value: str) -> RunSetup:
+    """Return a plain topology with one choice, whatever conflicts it has."""
+    reader = value if name == "reader" else "csv"
+    edge = {
+        "name": "house",
+        "devices": 4,
+        "least": 3 if (name, value) == ("joining", "on") else None,
+    }
+    plain = {"runtime": "memory", "data.partition.kind": "own", "data.dataset.{reader}": {}}
+    keys = nest_keys(plain | FEATURES[name].values[value] | {"edges": [edge]}, reader)
+    config = Config.model_validate(keys, context={CHECKS_CONFLICTS: False})
+    return RunSetup(config, get_built_in_traits(config.algorithm.name))
+
+
+def _derive_refusals() -> dict[Pair, str]:
+    """Return the pairs of choices that switch on both sides of a conflict, with its reason."""
+    # Conflicts of devices' own data are listed at the key that resolves them, not the partition.
+    setups = {
+        name: {value: _make_setup(name, value) for value in feature.values}
+        for name, feature in FEATURES.items()
+        if name != "partition"
+    }
+
+    @cache
+    def list_choices(side: Any) -> list[Choice]:
+        choices = []
+        for name, by_value in setups.items():
+            values = [value for value, setup in by_value.items() if side.is_on(setup)]
+            choices += [(name, value) for value in values if len(values) < len(by_value)]
+        return choices
+
+    return {
+        frozenset({one, other}): row.reason.replace("`", "")
+        for row in ALL_CONFLICTS
+        for other in list_choices(row.second)
+        for one in list_choices(row.first)
+        if one[0] != other[0]
+    }
+
+
+REFUSED = _derive_refusals() | {parse_choices(text): name for text, name in _UNFIT_DATA.items()}
+"""The pairs that hierfl refuses, each with words that its error must contain."""
 
 
 def make_plain_case(choices: Pair = frozenset()) -> Case:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import os
 import shutil
 import signal
@@ -29,7 +28,7 @@ from hierfl.runs.folder import claim_run_folder
 from hierfl.runs.repeated import NextRun
 from tests.system.harness import nodes, wait_until
 from tests.truth import commuters, dealer, toy_encoder
-from tests.truth.features import FEATURES
+from tests.truth.features import FEATURES, nest_keys
 from tests.truth.problems import ROWS, SHARED, Problem
 
 BASE_KEYS = {
@@ -117,14 +116,7 @@ def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) ->
     if boards:
         edge["gateway"] = {"devices": [*boards]}
         dotted["runtime"] = "process"
-    keys: dict[str, Any] = {}
-    for path, value in copy.deepcopy(dotted).items():
-        *parents, last = path.format(reader=case["reader"]).split(".")
-        section = keys
-        for parent in parents:
-            section = section.setdefault(parent, {})
-        section[last] = value
-    return hierfl.Topology(keys)
+    return hierfl.Topology(nest_keys(dotted, case["reader"]))
 
 
 def train(

@@ -17,10 +17,10 @@ from hierfl.algorithms.common_scales import (
 )
 from hierfl.codecs.scales import RowColumnMeans
 from hierfl.config import load_config
-from hierfl.planning.plan import resolve_config
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.numerics.bit_planes import pack_bit_planes, unpack_bit_planes
 from hierfl.numerics.layout import Layout
+from hierfl.planning.plan import resolve_config
 
 LAYOUT = Layout(("w", "b"), ((6, 5), (4,)))
 D, DEVICES, STEPS = LAYOUT.d, 5, 6
@@ -81,8 +81,8 @@ def test_scales_are_the_products_of_the_means_of_rows_and_columns() -> None:
 
 def test_options_that_need_individual_ballots_are_refused() -> None:
     for options in ({"aggregation": "trust"}, {"aggregation": "median"}, {"fraction": 0.5}):
-        with pytest.raises(ConfigError, match="with privacy.kind: secure-sum"):
-            algorithm = {"name": "ef-signsgd", "options": options}
+        algorithm = {"name": "ef-signsgd", "options": options}
+        with pytest.raises(ConfigError, match=r"with privacy\.kind: secure-sum"):
             resolve_config(load_config(None, [f"algorithm={algorithm}", "privacy.kind=secure-sum"]))
     with pytest.raises(PayloadError, match="means"):
         SummedEFLion(LAYOUT, Settings(summed=3)).accept({}, b"1234", at(0))

@@ -56,7 +56,7 @@ def test_windows_do_not_cross_files_and_know_the_past_of_the_target(tmp_path):
         DataError, match=r"no series has more than 9 rows, the length of data\.window"
     ):
         read_csv(Csv(target="load"), tmp_path, "values", window=9)
-    with pytest.raises(ConfigError, match="window: .* needs the reader csv"):
+    with pytest.raises(ConfigError, match=r"window: .* needs the reader csv"):
         api.load_config(None, ["data.window=3"])
 
 

@@ -99,7 +99,7 @@ def test_an_algorithm_that_sends_more_than_signs_is_refused_by_name(name: str) -
     if BUILT_IN_ALGORITHMS[name].sign_votes:
         assert config(f"algorithm.name={name}").privacy is not None
         return
-    with pytest.raises(ConfigError, match=f"devices of {name} send more than the signs") as refused:
+    with pytest.raises(ConfigError, match=f"{name}, whose devices send more than") as refused:
         config(f"algorithm.name={name}")
     assert "--set algorithm.name=hier-signsgd" in str(refused.value.hint)
 
