@@ -107,7 +107,11 @@ CONFLICTS: dict[str, list[Conflict]] = {
         _not_built(f.SPEEDS, f.APP, "a Flower app runs in real time"),
         _not_built(f.REPEAT, f.APP, "a Flower app has one run"),
         _not_built(f.MOBILITY, f.APP, "a Flower app has no fixed rounds"),
-        _not_built(f.FAILOVER, f.APP, "the strategy of an edge has a fixed list of nodes"),
+        _impossible(
+            f.FAILOVER,
+            f.APP_WITHOUT_EDGES,
+            "a device has no other edge to go to; to go on with fewer nodes, set `cloud.min_edges`",
+        ),
     ],
     "Privacy": [
         _impossible(f.SECURE_SUM, f.SMALL_CLUSTER, "a sum of two ballots shows each to the other"),

@@ -221,6 +221,9 @@ def _make_channel_feature(name: str, is_on: Callable[[Any], object]) -> Feature:
 # -- the tree and its processes --------------------------------------------------------------------
 
 APP = make_key_feature("app")
+APP_WITHOUT_EDGES = _make_feature(
+    "`app` without edges that have devices", lambda c: c.app and not c.tree.clusters
+)
 HOSTS = make_key_feature("hosts")
 SPEEDS = make_key_feature("speeds")
 REPEAT = make_key_feature("repeat")

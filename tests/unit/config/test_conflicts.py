@@ -75,6 +75,7 @@ SETTINGS = {
     f.EDGE_UPLINK.name: [
         "edges=[{name: r, uplink: {codec: sign}, edges: [{name: a, devices: 3}]}]"
     ],
+    f.APP_WITHOUT_EDGES.name: ["app=some-app", "edges=[{name: a}, {name: b}]"],
     f.MEMORY.name: ["runtime=memory"],
     f.PROCESSES.name: [],
     f.REGIONS.name: [REGIONS],
