@@ -261,7 +261,8 @@ def check_key_conflicts(config: Any) -> None:
     Conflicts with the algorithm or the runtime alone are left to `hierfl.planning`, which knows
     the algorithm's class, and whether the nodes run in this process.
     """
-    if not find_conflicts(RunSetup(config)):
+    # `hierfl.run` can still choose another runtime for a configuration that has been loaded.
+    if all(row.first is f.PROCESSES for row in find_conflicts(RunSetup(config))):
         return
     traits = f.get_built_in_traits(config.algorithm.name)
     try:
