@@ -222,7 +222,8 @@ def _make_channel_feature(name: str, is_on: Callable[[Any], object]) -> Feature:
 
 APP = make_key_feature("app")
 APP_WITHOUT_EDGES = _make_feature(
-    "`app` without edges that have devices", lambda c: c.app and not c.tree.clusters
+    "`app` without edges that have devices",
+    lambda c: c.app and not any(c.tree.clusters.values()),
 )
 HOSTS = make_key_feature("hosts")
 SPEEDS = make_key_feature("speeds")
