@@ -1,4 +1,4 @@
-"""Converts the models `trend` and `signal` to other input columns and scales.
+"""Converts the models `trend`, `signal` and `statistics` to other input columns and scales.
 
 An affine map of a column is an affine map of its statistics too, which the head can absorb.
 """
@@ -15,6 +15,7 @@ from hierfl.learning.models.window_models import (
     MOMENT_GAIN,
     SIGNAL_MOMENTS,
     SignalNet,
+    StatisticsNet,
     TrendNet,
 )
 
@@ -66,6 +67,19 @@ def convert_signal_inputs(
     tensors["filters.weight"] = tensors["filters.weight"][:, sources] * is_known[:, None]
 
 
+def convert_statistics_inputs(
+    tensors: dict[str, torch.Tensor],
+    sources: torch.Tensor,
+    factor: torch.Tensor,
+    offset: torch.Tensor,
+) -> None:
+    """Replace a `StatisticsNet`'s tensors; see `convert_trend_inputs`. Factors must be positive."""
+    weight = torch.unflatten(tensors["1.weight"].double(), 1, (-1, 5))
+    weight = weight[:, sources] * (sources != ABSENT_COLUMN)[:, None]
+    shift = weight[:, :, [0, 2, 3]].sum(2) @ offset  # of the mean, the minimum and the maximum
+    _replace_layer(tensors, "1", (weight * factor[:, None]).flatten(1), shift)
+
+
 def _replace_layer(
     tensors: dict[str, torch.Tensor], layer: str, weight: torch.Tensor, bias_shift: torch.Tensor
 ) -> None:
@@ -73,4 +87,8 @@ def _replace_layer(
     tensors[f"{layer}.bias"] = (tensors[f"{layer}.bias"] + bias_shift).float()
 
 
-WINDOW_CONVERTERS = {TrendNet: convert_trend_inputs, SignalNet: convert_signal_inputs}
+WINDOW_CONVERTERS = {
+    TrendNet: convert_trend_inputs,
+    SignalNet: convert_signal_inputs,
+    StatisticsNet: convert_statistics_inputs,
+}

@@ -7,6 +7,8 @@ suffice. The number of weights does not depend on the length of a window.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from itertools import pairwise
 
 import torch
 from torch import nn
@@ -131,6 +133,42 @@ class SignalNet(nn.Module):
             return values
         # Noise of a fixed size would drown classes that differ only slightly.
         return values + self.noise * like.detach().std(0, correction=0) * torch.randn_like(like)
+
+
+class WindowStatistics(nn.Module):
+    """Computes statistics that a microcontroller can store in place of a window."""
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return [k, 5 * columns] for series [k, steps, columns] or [k, steps].
+
+        Each column in turn has its mean, standard deviation, minimum and maximum, and the mean
+        magnitude of its changes from row to row.
+        """
+        windows = inputs[:, :, None] if inputs.ndim == 2 else inputs
+        mean = windows.mean(1)
+        deviation = (windows - mean[:, None]).square().mean(1).sqrt()
+        change = (windows[:, 1:] - windows[:, :-1]).abs().mean(1)
+        statistics = [mean, deviation, windows.amin(1), windows.amax(1), change]
+        return torch.stack(statistics, 2).flatten(1)
+
+
+class StatisticsNet(nn.Sequential):
+    """`WindowStatistics`, and then linear layers with ReLU between them."""
+
+
+def build_statistics_net(shapes: ModelShapes, hidden: Sequence[int] = (16,)) -> nn.Module:
+    """Linear layers on five statistics of each column of a window; boards can train it."""
+    if not isinstance(hidden, list | tuple):
+        raise ValueError(f"hidden should be a list of sizes from 1 up, not {hidden!r}")
+    for size in hidden:
+        _check_sizes(hidden=size)
+    columns = _count_columns(shapes)
+    if shapes.shape and shapes.shape[0] < 2:
+        raise ValueError("it needs windows of two rows or more")
+    layers: list[nn.Module] = [WindowStatistics()]
+    for inputs, outputs in pairwise((5 * columns, *hidden, shapes.classes)):
+        layers += [nn.Linear(inputs, outputs), nn.ReLU()]
+    return StatisticsNet(*layers[:-1])
 
 
 def build_trend_net(shapes: ModelShapes, hidden: int = 64) -> nn.Module:

@@ -14,7 +14,11 @@ from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.types import ModelShapes
 from hierfl.learning.models.forecaster import build_forecaster
 from hierfl.learning.models.head import WideAndDeepHead
-from hierfl.learning.models.window_models import build_signal_net, build_trend_net
+from hierfl.learning.models.window_models import (
+    build_signal_net,
+    build_statistics_net,
+    build_trend_net,
+)
 from hierfl.learning.runtime.torch_settings import import_torchvision
 
 
@@ -222,6 +226,7 @@ BUILTIN_MODELS: dict[str, Callable[..., nn.Module]] = {
     "cnn-1d": _build_cnn_1d,
     "signal": build_signal_net,
     "trend": build_trend_net,
+    "statistics": build_statistics_net,
     "forecaster": build_forecaster,
     "resnet18": _build_resnet18,
     "autoencoder": _build_autoencoder,
@@ -237,6 +242,7 @@ MODEL_INPUT_KINDS: dict[str, InputKind] = {
     "cnn-1d": "readings",
     "signal": "readings",
     "trend": "readings",
+    "statistics": "readings",
     "forecaster": "readings",
     "resnet18": "pixels",
     "autoencoder": "readings",
