@@ -9,6 +9,12 @@ import numpy as np
 from hierfl.learning.inference.base_predictor import SampleScores
 from hierfl.learning.tabular.columns import Array
 
+RECONSTRUCTION_WEIGHT = 0.25
+"""The error's share of the score. More helps with curved relations, and hides other faults."""
+
+MIN_VARIANCE = 1e-3
+"""Is added to variances, as a share of the inputs' own, so that exact relations can be inverted."""
+
 ROUNDING_MARGIN = 1e-4
 """Raises a threshold by this share: a repeated row must not exceed it by a rounding error."""
 

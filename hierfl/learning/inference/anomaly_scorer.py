@@ -15,13 +15,8 @@ import torch
 from torch import nn
 
 from hierfl.learning.data.samples import Batch
+from hierfl.learning.inference.alarms import MIN_VARIANCE, RECONSTRUCTION_WEIGHT
 from hierfl.learning.models.builder import compute_output
-
-RECONSTRUCTION_WEIGHT = 0.25
-"""The error's share of the score. More helps with curved relations, and hides other faults."""
-
-MIN_VARIANCE = 1e-3
-"""Is added to variances, as a share of the inputs' own, so that exact relations can be inverted."""
 
 MAX_CORRELATED_FEATURES = 512
 """With more features, correlations are ignored, since their number grows with the square."""
