@@ -45,6 +45,9 @@ def wait_for_next_run(next_run: NextRun) -> ExpectedNodes:
         PeriodicThread(lambda: _update_waiting_nodes(waiting, state), CHECK_INTERVAL_S, "presence"),
     ):
         began = time.monotonic()
+        if next_run.schedule is not None:
+            seconds_left = next_run.schedule.compute_seconds_left(time.time())
+            waiting.pause_server.announce_next_run(seconds_left)
         next_run.wait_until_due(waiting.count_new_rows)
         return _wait_for_clusters(config, waiting, began)
 

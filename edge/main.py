@@ -33,7 +33,7 @@ from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options, make_parent_options
-from hierfl.link.pause import wait_for_run
+from hierfl.link.pause import ask_for_next_run, wait_for_run
 from hierfl.membership.child import LinkNews
 from hierfl.membership.deadlines import GOODBYE_DURATION_S
 from hierfl.membership.parent import ParentMembership
@@ -351,6 +351,7 @@ def wait_with_children(config: Config, name: str, state: Path) -> ExpectedNodes:
             if fetch_parent_model(config, parent, previous_model):
                 # Waiting children check for a newer model when they reconnect.
                 waiting.pause_server.request_reconnect()
+            waiting.pause_server.announce_next_run(ask_for_next_run(parent))
 
         wait_for_run(parent, waiting.count_new_rows, waiting.get_names, pass_on_model)
         return None if is_first else waiting.get_names()

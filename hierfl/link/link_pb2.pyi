@@ -77,6 +77,12 @@ class Go(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class NextRun(_message.Message):
+    __slots__ = ("seconds_left",)
+    SECONDS_LEFT_FIELD_NUMBER: _ClassVar[int]
+    seconds_left: float
+    def __init__(self, seconds_left: _Optional[float] = ...) -> None: ...
+
 class ModelRequest(_message.Message):
     __slots__ = ("hello", "sha256")
     HELLO_FIELD_NUMBER: _ClassVar[int]

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
+import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +34,9 @@ log = logging.getLogger(__name__)
 
 WAIT_METHOD = "/hierfl.link.v1.Pause/Wait"
 GET_MODEL_METHOD = "/hierfl.link.v1.Pause/Model"
+SCHEDULE_METHOD = "/hierfl.link.v1.Pause/Schedule"
+
+SCHEDULE_TIMEOUT_S = 5.0
 
 WAIT_POLL_S = 1.0
 """Seconds between two attempts to reach the parent, and between two checks for new data rows."""
@@ -56,7 +61,10 @@ class PauseServer:
     """
 
     def __init__(self, listener: ParentListener, model: Path | None = None) -> None:
-        self.methods = {WAIT_METHOD: grpc.unary_unary_rpc_method_handler(self._handle_wait)}
+        self.methods = {
+            WAIT_METHOD: grpc.unary_unary_rpc_method_handler(self._handle_wait),
+            SCHEDULE_METHOD: grpc.unary_unary_rpc_method_handler(self._handle_schedule),
+        }
         if model is not None:
             self._files = {
                 MODEL_WEIGHTS_FILE: model,
@@ -70,11 +78,16 @@ class PauseServer:
         self.supplied_children = set[str]()
         self.open_downloads: set[asyncio.Task[object]] = set()
         self._is_over = False
+        self._next_run_at: float | None = None
         self._calls: dict[str, tuple[pb.Waiting, asyncio.Event]] = {}
 
     def get_waiting_children(self) -> dict[str, pb.Waiting]:
         """Return the `Waiting` request of each waiting child, by name."""
         return {name: request for name, (request, _) in [*self._calls.items()]}
+
+    def announce_next_run(self, seconds_left: float | None) -> None:
+        """Tell the children that ask in how many seconds the next run is due; None: unknown."""
+        self._next_run_at = None if seconds_left is None else time.time() + seconds_left
 
     def request_reconnect(self) -> None:
         """End the children's waiting calls, so that they reconnect and ask for the model again."""
@@ -107,6 +120,14 @@ class PauseServer:
         if not self._is_over:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "it has got a new model")
         return pb.Go().SerializeToString()
+
+    async def _handle_schedule(self, data: bytes, context: CallContext) -> bytes:
+        try:
+            await self._admission.admit_call(pb.Waiting, data, context)
+        except AdmissionRefused as refusal:
+            await refusal.abort_call(context)
+        due = self._next_run_at
+        return pb.NextRun(seconds_left=due and due - time.time()).SerializeToString()
 
     async def _handle_get_model(self, data: bytes, context: CallContext) -> AsyncIterator[bytes]:
         try:
@@ -198,6 +219,19 @@ def wait_for_run(
 
     with suppress(MethodNotServed):
         connector.call_with_retries(wait, retry_policy)
+
+
+def ask_for_next_run(parent: ChildOptions) -> float | None:
+    """Return the seconds until the next run is due; None if the parent does not say."""
+    connector = ParentConnector(**parent)
+    with connector.create_channel() as channel, suppress(grpc.RpcError):
+        method = channel.unary_unary(
+            SCHEDULE_METHOD, pb.Waiting.SerializeToString, pb.NextRun.FromString
+        )
+        reply = method(pb.Waiting(hello=connector.make_hello()), timeout=SCHEDULE_TIMEOUT_S)
+        if reply.HasField("seconds_left") and math.isfinite(reply.seconds_left):
+            return float(reply.seconds_left)
+    return None
 
 
 def wait_for_run_end(parent: ChildOptions) -> None:
