@@ -10,16 +10,20 @@ from typing import Any
 
 import numpy as np
 
-from hierfl.clients.micro import hierfl_micro
+from hierfl.clients.micro.client_modules import import_client_module
 from hierfl.clients.micro.connection import BoardFailed
 from hierfl.clients.micro.frames import BoardFrame, MessageKind
 from hierfl.config import Config, make_config
 from hierfl.planning.plan import resolve_config
 
+hierfl_micro = import_client_module("hierfl_micro")
+hierfl_board = import_client_module("hierfl_board")
+hierfl_frames = import_client_module("hierfl_frames")
+
 MICROPYTHON = os.environ.get("HIERFL_MICROPYTHON") or shutil.which("micropython") or ""
 HAS_MICROPYTHON = os.path.isfile(MICROPYTHON)
 
-CPYTHON_COMMAND = [os.environ.get("HIERFL_BOARD_PYTHON", sys.executable), "-S", "-I"]
+CPYTHON_COMMAND = [os.environ.get("HIERFL_BOARD_PYTHON", sys.executable), "-S", "-I", "-u"]
 MICROPYTHON_COMMAND = [MICROPYTHON, "-X", "heapsize=96K"]
 BEST_COMMAND = MICROPYTHON_COMMAND if HAS_MICROPYTHON else CPYTHON_COMMAND
 
@@ -78,25 +82,33 @@ def make_board_config(root: Path, task: str = "classification", **keys: Any) -> 
 class BoardInProcess:
     """The client in the current folder, reached through frames as by a gateway."""
 
-    def __init__(self, data: Path, rows: Any = None) -> None:
+    def __init__(self, data: Path, rows: Any = None, **settings: Any) -> None:
         self._settings = {"name": "b-1", "federation": "demo", "token": "", "data": str(data)}
+        self._settings |= settings
         self._rows = rows
         self.exchanges: list[tuple[bytes, bytes]] = []
         self.reboot()
 
     def reboot(self) -> None:
-        self.client = hierfl_micro.Board(self._settings, self._rows)
+        self.client = hierfl_board.Board(self._settings, self._rows)
 
     def request(self, kind: MessageKind, body: bytes) -> bytes:
         sent = BoardFrame(kind, len(self.exchanges) + 1, body).to_bytes()
-        number, sequence, body = hierfl_micro.parse_frame(sent)
+        number, sequence, body = hierfl_frames.parse_frame(sent)
         number, body = self.client.answer(number, body)
-        received = hierfl_micro.make_frame(number, sequence, body)
+        received = hierfl_frames.make_frame(number, sequence, body)
         self.exchanges.append((sent, received))
         reply = BoardFrame.from_bytes(received)
         if reply.kind == MessageKind.ERROR:
             raise BoardFailed(reply.body.decode())
         return reply.body
+
+    def read_samples(self, is_held_out: bool) -> np.ndarray:
+        """Return the values of the samples on one side, [n, values]."""
+        samples = self.client.samples
+        with open("samples.bin", "rb") as file:
+            positions = range(samples.counts[is_held_out])
+            return np.float32([[*samples.read_values(file, is_held_out, at)] for at in positions])
 
     def count_requests(self, kind: MessageKind) -> int:
         return sum(sent[1] == kind for sent, _ in self.exchanges)

@@ -3,35 +3,44 @@
 from __future__ import annotations
 
 import hashlib
-import math
 import struct
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from hierfl.clients.micro.frames import MessageKind
+from hierfl.clients.micro.frames import REVISION, BoardRequest, MessageKind, MissingFlags
+from hierfl.clients.micro.held_out_blocks import (
+    MAX_RANGES,
+    RowNumbers,
+    choose_blocks,
+    estimate_gap,
+)
 from hierfl.config import Config
-from hierfl.datastats.facts import MAX_NAME_CHARS, Facts, FeatureMoments, Float64
+from hierfl.datastats.facts import MAX_NAME_CHARS, Facts, FeatureMoments
 from hierfl.datastats.name_matching import (
     ABSENT_COLUMN,
+    INDICATOR_SUFFIX,
     deduplicate_class_names,
     match_column_names,
+    normalize_class_name,
     normalize_nfc,
 )
 from hierfl.errors import DataError, PayloadError
 from hierfl.learning.tabular.cells import parse_class_label
 from hierfl.limits import MAX_BOARD_WIDTH
-from hierfl.protocol.evaluation_sums import EvaluationSums
+from hierfl.planning.boards import WINDOW_STATISTICS, count_values_per_feature
+from hierfl.protocol.group_kinds import GroupKind
 from hierfl.protocol.vectors import vector_from_bytes, view_finite_vector
 from hierfl.units import join_names
 
-BoardRequest = Callable[[MessageKind, bytes], bytes]
-"""Sends a request to a board, and returns the body of its reply."""
-
+_SUMMARIZE_HEADER = struct.Struct("<IHBBHI")
+_SUMMARY_HEADER = struct.Struct("<6I")
 _COUNTS = struct.Struct("<II")
+_ABSENT_POSITION = 0xFFFF
 
-_TIME_COLUMN_NAMES = frozenset({"time", "timestamp", "date", "datetime", "ts", "millis"})
+_RENEWAL_HINT = "Write the board's folder again with `hierfl micro`."
 
 _FLOAT32_ROUNDING = float(np.finfo(np.float32).eps)
 
@@ -48,10 +57,11 @@ class BoardData:
 
     Attributes:
         facts: the summary for the enrolment.
-        held_out: the number of held-out rows.
+        held_out: the number of held-out samples.
         labels: the classes in the order of the board's own numbers for them.
         digest: a hash that is equal for boards with the same rows.
         warnings: what the user should know about the rows.
+        split: what is held out.
     """
 
     facts: Facts
@@ -59,62 +69,215 @@ class BoardData:
     labels: tuple[str, ...]
     digest: bytes
     warnings: tuple[str, ...]
+    split: GroupKind = "samples"
 
 
-def summarize_board_data(config: Config, request: BoardRequest) -> BoardData:
+@dataclass(frozen=True)
+class _SampleSummary:
+    """A board's replies; `moments` are those of the features and then the targets."""
+
+    training: int
+    held_out: int
+    moments: FeatureMoments
+    labels: tuple[str, ...]
+    reply: bytes
+    class_counts: tuple[int, ...] = ()
+    split: GroupKind = "samples"
+    warnings: tuple[str, ...] = ()
+
+
+def summarize_board_data(
+    config: Config, request: BoardRequest, revision: int = REVISION, tag: int = 0
+) -> BoardData:
     """Let a board read its rows and hold some out; return their summary.
+
+    Args:
+        config: the configuration.
+        request: the way to the board.
+        revision: that of the board's messages.
+        tag: 32 bits that stand for the run; a board reads its rows only once for each tag.
 
     Raises:
         DataError: if the rows cannot be used.
         PayloadError: if a reply is malformed.
     """
+    if revision < REVISION:
+        _check_former_client(config)
     cells = request(MessageKind.COLUMNS, b"").decode(errors="replace").split("\n")
     names = [normalize_nfc(name) for name in cells]
     features, targets = _choose_columns(config, names)
+    columns = [*features, *targets]
+    positions = _find_columns(config, columns, names)
+    if revision < REVISION:
+        summary = _summarize_by_lot(config, request, len(features), columns, positions)
+    else:
+        summary = _summarize_in_blocks(config, request, len(features), positions, tag)
+    if not summary.training:
+        raise DataError("it has no rows to train on")
+    warnings = [*summary.warnings, *_describe_coarse_columns(columns, summary.moments)]
+    if config.data.validation and not summary.held_out:
+        warnings.append("it has too few rows to hold out some for evaluation")
+    facts = _make_facts(config, features, len(targets), summary)
+    digest = hashlib.sha256(summary.reply).digest()
+    return BoardData(facts, summary.held_out, summary.labels, digest, (*warnings,), summary.split)
+
+
+def choose_missing_flags(config: Config) -> MissingFlags:
+    """Return how a board's `predict` fills in missing features; it cannot look at later rows."""
+    csv = config.data.dataset.csv
+    assert csv is not None
+    flags = MissingFlags(0)
+    if csv.missing in ("previous", "linear", "previous-or-mean"):
+        flags |= MissingFlags.REPEATS_LAST
+    if csv.missing in ("mean", "previous-or-mean") and not config.data.window:
+        flags |= MissingFlags.KEEPS_MISSING
+    return flags
+
+
+def _check_former_client(config: Config) -> None:
+    """Raise DataError if the topology needs what the client of release 0.3.0 lacks."""
+    needs = {
+        "data.window": config.data.window,
+        "loss.balance": config.loss.balance,
+        "evaluate.false_alarms": config.evaluate.false_alarms,
+        "data.dataset.csv.missing": choose_missing_flags(config),
+    }
+    for key in filter(needs.get, needs):
+        raise DataError(f"its client is too old for {key}", _RENEWAL_HINT)
+
+
+def _summarize_by_lot(
+    config: Config, request: BoardRequest, features: int, columns: list[str], positions: list[int]
+) -> _SampleSummary:
+    """Ask a board of revision 1, which draws the lots of `hierfl.learning.splitting.groups`."""
     has_classes = config.task == "classification"
-    # Rows draw the lots of `hierfl.learning.splitting.groups`.
     limit = int(config.data.validation * 2**64)
     salt = _hash_text(f"validation {config.seed}")
-    body = struct.pack("<QQHB", salt, limit, len(features), has_classes)
-    columns = [*features, *targets]
-    for name, position in zip(columns, _find_columns(columns, names), strict=True):
-        body += struct.pack(
-            "<HQ", position, _hash_text("".join(filter(str.isalnum, name.casefold())))
-        )
+    body = struct.pack("<QQHB", salt, limit, features, has_classes)
+    for name, position in zip(columns, positions, strict=True):
+        key = _hash_text("".join(filter(str.isalnum, name.casefold())))
+        body += struct.pack("<HQ", position, key)
     reply = request(MessageKind.SUMMARIZE, body)
-
     end = _COUNTS.size + 8 * len(columns)
     means, squares = view_finite_vector(reply[_COUNTS.size : end], 2 * len(columns)).reshape(2, -1)
-    training, held_out = _COUNTS.unpack_from(reply)
-    if not training:
-        raise DataError("it has no rows to train on")
     if (squares < 0).any():
         raise PayloadError("a negative variance")
+    training, held_out = _COUNTS.unpack_from(reply)
     moments = FeatureMoments(training + held_out, tuple(means.tolist()), tuple(squares.tolist()))
-    warnings = _describe_coarse_columns(columns, moments)
-    if limit and not held_out:
-        warnings.append("it has too few rows to hold out some for evaluation")
-    has_times = not _TIME_COLUMN_NAMES.isdisjoint(map(str.casefold, names))
-    if held_out and targets and has_times:
-        warnings.append(
-            "a board holds out single rows of its log and learns their neighbours, so the score "
-            "may be optimistic: test later rows with `hierfl evaluate`"
-        )
-    moments = _remove_rounding_variance(moments)
-    labels = _parse_labels(reply[end:]) if has_classes else ()
-    facts = Facts(
-        training,
-        shape=(len(features),),
-        dtype="float32",
-        columns=tuple(features),
-        labels=tuple(deduplicate_class_names(labels)),
-        target_shape={0: None, 1: ()}.get(len(targets), (len(targets),)),
-        inputs=None if config.data.standardize == "none" else moments.at(range(len(features))),
-        targets=moments.at(range(len(features), len(columns)))
-        if config.task == "regression"
-        else None,
+    labels = _parse_labels(reply[end:]) if has_classes and training else ()
+    warning = (
+        "its client holds out single rows and learns their neighbours, so the score of a log may "
+        f"be optimistic. {_RENEWAL_HINT}"
     )
-    return BoardData(facts, held_out, labels, hashlib.sha256(reply).digest(), tuple(warnings))
+    warnings = (warning,) if held_out else ()
+    return _SampleSummary(training, held_out, moments, labels, reply, warnings=warnings)
+
+
+def _summarize_in_blocks(
+    config: Config, request: BoardRequest, features: int, positions: list[int], tag: int
+) -> _SampleSummary:
+    has_classes = config.task == "classification"
+    window = config.data.window or 0
+    stride = config.data.stride or 1
+    # As on other devices, a reconstruction learns no made-up values.
+    flags = 0 if config.task == "reconstruction" else choose_missing_flags(config)
+    body = _SUMMARIZE_HEADER.pack(tag, features, has_classes, flags, window, stride)
+    reply = request(MessageKind.SUMMARIZE, body + struct.pack(f"<{len(positions)}H", *positions))
+
+    inputs = features * count_values_per_feature(config)
+    width = inputs + len(positions) - features
+    start = _SUMMARY_HEADER.size + 4 * width
+    end = start + 12 * width
+    means, squares, changes = vector_from_bytes(reply[start:end], 3 * width).reshape(3, -1)
+    samples, left_out, *numbers = _SUMMARY_HEADER.unpack_from(reply)
+    missing = struct.unpack_from(f"<{width}I", reply, _SUMMARY_HEADER.size)
+    if not samples:
+        raise DataError("it has no rows to train on" + f": a window needs {window}" * bool(window))
+    if not np.isfinite([means, squares, changes]).all():
+        raise DataError("its rows have numbers whose squares are too large for float32")
+    rows = RowNumbers(*numbers)
+    is_log_wrong = not 0 <= rows.log_end - rows.log_first <= rows.log_end < 2**31
+    if (squares < 0).any() or max(missing) > samples or is_log_wrong:
+        raise PayloadError("an impossible summary of its rows")
+    labels = _parse_labels(reply[end:]) if has_classes else ()
+    moments = FeatureMoments(
+        samples, tuple(means.tolist()), tuple(squares.tolist()), missing if any(missing) else ()
+    )
+    if window:
+        moments = _compute_row_moments(moments, features)
+
+    # Windows of one recording resemble each other however far apart they are.
+    gap = 0 if window else estimate_gap(squares[:inputs], changes[:inputs])
+    split = choose_blocks(config, rows, gap)
+    if len(split.ranges) > MAX_RANGES:
+        raise DataError("it has too many rows", "Give the board fewer files, or a larger log.")
+    counts = request(MessageKind.SPLIT, b"".join(struct.pack("<IIB", *one) for one in split.ranges))
+    if len(counts) != _COUNTS.size + 4 * len(labels):
+        raise PayloadError("counts of the wrong length")
+    training, held_out, *by_class = struct.unpack(f"<{2 + len(labels)}I", counts)
+    if training + held_out > samples or (labels and sum(by_class) != training):
+        raise PayloadError("counts that do not add up")
+
+    warnings = []
+    if left_out:
+        warnings.append(
+            f"{left_out:,} of its rows are left out, since they lack a number or a class"
+        )
+    if held_out and split.is_gap_short:
+        warnings.append(
+            "its held-out rows resemble its training rows, so the score may be optimistic: test "
+            "later rows with `hierfl evaluate`"
+        )
+    if unlearnt := [repr(one) for one, count in zip(labels, by_class, strict=True) if not count]:
+        warnings.append(f"it has no training samples of {join_names(unlearnt)}")
+    return _SampleSummary(
+        training, held_out, moments, labels, reply, (*by_class,), split.kind, (*warnings,)
+    )
+
+
+def _compute_row_moments(statistics: FeatureMoments, features: int) -> FeatureMoments:
+    """Return the moments of the windows' columns, given those of their means and deviations.
+
+    The variance is that of the means plus the mean variance; the targets' moments stay.
+    """
+    end = WINDOW_STATISTICS * features
+    means = statistics.at(range(0, end, WINDOW_STATISTICS))
+    deviations = statistics.at(range(1, end, WINDOW_STATISTICS))
+    m2 = np.add(means.m2, deviations.m2) + statistics.count * np.square(deviations.mean)
+    return FeatureMoments(
+        statistics.count, means.mean + statistics.mean[end:], (*m2.tolist(), *statistics.m2[end:])
+    )
+
+
+def _make_facts(
+    config: Config, features: list[str], targets: int, summary: _SampleSummary
+) -> Facts:
+    csv = config.data.dataset.csv
+    assert csv is not None
+    moments = _remove_rounding_variance(summary.moments)
+    incomplete = [name for name, count in zip(features, moments.missing, strict=False) if count]
+    indicators = [name + INDICATOR_SUFFIX for name in incomplete if csv.missing == "mean"]
+    columns = (*features, *indicators)
+    inputs = moments.at([*range(len(features)), *[ABSENT_COLUMN] * len(indicators)])
+    if window := config.data.window:  # other devices count each row of each window
+        m2 = tuple(window * value for value in inputs.m2)
+        inputs = FeatureMoments(window * inputs.count, inputs.mean, m2)
+    target_moments = replace(moments, missing=()).at(range(len(features), len(moments.mean)))
+    labels = tuple(deduplicate_class_names(summary.labels))
+    counts = Counter[str]()
+    for label, count in zip(summary.labels, summary.class_counts, strict=False):
+        counts[normalize_class_name(label)] += count
+    return Facts(
+        summary.training,
+        shape=(window, len(columns)) if window else (len(columns),),
+        dtype="float32",
+        columns=columns,
+        labels=labels,
+        target_shape={0: None, 1: ()}.get(targets, (targets,)),
+        inputs=None if config.data.standardize == "none" else inputs,
+        targets=target_moments if config.task == "regression" else None,
+        counts=tuple(counts[normalize_class_name(one)] for one in labels if config.loss.balance),
+    )
 
 
 def _describe_coarse_columns(columns: Sequence[str], moments: FeatureMoments) -> list[str]:
@@ -139,7 +302,7 @@ def _remove_rounding_variance(moments: FeatureMoments) -> FeatureMoments:
     # Only six digits of float32 are certain. With more, the nodes' constants would differ.
     means[is_constant] = [np.float32(f"{mean:.6g}") for mean in means[is_constant]]
     squares = np.where(is_constant, 0.0, moments.m2)
-    return FeatureMoments(moments.count, tuple(means.tolist()), tuple(squares.tolist()))
+    return replace(moments, mean=tuple(means.tolist()), m2=tuple(squares.tolist()))
 
 
 def _choose_columns(config: Config, names: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -148,11 +311,14 @@ def _choose_columns(config: Config, names: Sequence[str]) -> tuple[list[str], li
     assert csv is not None
     targets = [*(csv.target or ())]
     excluded = match_column_names(targets, names)
-    default_features = sorted(
+    present = [
         name
         for position, name in enumerate(names)
         if position not in excluded and name and not name.startswith("Unnamed: ")
-    )
+    ]
+    optional = csv.optional or ()
+    places = zip(optional, match_column_names(optional, names), strict=True)
+    default_features = sorted([*present, *(name for name, at in places if at == ABSENT_COLUMN)])
     features = [normalize_nfc(name) for name in csv.features or default_features]
     if not 0 < len(features) <= MAX_BOARD_WIDTH:
         raise DataError(f"it has {len(features)} features; a board has 1 to {MAX_BOARD_WIDTH}")
@@ -163,8 +329,13 @@ def _choose_columns(config: Config, names: Sequence[str]) -> tuple[list[str], li
     return features, [] if config.task == "reconstruction" else targets
 
 
-def _find_columns(wanted: Sequence[str], names: Sequence[str]) -> list[int]:
+def _find_columns(config: Config, wanted: Sequence[str], names: Sequence[str]) -> list[int]:
+    csv = config.data.dataset.csv
+    assert csv is not None
     positions = match_column_names(wanted, names)
+    for at in match_column_names(csv.optional or (), wanted):
+        if at != ABSENT_COLUMN and positions[at] == ABSENT_COLUMN:
+            positions[at] = _ABSENT_POSITION
     if ABSENT_COLUMN in positions:
         raise DataError(
             f"its rows have no column {wanted[positions.index(ABSENT_COLUMN)]!r}",
@@ -182,91 +353,3 @@ def _parse_labels(data: bytes) -> tuple[str, ...]:
     if not all(0 < len(label) <= MAX_NAME_CHARS for label in labels):
         raise DataError("a row's class is missing, too long, or a number that is not whole")
     return tuple(labels)
-
-
-def compute_scaling(config: Config, facts: Facts) -> tuple[Float64, Float64]:
-    """Return the means and the deviations of the model's inputs, and then of real targets."""
-    count = len(facts.columns)
-    parts = [facts.inputs]
-    if config.task == "regression":
-        count += math.prod(facts.target_shape or ())
-        parts.append(facts.targets)
-    if config.data.standardize == "none":
-        return np.zeros(count), np.ones(count)
-    means = np.concatenate([part.mean for part in parts if part is not None])
-    deviations = np.concatenate([part.deviation() for part in parts if part is not None])
-    return means, np.where(deviations > 0, deviations, 1.0)
-
-
-def parse_evaluation(config: Config, facts: Facts, rows: int, reply: bytes) -> EvaluationSums:
-    """Return the sums that the built-in task would have computed of a board's held-out rows.
-
-    Args:
-        config: the configuration.
-        facts: the summary of all nodes' data.
-        rows: the number of the board's held-out rows.
-        reply: its reply to `EVALUATE`.
-
-    Raises:
-        PayloadError: if the reply is malformed.
-    """
-    loss = float(vector_from_bytes(reply[:4], 1)[0])
-    convert = _convert_confusion if config.task == "classification" else _convert_errors
-    with np.errstate(all="ignore"):
-        sums, baseline = convert(config, facts, rows, reply[4:])
-        sums |= {"examples": np.array(float(rows)), "loss": np.array(loss)}
-        worst = _compute_metric(config.evaluate.metric, sums)
-    if not all(np.isfinite(vector).all() and (vector >= 0).all() for vector in baseline.values()):
-        baseline = {}
-    if baseline:
-        baseline["examples"] = np.array([float(rows)])
-    return EvaluationSums(sums, worst, baseline, {"samples": rows})
-
-
-def _convert_confusion(
-    config: Config, facts: Facts, rows: int, data: bytes
-) -> tuple[dict[str, Float64], dict[str, Float64]]:
-    counts = view_finite_vector(data, facts.classes**2).astype(np.float64)
-    if counts.sum() != rows or (counts < 0).any():
-        raise PayloadError("a confusion matrix that does not count its held-out rows")
-    matrix = counts.reshape(facts.classes, -1)
-    baseline = {"targets": matrix.sum(1), "hits": matrix.diagonal(), "confusion": counts}
-    return {"accuracy": np.array(matrix.trace())}, baseline
-
-
-def _convert_errors(
-    config: Config, facts: Facts, rows: int, data: bytes
-) -> tuple[dict[str, Float64], dict[str, Float64]]:
-    """Convert sums of standardized values, which single precision can hold, to the task's."""
-    inputs = len(facts.columns)
-    width = math.prod(facts.target_shape or ()) if config.task == "regression" else inputs
-    vectors = vector_from_bytes(data, 5 * width).astype(np.float64).reshape(5, width)
-    squared, absolute, magnitudes, mean, m2 = vectors
-    if config.task == "reconstruction":
-        baseline = {
-            "zero_squared": np.array([(m2 + rows * mean**2).mean()]),
-            "zero_absolute": np.array([magnitudes.mean()]),
-        }
-        sums = {"mse": np.array(squared.mean()), "mae": np.array(absolute.mean())}
-        return sums, {} if config.data.standardize == "none" else baseline
-    offset, unit = (part[inputs:] for part in compute_scaling(config, facts))
-    mean = mean * unit + offset
-    sums = {
-        "mse": np.array((squared * unit**2).mean()),
-        "mae": np.array((absolute * unit).mean()),
-        "errors": squared * unit**2,
-        "values": rows * mean,
-        "squares": m2 * unit**2 + rows * mean**2,
-    }
-    return sums, {}
-
-
-def _compute_metric(name: str, sums: dict[str, Float64]) -> float:
-    """Return a metric of one board, by which the worst device is found; NaN if it has none."""
-    if name == "r2" and "errors" in sums:
-        variation = sums["squares"] - sums["values"] ** 2 / sums["examples"]
-        variation[variation <= 1e-13 * sums["squares"]] = math.nan  # equal targets
-        return float((1 - sums["errors"] / variation).mean())
-    return (
-        float(sums[name] / sums["examples"]) if name in sums and not sums[name].ndim else math.nan
-    )

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
+from hierfl.clients.micro.client_modules import import_client_module, write_client
 from hierfl.clients.micro.file_check import list_board_files
 from hierfl.clients.micro.listener import compute_silence_limit_s
 from hierfl.config import Config
@@ -23,67 +24,44 @@ from hierfl.process.replace_file import replace_file
 from hierfl.tls.identity import NodeIdentity
 from hierfl.tls.policy import load_identity
 
-CLIENT_FILE = Path(__file__).with_name("hierfl_micro.py")
+DEFAULT_LOG_ROWS = 2000
 
-CLIENT_PARTS = {
-    "hierfl_model": "# -- the data ",
-    "hierfl_rows": "# -- the answers to the gateway ",
-    "hierfl_board": "# -- the way to the gateway ",
-    "hierfl_link": None,
-}
-"""The modules into which the client is cut for a board, each with the heading before which it ends.
-
-MicroPython holds the syntax tree of a whole file, which takes five times the memory of its code.
-"""
-
-_IMPORTING_MODULE = '''"""Imports hierfl's client; hierfl_model.py says how to use it."""
-
-import gc
-
-if hasattr(gc, "threshold"):
-    # Frequent collections keep MicroPython from scattering the compiled code over its heap.
-    _threshold = gc.threshold()
-    gc.threshold(2048)
-    try:
-        from hierfl_link import *
-    finally:
-        gc.threshold(_threshold)
-else:
-    from hierfl_link import *
-'''
-
-_PROGRAM_START = '''"""Runs when the board starts. `hierfl micro` does not overwrite this file."""
+MAIN_PROGRAM = '''"""Runs when the board starts. `hierfl micro` does not overwrite this file."""
 
 import sys
-import time
 
 sys.path.append(".")
 import hierfl_micro
 
-'''
+PERIOD_S = 10  # from one reading to the next
 
-PROGRAM_FOR_ONE_RUN = f"""{_PROGRAM_START}\
-# After a power cut, a board that has a model waits only briefly for another run.
-has_model = hierfl_micro.load_model() is not None
-try:
-    hierfl_micro.train(patience_s=30 if has_model else None)
-except hierfl_micro.RefusedError as error:
-    print("refused:", error)
-model = hierfl_micro.load_model()
-if model is None:
-    sys.exit(1)
-print("the model is ready: model.predict takes", model.columns)
-"""
 
-PROGRAM_FOR_REPEATED_RUNS = f"""{_PROGRAM_START}\
-while True:
+def read_sensors():
+    """Return a dict with a value for each column, also the target; None: there is no reading."""
+    return None
+
+
+def use_model(model, row):
+    """Act on a reading. A model with `window` takes a list of the latest rows instead."""
     try:
-        hierfl_micro.train()
-        print("a run is over: hierfl_micro.load_model() returns the model")
-    except hierfl_micro.RefusedError as error:
-        print("refused:", error)
-        time.sleep(60)
-"""
+        print(model.predict(row))
+    except ValueError as error:
+        print(error)
+
+
+client = hierfl_micro.Client()
+has_sensors = False
+while has_sensors or not client.is_done:
+    row = read_sensors()
+    if row is not None:
+        has_sensors = True
+        client.record(row)
+        if client.model:
+            use_model(client.model, row)
+    client.serve(PERIOD_S)  # takes part in a run if there is one, and otherwise sleeps
+if client.model:
+    print("the model is ready: model.predict takes", client.model.columns)
+'''
 
 
 @dataclass(frozen=True)
@@ -96,12 +74,14 @@ class BoardOptions:
             which its folder was written.
         token: the secret of `hierfl run`; "": there is none.
         is_local: whether the board is a process on this machine, which reads `data.root` itself.
+        log_rows: the number of recorded rows that the board keeps.
     """
 
     wifi: tuple[str, str] | None = None
     ntp: str | None = None
     token: str = ""
     is_local: bool = False
+    log_rows: int = DEFAULT_LOG_ROWS
 
 
 def write_board_folder(config: Config, name: str, folder: Path, options: BoardOptions) -> int:
@@ -129,24 +109,13 @@ def write_board_folder(config: Config, name: str, folder: Path, options: BoardOp
         if identity is not None:
             _write_certificates(folder, identity)
         if not (folder / "main.py").exists():
-            program = PROGRAM_FOR_ONE_RUN if config.repeat is None else PROGRAM_FOR_REPEATED_RUNS
-            (folder / "main.py").write_text(program, encoding="utf-8")
+            (folder / "main.py").write_text(MAIN_PROGRAM, encoding="utf-8")
         (folder / "data").mkdir(exist_ok=True)
         for file in data_files:
             shutil.copyfile(file, folder / "data" / file.name)
     except OSError as error:
         raise ConfigError("--out", f"{error.filename or folder}: {error.strerror}") from None
     return len(data_files)
-
-
-def write_client(folder: Path) -> None:
-    """Write the client as a chain of modules, and `hierfl_micro`, which users import."""
-    rest = CLIENT_FILE.read_text(encoding="utf-8")
-    for module, heading in CLIENT_PARTS.items():
-        end = len(rest) if heading is None else rest.index(heading)
-        (folder / f"{module}.py").write_text(rest[:end], encoding="utf-8")
-        rest = f"from {module} import *\n\n{rest[end:]}"
-    (folder / CLIENT_FILE.name).write_text(_IMPORTING_MODULE, encoding="utf-8")
 
 
 def _make_settings(config: Config, name: str, options: BoardOptions) -> dict[str, object]:
@@ -180,6 +149,8 @@ def _make_settings(config: Config, name: str, options: BoardOptions) -> dict[str
         "wifi": options.wifi,
         "ntp": options.ntp,
         "written_at": datetime.now(UTC).timetuple()[:6],
+        "repeats": config.repeat is not None and not options.token,
+        "log_rows": options.log_rows,
     }
 
 
@@ -223,8 +194,8 @@ def run_local_board(config: Config, name: str, state: Path, token: str) -> None:
     if config.repeat is not None and not token:
         imported_modules.add("main")
         runpy.run_path("main.py")
-    client = runpy.run_path(str(CLIENT_FILE))
+    client = import_client_module("hierfl_micro")
     try:
-        client["train"]()
-    except client["RefusedError"] as error:
+        client.train()
+    except client.RefusedError as error:
         raise DataError(f"{name} takes no part: {error}") from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import binascii
+import math
 import os
 import select
 import socket
@@ -10,11 +11,13 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 from hierfl.clients.micro.frames import (
     HEADER,
     MAX_BODY_BYTES,
+    REVISION,
     BoardFrame,
     MessageKind,
     count_frame_bytes,
@@ -23,6 +26,12 @@ from hierfl.errors import PayloadError, sanitize_peer_message
 
 SERIAL_POLL_S = 0.5
 """Seconds within which a wait at a serial port notices that the connection was ended."""
+
+SERIAL_NUDGE_S = 2.0
+"""Seconds of silence after which a serial port gets a line break, or its greeting again."""
+
+SERIAL_PART_BYTES = 144
+"""The bytes of a frame in one line; a busy ESP32 keeps only 259 characters."""
 
 MAX_SERIAL_LINE_BYTES = 2 * MAX_BODY_BYTES
 
@@ -44,10 +53,14 @@ class BoardConnection(ABC):
 
     Attributes:
         ended: set when the connection cannot be used any more.
+        revision: that of the board's messages, once its greeting is known.
+        silence_limit_s: the seconds within which a board that works on a request says so.
     """
 
     def __init__(self) -> None:
         self.ended = threading.Event()
+        self.revision = 1
+        self.silence_limit_s = math.inf
         self._lock = threading.Lock()
         self._sequence = 0
 
@@ -63,9 +76,7 @@ class BoardConnection(ABC):
                 raise BoardLost("its connection has ended")
             self._sequence = (self._sequence + 1) % (1 << 16)
             try:
-                reply = self._exchange(
-                    BoardFrame(kind, self._sequence, body), time.monotonic() + timeout
-                )
+                reply = self._exchange(BoardFrame(kind, self._sequence, body), timeout)
                 if reply.sequence != self._sequence or reply.kind not in (kind, MessageKind.ERROR):
                     raise PayloadError("a reply to another request")
                 if reply.kind == MessageKind.ERROR and not reply.body:
@@ -96,9 +107,22 @@ class BoardConnection(ABC):
         with self._lock:
             self._release()
 
+    def _exchange(self, request: BoardFrame, timeout: float) -> BoardFrame:
+        """Send a frame, and return the next reply that is not BUSY."""
+        deadline = time.monotonic() + timeout
+        self._send(request, deadline)
+        while True:
+            reply = self._receive(request, min(deadline, time.monotonic() + self.silence_limit_s))
+            if reply.kind != MessageKind.BUSY:
+                return reply
+
     @abstractmethod
-    def _exchange(self, request: BoardFrame, deadline: float) -> BoardFrame:
-        """Send a frame, and return the next reply; raise OSError or PayloadError."""
+    def _send(self, request: BoardFrame, deadline: float) -> None:
+        """Send a frame; raise OSError or PayloadError."""
+
+    @abstractmethod
+    def _receive(self, request: BoardFrame, deadline: float) -> BoardFrame:
+        """Return the next frame after a request; raise OSError or PayloadError."""
 
     @abstractmethod
     def _release(self) -> None:
@@ -125,9 +149,11 @@ class TcpConnection(BoardConnection):
             # `SSLSocket.shutdown` would drop the TLS state while another thread is reading.
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
-    def _exchange(self, request: BoardFrame, deadline: float) -> BoardFrame:
+    def _send(self, request: BoardFrame, deadline: float) -> None:
         self._socket.settimeout(_count_seconds_until(deadline))
         self._socket.sendall(request.to_bytes())
+
+    def _receive(self, request: BoardFrame, deadline: float) -> BoardFrame:
         header = self._read(HEADER.size, deadline)
         rest = self._read(count_frame_bytes(header) - HEADER.size, deadline)
         return BoardFrame.from_bytes(header + rest)
@@ -145,77 +171,129 @@ class TcpConnection(BoardConnection):
         self._socket.close()
 
 
-class SerialConnection(BoardConnection):
-    """A connection on a serial port, where a frame is a line of Base64; other lines are skipped.
+class SerialPort:
+    """An open serial port. It outlives connections, since opening it restarts many boards.
 
     Args:
-        port: the path of the port, which is set to 115200 baud.
+        path: the path of the port, which is set to 115200 baud.
+
+    Attributes:
+        is_gone: whether the port has failed, as when its cable is pulled.
 
     Raises:
         OSError: if the port cannot be opened, or another gateway has it.
     """
 
-    _port: int
+    is_gone: bool
+    _descriptor: int
     _unread: bytearray
 
-    def __init__(self, port: str) -> None:
-        super().__init__()
+    def __init__(self, path: str) -> None:
         if sys.platform == "win32":
             raise OSError("serial ports need Linux or macOS")
         import fcntl
         import termios
         import tty
 
+        self.is_gone = False
         self._unread = bytearray()
-        self._port = os.open(port, os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK)
+        self._descriptor = os.open(path, os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK)
         try:
-            fcntl.flock(self._port, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            tty.setraw(self._port, termios.TCSANOW)
-            attributes = termios.tcgetattr(self._port)
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            tty.setraw(self._descriptor, termios.TCSANOW)
+            attributes = termios.tcgetattr(self._descriptor)
             attributes[4:6] = [termios.B115200] * 2
-            termios.tcsetattr(self._port, termios.TCSANOW, attributes)
+            termios.tcsetattr(self._descriptor, termios.TCSANOW, attributes)
         except (OSError, termios.error) as error:
-            os.close(self._port)
+            os.close(self._descriptor)
             raise OSError(*error.args) from None
-        # Replies to an earlier connection may still be on their way, and must not match.
-        self._sequence = int.from_bytes(os.urandom(2))
 
-    def _exchange(self, request: BoardFrame, deadline: float) -> BoardFrame:
-        # The first line break ends a line that a killed gateway has left unfinished.
-        line = b"\n#>" + binascii.b2a_base64(request.to_bytes())
-        while line:
-            self._wait_for_port(deadline, writes=True)
-            line = line[os.write(self._port, line) :]
-        while True:
-            line = self._read_line(deadline)
-            if line.startswith(b"#<"):
-                try:
-                    reply = BoardFrame.from_bytes(binascii.a2b_base64(line[2:]))
-                except binascii.Error:
-                    raise PayloadError("a line that is not Base64") from None
-                if reply.sequence == request.sequence:
-                    return reply
-            elif line.startswith(b"#!") and request.kind != MessageKind.HELLO:
-                raise ConnectionError("it has restarted")
+    def write(self, data: bytes, seconds: float) -> int:
+        """Return how many of some bytes the port has taken within so many seconds."""
+        with self._watch_for_failure():
+            is_ready = select.select([], [self._descriptor], [], seconds)[1]
+            return os.write(self._descriptor, data) if is_ready else 0
 
-    def _read_line(self, deadline: float) -> bytes:
-        while b"\n" not in self._unread:
-            if len(self._unread) > MAX_SERIAL_LINE_BYTES:
-                raise PayloadError("an endless line")
-            self._wait_for_port(deadline, writes=False)
-            if not (part := os.read(self._port, 4096)):
-                raise ConnectionError("its port is gone")
-            self._unread += part
+    def read_line(self, seconds: float) -> bytes | None:
+        """Return the next line; None if what has arrived within so many seconds is no whole one."""
+        with self._watch_for_failure():
+            if b"\n" not in self._unread and select.select([self._descriptor], [], [], seconds)[0]:
+                if not (part := os.read(self._descriptor, 4096)):
+                    raise ConnectionError("its port is gone")
+                self._unread += part
+        if b"\n" not in self._unread:
+            del self._unread[:-MAX_SERIAL_LINE_BYTES]
+            return None
         line, _, self._unread = self._unread.partition(b"\n")
         return bytes(line)
 
-    def _wait_for_port(self, deadline: float, writes: bool) -> None:
-        sets = ([], [self._port]) if writes else ([self._port], [])
-        while not self.ended.is_set():
-            seconds = min(SERIAL_POLL_S, _count_seconds_until(deadline))
-            if any(select.select(*sets, [], seconds)):
-                return
-        raise ConnectionError("its connection has ended")
+    def close(self) -> None:
+        """Close the port."""
+        os.close(self._descriptor)
+
+    @contextmanager
+    def _watch_for_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError:
+            self.is_gone = True
+            raise
+
+
+class SerialConnection(BoardConnection):
+    """A connection on a serial port, where a frame is lines of Base64; other lines are skipped."""
+
+    def __init__(self, port: SerialPort) -> None:
+        super().__init__()
+        self._port = port
+        # Replies to an earlier connection may still be on their way, and must not match.
+        self._sequence = int.from_bytes(os.urandom(2))
+
+    def _send(self, request: BoardFrame, deadline: float) -> None:
+        data = request.to_bytes()
+        # The first line break ends a line that a killed gateway has left unfinished.
+        while self.revision >= REVISION and len(data) > SERIAL_PART_BYTES:
+            self._write(b"\n#+" + binascii.b2a_base64(data[:SERIAL_PART_BYTES]), deadline)
+            data = data[SERIAL_PART_BYTES:]
+            limit = min(deadline, time.monotonic() + self.silence_limit_s)
+            self._wait_for_line(b"#.", request, limit)
+        self._write(b"\n#>" + binascii.b2a_base64(data), deadline)
+
+    def _receive(self, request: BoardFrame, deadline: float) -> BoardFrame:
+        while True:
+            line = self._wait_for_line(b"#<", request, deadline)
+            try:
+                reply = BoardFrame.from_bytes(binascii.a2b_base64(line))
+            except binascii.Error:
+                raise PayloadError("a line that is not Base64") from None
+            if reply.sequence == request.sequence:
+                return reply
+
+    def _wait_for_line(self, prefix: bytes, request: BoardFrame, deadline: float) -> bytes:
+        """Return the rest of the next line with a prefix."""
+        is_greeting = request.kind == MessageKind.HELLO
+        nudge_at = time.monotonic() + SERIAL_NUDGE_S
+        while True:
+            line = self._port.read_line(self._count_poll_seconds(deadline)) or b""
+            if line.startswith(prefix):
+                return line.removeprefix(prefix)
+            if line.startswith(b"#!") and not is_greeting:
+                raise ConnectionError("it has restarted")
+            if line.startswith(b"#!") or time.monotonic() > nudge_at:
+                nudge_at = time.monotonic() + SERIAL_NUDGE_S
+                if is_greeting:  # a board that is booting loses its input
+                    self._send(request, deadline)
+                else:  # the board waits for the end of a line, if that was lost
+                    self._write(b"\n", deadline)
+
+    def _write(self, data: bytes, deadline: float) -> None:
+        while data:
+            data = data[self._port.write(data, self._count_poll_seconds(deadline)) :]
+
+    def _count_poll_seconds(self, deadline: float) -> float:
+        if self.ended.is_set():
+            raise ConnectionError("its connection has ended")
+        return min(SERIAL_POLL_S, _count_seconds_until(deadline))
 
     def _release(self) -> None:
-        os.close(self._port)
+        """Do nothing: the port stays open."""

@@ -1,8 +1,5 @@
 """Tries a board's CSV files on this machine with its client, which reads only plain ones."""
 
-# The client has no annotations, since MicroPython has no `typing`.
-# mypy: allow-untyped-calls
-
 from __future__ import annotations
 
 import io
@@ -10,8 +7,8 @@ import tempfile
 from contextlib import chdir, redirect_stdout
 from pathlib import Path
 
-from hierfl.clients.micro import hierfl_micro
 from hierfl.clients.micro.board_data import summarize_board_data
+from hierfl.clients.micro.client_modules import import_client_module
 from hierfl.clients.micro.frames import MessageKind
 from hierfl.config import Config
 from hierfl.errors import DataError, PayloadError
@@ -26,7 +23,7 @@ def list_board_files(config: Config, name: str) -> list[Path]:
     folder = config.data_root(name) or Path()
     if not folder.is_dir():
         return []
-    return [folder / file for file in hierfl_micro.list_csv_files(folder)]
+    return [folder / file for file in import_client_module("hierfl_rows").list_csv_files(folder)]
 
 
 def check_board_files(config: Config, name: str) -> list[str]:
@@ -43,12 +40,12 @@ def check_board_files(config: Config, name: str) -> list[str]:
     settings = {"data": str(files[0].parent.absolute())}
     printed = io.StringIO()
     with tempfile.TemporaryDirectory() as scratch, chdir(scratch), redirect_stdout(printed):
-        board = hierfl_micro.Board(settings)
+        board = import_client_module("hierfl_board").Board(settings)
 
         def request(kind: MessageKind, body: bytes) -> bytes:
             reply_kind, reply = board.answer(kind, body)
             if reply_kind == MessageKind.ERROR:
-                raise DataError(reply.decode())
+                raise DataError(reply.decode(), _FORMAT_HINT)
             return bytes(reply)
 
         try:

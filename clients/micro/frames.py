@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from enum import IntEnum, IntFlag
 from typing import NamedTuple
 from zlib import crc32
@@ -10,6 +11,10 @@ from zlib import crc32
 from hierfl.errors import PayloadError
 
 VERSION = 1
+"""The version of the frames."""
+
+REVISION = 2
+"""The revision of the messages. Boards of release 0.3.0 have revision 1."""
 
 HEADER = struct.Struct("<BBHH")
 """The version, the kind, the sequence number, and the bytes of the body."""
@@ -33,6 +38,18 @@ class MessageKind(IntEnum):
     EVALUATE = 9
     FINISH = 10
     ERROR = 11
+    SPLIT = 12
+    MEASURE = 13
+    SCORE = 14
+    PAUSE = 15
+    BUSY = 16
+
+
+class MissingFlags(IntFlag):
+    """What a board does about a missing feature; without a flag, it leaves the row out."""
+
+    REPEATS_LAST = 1
+    KEEPS_MISSING = 2
 
 
 class BaseSource(IntEnum):
@@ -51,6 +68,10 @@ class StepFlags(IntFlag):
     INVERTS_ZERO_SIGNS = 4
     WANTS_MEANS = 8
     FEEDS_BACK = 16
+
+
+BoardRequest = Callable[[MessageKind, bytes], bytes]
+"""Sends a request to a board, and returns the body of its reply."""
 
 
 class BoardFrame(NamedTuple):

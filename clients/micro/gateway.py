@@ -9,13 +9,19 @@ from __future__ import annotations
 
 import json
 import logging
+import math
+import os
+import struct
 import tempfile
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+from zlib import crc32
 
+import numpy as np
 from safetensors.numpy import load_file
 
 from hierfl.checkpoint.store import CheckpointStore
@@ -23,7 +29,7 @@ from hierfl.clients.device import make_device_app
 from hierfl.clients.micro.board_data import BoardData, summarize_board_data
 from hierfl.clients.micro.connection import BoardConnection, BoardFailed, BoardLost
 from hierfl.clients.micro.device import BoardDevice, treat_bad_reply_as_loss
-from hierfl.clients.micro.frames import CHECKSUM, MessageKind
+from hierfl.clients.micro.frames import CHECKSUM, REVISION, MessageKind
 from hierfl.clients.micro.listener import BoardHello, BoardListener
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.config import Config
@@ -45,8 +51,9 @@ from hierfl.link.client import LinkClient
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options
-from hierfl.link.pause import wait_for_run
-from hierfl.protocol.vectors import hash_model
+from hierfl.link.pause import ask_for_next_run, wait_for_run
+from hierfl.planning.boards import list_layer_sizes, make_layout
+from hierfl.protocol.vectors import hash_model, vector_to_bytes
 from hierfl.rounds.enrolment import enrol_with_facts
 from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND, fetch_parent_model
 from hierfl.tls.policy import load_identity
@@ -59,6 +66,25 @@ FAILURE_DELAY_S = 10.0
 
 FINISH_TIMEOUT_S = 8.0
 """Seconds for which a gateway that is stopped still lets boards store the run's model."""
+
+MAX_PAUSE_S = 3600
+"""A board asks again after so many seconds, since a changed topology can begin a run early."""
+
+WAKING_S = 30.0
+CLOCK_DRIFT = 0.05
+"""A board returns earlier by so many seconds, for Wi-Fi and TLS, and by this share of its pause."""
+
+SCHEDULE_POLL_S = 5.0
+"""Seconds between two questions when the next run begins, while the edge does not know."""
+
+
+def compute_pause_s(seconds_left: float) -> int:
+    """Return for how long a board may sleep, given the seconds until the next run is due."""
+    return int(min(MAX_PAUSE_S, max(0, (1 - CLOCK_DRIFT) * seconds_left - WAKING_S)))
+
+
+class _WaitEnded(BaseException):
+    """Ends the wait for a run from within; the link would retry after an `Exception`."""
 
 
 class BoardSession:
@@ -86,6 +112,11 @@ class BoardSession:
         self._name = hello.name
         self._stored_checksum = hello.model
         self._connection = connection
+        self._revision = hello.revision
+        self._has_alarm = config.task == "reconstruction" and hello.revision >= REVISION
+        self._has_latest_model = False
+        self._wakes_at = 0.0
+        self._asks_at = 0.0 if hello.revision >= REVISION else math.inf
         self._state_folder = state
         self._loop = loop
         self._model_hashes = model_hashes
@@ -93,15 +124,43 @@ class BoardSession:
         identity = load_identity(config, config.tree.parent_of(hello.name))
         self._upstream = make_child_options(config, hello.name, identity)
 
-    def wait_for_run(self) -> None:
-        """With `repeat`, wait until a run begins; a board that has missed a model gets it."""
+    def wait_for_run(self, has_returned: Callable[[], bool]) -> bool:
+        """With `repeat`, wait until a run begins; a board that has missed a model gets it.
+
+        Args:
+            has_returned: returns whether the board is connected, perhaps anew.
+
+        Returns:
+            False if the connection has ended. That of a sleeping board counts until it is due.
+        """
 
         def count_new_rows() -> int:
-            if self._connection.ended.is_set():  # the edge must not expect this board any more
-                raise BoardLost("its connection has ended")
+            if not self._connection.ended.is_set():
+                self._announce_pause()
+            elif has_returned() or time.monotonic() > self._wakes_at:
+                raise _WaitEnded  # the edge must not expect this connection any more
             return 0
 
-        wait_for_run(self._upstream, count_new_rows, on_connect=self._deliver_edge_model)
+        def deliver_model() -> None:
+            if not self._connection.ended.is_set():
+                self._deliver_edge_model()
+                self._has_latest_model = True
+
+        with suppress(_WaitEnded):
+            wait_for_run(self._upstream, count_new_rows, on_connect=deliver_model)
+        return not self._connection.ended.is_set()
+
+    def _announce_pause(self) -> None:
+        # A board that sleeps could not be given the model that it has missed.
+        if not self._has_latest_model or time.monotonic() < self._asks_at:
+            return
+        self._asks_at = time.monotonic() + SCHEDULE_POLL_S
+        if (seconds_left := ask_for_next_run(self._upstream)) is not None:
+            pause_s = compute_pause_s(seconds_left)
+            self._asks_at = time.monotonic() + (pause_s or math.inf)
+            if pause_s:
+                self._wakes_at = time.monotonic() + (1 + CLOCK_DRIFT) * pause_s + WAKING_S
+            self._request(MessageKind.PAUSE, struct.pack("<I", pause_s))
 
     def run(self) -> None:
         """Take part in the run on the board's behalf, and let the board store the trained model.
@@ -110,10 +169,14 @@ class BoardSession:
             BoardLost: if the board is gone, or has broken the protocol.
             HierflError: if the board cannot take part, or the run has failed.
         """
-        data = self._summarize_data()
         client = EnrolmentClient(**self._upstream)
         try:
-            marks = compute_data_marks(client.query_parent().key, data.digest)
+            key = client.query_parent().key
+            with ExitStack() as calls:
+                if self._config.failover or self._config.repeat:  # the run must not begin meanwhile
+                    calls.enter_context(client.report_progress(lambda: [b"loading"]))
+                data = self._summarize_data(key)
+            marks = compute_data_marks(key, data.digest)
             warnings = [f"{self._name}: {line}" for line in data.warnings]
             # A board measures no ranges; with an empty profile, its moments are compared instead.
             own_facts = replace(data.facts, profile=DataProfile())
@@ -147,11 +210,16 @@ class BoardSession:
     def _request(self, kind: MessageKind, body: bytes) -> bytes:
         return self._connection.request(kind, body, self._config.quorum.round_timeout)
 
-    def _summarize_data(self) -> BoardData:
-        """Return the summary of the board's rows; tell the edge if they cannot be used."""
+    def _summarize_data(self, run_key: bytes) -> BoardData:
+        """Return the summary of the board's rows; tell the edge if they cannot be used.
+
+        Args:
+            run_key: the random key of the run; a board that returns within it keeps its samples.
+        """
+        tag = crc32(run_key or os.urandom(4))
         try:
             with treat_bad_reply_as_loss():
-                return summarize_board_data(self._config, self._request)
+                return summarize_board_data(self._config, self._request, self._revision, tag)
         except (BoardFailed, DataError) as error:
             with suppress(HierflError):
                 EnrolmentClient(**self._upstream).sit_out(f"its data cannot be used: {error}")
@@ -185,8 +253,9 @@ class BoardSession:
             tensors = load_file(folder / MODEL_WEIGHTS_FILE)
         if facts is None:
             return False
-        trainer = BoardTrainer(self._config, self._request, facts)
-        views = trainer.model.layout.views(trainer.model.weights)
+        layout = make_layout(list_layer_sizes(self._config, facts))
+        weights = np.zeros(layout.d, np.float32)
+        views = layout.views(weights)
         if {name: view.shape for name, view in views.items()} != {
             name: tensor.shape for name, tensor in tensors.items()
         }:
@@ -194,15 +263,23 @@ class BoardSession:
         for name, view in views.items():
             view[...] = tensors[name]
         # Between runs, a board that has the model must go on waiting for the next run.
-        is_new = CHECKSUM.unpack(trainer.model.checksum)[0] != self._stored_checksum
-        if is_new or self._config.repeat is None:
-            self._store_model(trainer)
-            self._connection.end()
+        if crc32(vector_to_bytes(weights)) == self._stored_checksum and self._config.repeat:
+            self._model_hashes[self._stored_checksum] = hash_model(weights)
+            return True
+        data = None
+        if self._has_alarm:
+            with suppress(BoardFailed, DataError), treat_bad_reply_as_loss():  # it has no rows yet
+                tag = crc32(os.urandom(4))
+                data = summarize_board_data(self._config, self._request, self._revision, tag)
+        trainer = BoardTrainer(self._config, self._request, facts, data)
+        trainer.model.weights[:] = weights
+        self._store_model(trainer)
+        self._connection.end()
         return True
 
     def _store_model(self, trainer: BoardTrainer) -> None:
         with treat_bad_reply_as_loss():
-            trainer.store_model()
+            trainer.store_model(self._has_alarm)
         model_hash = hash_model(trainer.model.weights)
         self._model_hashes[CHECKSUM.unpack(trainer.model.checksum)[0]] = model_hash
         log.info("%s has stored the model %s", self._name, model_hash[:12])
@@ -250,15 +327,16 @@ class BoardGateway:
 
     def _serve_board(self, name: str, loop: LinkLoop) -> None:
         model_hashes: dict[int | None, str] = {}
+        slot = self._listener.slots[name]
         while not self._is_stopped:
-            connection, hello = self._listener.slots[name].wait_for_board()
+            connection, hello = slot.wait_for_board()
             delay = RETRY_DELAY_S
             try:
                 session = BoardSession(
                     self._config, hello, connection, self._state_folder, loop, model_hashes
                 )
-                if self._waits_for_runs:
-                    session.wait_for_run()
+                if self._waits_for_runs and not session.wait_for_run(slot.has_board):
+                    continue
                 with self._in_run[name]:
                     session.run()
             except (BoardFailed, ConfigError, DataError, PeerRefused, RunAlreadyFinished) as error:

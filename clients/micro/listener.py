@@ -17,9 +17,10 @@ from hierfl.clients.micro.connection import (
     BoardConnection,
     BoardLost,
     SerialConnection,
+    SerialPort,
     TcpConnection,
 )
-from hierfl.clients.micro.frames import MessageKind
+from hierfl.clients.micro.frames import REVISION, MessageKind
 from hierfl.config import Config
 from hierfl.config.addresses import split_address
 from hierfl.config.nodes import Gateway
@@ -39,8 +40,11 @@ MAX_UNADMITTED_PER_HOST = 16
 MIN_REPLY_TIMEOUT_S = 30.0
 """The least time for a handshake or a greeting; a microcontroller needs seconds for TLS."""
 
-SERIAL_GREETING_S = 2.0
-"""Seconds after which a silent serial port is greeted again."""
+SERIAL_RETRY_S = 1.0
+"""Seconds after which a serial port is opened or greeted again."""
+
+GREETING = bytes([REVISION])
+"""The body of a `HELLO`."""
 
 
 def compute_silence_limit_s(config: Config) -> float:
@@ -56,12 +60,14 @@ class BoardHello(BaseModel):
         federation: the name of its federation.
         token: the secret of `hierfl run`; "" if the board was started otherwise.
         model: the CRC-32 of the weights of its stored model; None if it has none.
+        revision: that of the board's messages.
     """
 
     name: str
     federation: str
     token: str = ""
     model: int | None = None
+    revision: int = 1
 
 
 class BoardSlot:
@@ -78,6 +84,11 @@ class BoardSlot:
                 self._latest[0].end()
             self._latest = connection, hello
             self._changed.notify_all()
+
+    def has_board(self) -> bool:
+        """Return whether the board is connected."""
+        with self._changed:
+            return self._latest is not None and not self._latest[0].ended.is_set()
 
     def wait_for_board(self) -> tuple[BoardConnection, BoardHello]:
         """Return the board's connection and greeting as soon as it is connected."""
@@ -166,7 +177,7 @@ class BoardListener:
             if self._config.security.certs is not None:
                 connected = self._make_tls_context().wrap_socket(connected, server_side=True)
             connection = TcpConnection(connected)
-            hello = self._greet(connection, self._timeout)
+            hello = self._greet(connection)
             self._admit(connection, hello, self._find_tcp_problem(hello, connected))
         except (OSError, LinkError, BoardLost) as error:
             hello = None
@@ -211,19 +222,30 @@ class BoardListener:
     def _watch_port(self, name: str, path: str) -> None:
         while not self._is_closed:
             try:
-                with closing(SerialConnection(path)) as connection:
-                    hello = self._greet(connection, SERIAL_GREETING_S)
-                    other = f"its name is {quote_peer_name(hello.name)}, not {name}"
-                    self._admit(connection, hello, "" if hello.name == name else other)
-                    log.info("%s is connected at %s", name, path)
-                    self._keep_alive(connection)
-            except (OSError, BoardLost) as error:
-                self._refusals.log(log.warning, path, f"waiting for {name} at {path}: {error}")
-                time.sleep(SERIAL_GREETING_S / 2)
+                with closing(SerialPort(path)) as port:
+                    while not (port.is_gone or self._is_closed):
+                        self._serve_port(name, path, port)
+            except OSError as error:
+                self._wait_for_port(name, path, error)
 
-    def _greet(self, connection: BoardConnection, timeout: float) -> BoardHello:
+    def _serve_port(self, name: str, path: str, port: SerialPort) -> None:
         try:
-            reply = connection.request(MessageKind.HELLO, b"", timeout)
+            with closing(SerialConnection(port)) as connection:
+                hello = self._greet(connection)
+                other = f"its name is {quote_peer_name(hello.name)}, not {name}"
+                self._admit(connection, hello, "" if hello.name == name else other)
+                log.info("%s is connected at %s", name, path)
+                self._keep_alive(connection)
+        except BoardLost as error:
+            self._wait_for_port(name, path, error)
+
+    def _wait_for_port(self, name: str, path: str, error: BaseException) -> None:
+        self._refusals.log(log.warning, path, f"waiting for {name} at {path}: {error}")
+        time.sleep(SERIAL_RETRY_S)
+
+    def _greet(self, connection: BoardConnection) -> BoardHello:
+        try:
+            reply = connection.request(MessageKind.HELLO, GREETING, self._timeout)
             return BoardHello.model_validate_json(reply)
         except ValidationError:
             raise BoardLost("it sent a malformed greeting") from None
@@ -237,10 +259,13 @@ class BoardListener:
         if problem:
             connection.refuse(problem)
             raise BoardLost(problem)
+        connection.revision = hello.revision
+        if hello.revision >= REVISION:
+            connection.silence_limit_s = self._timeout
         self.slots[hello.name].put(connection, hello)
 
     def _keep_alive(self, connection: BoardConnection) -> None:
         """Greet a board again and again, so that each side notices if the other is gone."""
         with suppress(BoardLost):
             while not connection.ended.wait(self._config.quorum.heartbeat):
-                connection.request(MessageKind.HELLO, b"", self._timeout)
+                connection.request(MessageKind.HELLO, GREETING, self._timeout)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import struct
 from zlib import crc32
@@ -10,24 +9,15 @@ from zlib import crc32
 import numpy as np
 
 from hierfl.algorithms.base import Step
-from hierfl.clients.micro.board_data import (
-    BoardData,
-    BoardRequest,
-    compute_scaling,
-    parse_evaluation,
-)
-from hierfl.clients.micro.frames import (
-    CHECKSUM,
-    MAX_BODY_BYTES,
-    BaseSource,
-    MessageKind,
-    StepFlags,
-)
+from hierfl.clients.micro.alarms import fit_board_alarm
+from hierfl.clients.micro.board_data import BoardData
+from hierfl.clients.micro.evaluation import parse_evaluation
+from hierfl.clients.micro.frames import CHECKSUM, BaseSource, BoardRequest, MessageKind, StepFlags
+from hierfl.clients.micro.model_setup import make_setup
 from hierfl.codecs.scales import RowColumnMeans, ScalesCodec
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
-from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names, normalize_class_name
-from hierfl.errors import DataError, PayloadError
+from hierfl.errors import PayloadError
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.signs import check_packed_bits, count_packed_bytes
 from hierfl.numerics.zero_signs import PATTERN_COORDINATES, make_cancelling_thresholds
@@ -98,37 +88,12 @@ class BoardTrainer:
         self._config = config
         self._request = request
         self._facts = facts
-        self._held_out = data.held_out if data else 0
+        self._data = data
         self._unsent_decision = b""
         self._zero_signs = b""
         self._means = RowColumnMeans(self.model.layout)
         self._scales_codec = ScalesCodec(self.model.layout)
-        request(MessageKind.SETUP, self._make_setup(sizes, data))
-
-    def _make_setup(self, sizes: list[int], data: BoardData | None) -> bytes:
-        facts = self._facts
-        positions = match_column_names(facts.columns, data.facts.columns) if data else []
-        if ABSENT_COLUMN in positions:
-            missing = facts.columns[positions.index(ABSENT_COLUMN)]
-            raise DataError(f"its rows have no column {missing!r}")
-        labels = [normalize_class_name(str(label)) for label in facts.labels]
-        description = {
-            "task": self._config.task,
-            "sizes": sizes,
-            "columns": facts.columns,
-            "labels": facts.labels,
-            "positions": positions,
-            "classes": [labels.index(normalize_class_name(one)) for one in data.labels]
-            if data
-            else [],
-        }
-        # MicroPython's JSON reads UTF-8, but no pairs of surrogates.
-        text = json.dumps(description, separators=(",", ":"), ensure_ascii=False)
-        scaling = vector_to_bytes(np.concatenate(compute_scaling(self._config, facts)))
-        setup = text.encode() + b"\n" + scaling
-        if len(setup) > MAX_BODY_BYTES:
-            raise DataError("the names of the columns are too long for a board")
-        return setup
+        request(MessageKind.SETUP, make_setup(config, facts, data))
 
     # -- rounds ----------------------------------------------------------------------------------
 
@@ -152,12 +117,20 @@ class BoardTrainer:
             if not is_at_base(BaseSource.WEIGHTS, b""):
                 raise PayloadError("a wrong checksum of the weights that it was just given")
 
-    def store_model(self) -> None:
-        """Let the board store `model.weights` as the trained model, which ends its run."""
+    def store_model(self, with_alarm: bool = False) -> None:
+        """Let the board store `model.weights` as the trained model, which ends its run.
+
+        Args:
+            with_alarm: whether the board stores a threshold that is fitted to its rows.
+        """
         checksum = self.model.checksum
-        if self._request(MessageKind.FINISH, checksum) != checksum:
+        alarm = b""
+        if with_alarm and self._data is not None:
+            self._send_weights()  # the board may have those of a later round than the best
+            alarm = fit_board_alarm(self._config, self._request, self._data)
+        if self._request(MessageKind.FINISH, checksum + alarm) != checksum:
             self._send_weights()
-            if self._request(MessageKind.FINISH, checksum) != checksum:
+            if self._request(MessageKind.FINISH, checksum + alarm) != checksum:
                 raise PayloadError("a wrong checksum of the weights that it was just given")
 
     def _send_weights(self) -> None:
@@ -168,10 +141,10 @@ class BoardTrainer:
 
     def evaluate(self, metric: str) -> EvaluationSums | None:
         """Evaluate the base on the board's held-out rows; None: there are none."""
-        if not self._held_out:
+        if self._data is None or not self._data.held_out:
             return None
         reply = self._request(MessageKind.EVALUATE, b"")
-        return parse_evaluation(self._config, self._facts, self._held_out, reply)
+        return parse_evaluation(self._config, self._facts, self._data, reply)
 
     def evaluate_former(self, metric: str) -> EvaluationSums | None:
         """Evaluate the previous run's model, which has the scaling of this run's."""

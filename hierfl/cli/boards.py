@@ -44,6 +44,9 @@ def micro(
             help="The time server of a board without a clock. Default: it takes today's time.",
         ),
     ] = None,
+    log_rows: Annotated[
+        int, typer.Option(min=16, max=10**8, help="How many recorded rows the board keeps.")
+    ] = 2000,
 ) -> None:
     """Write the files of a microcontroller or a small Pi: client, settings, certificates, data.
 
@@ -58,16 +61,26 @@ def micro(
         if password is None:
             password = typer.prompt(f"Password of {wifi}", "", hide_input=True, err=True)
         credentials = (wifi, password)
-    data_files = write_board_folder(config, name, out, BoardOptions(credentials, ntp))
+        _check_wifi(wifi, password)
+    options = BoardOptions(credentials, ntp, log_rows=log_rows)
+    data_files = write_board_folder(config, name, out, options)
     print(f"wrote the files of {name} to {quote_shell_path(out)}")
     if not data_files:
-        print("its data are not on this machine: it needs CSV files in its folder data")
+        print("its data are not on this machine: let main.py record rows, or add CSV files to data")
     try:
         check_data_files(config, [name])
     except DataError as error:  # the board may still collect rows, or read them with a function
         print(f"warning: {error.message}", file=sys.stderr)
     print("for MicroPython:", format_shell_command("mpremote", "cp", "-r", f"{out}/.", ":"))
     print("for CPython: copy the folder, and run `python3 main.py` in it")
+
+
+def _check_wifi(name: str, password: str) -> None:
+    try:
+        (name + password).encode()
+    except UnicodeError:
+        hint = "A board needs both in UTF-8; check the terminal's encoding, or rename the Wi-Fi."
+        raise ConfigError("--wifi", "the name or the password is not in UTF-8", hint) from None
 
 
 def check_data_files(config: Config, boards: Sequence[str]) -> None:

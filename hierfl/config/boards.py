@@ -25,6 +25,11 @@ KEYS_WITH_BOARDS: Mapping[str, tuple[str, ...] | None] = {
             "data.root",
             "data.dataset.csv.target",
             "data.dataset.csv.features",
+            "data.dataset.csv.missing",
+            "data.dataset.csv.optional",
+            "data.window",
+            "data.stride",
+            "data.horizon",
             "data.partition",
             "data.validation",
             "data.max_examples",
@@ -45,7 +50,11 @@ KEYS_WITH_BOARDS: Mapping[str, tuple[str, ...] | None] = {
             "algorithm.warmup",
             "algorithm.options",
             "weights",
+            "loss.balance",
             "quorum",
+            "failover",
+            "allowed_edges",
+            "hosts",
             "security",
             "cloud",
             "edges",
@@ -74,6 +83,7 @@ KEYS_WITH_BOARDS: Mapping[str, tuple[str, ...] | None] = {
 is refused until somebody has tried it."""
 
 BOARD_MODELS = ("linear", "mlp", "autoencoder")
+BOARD_WINDOW_MODEL = "statistics"
 
 
 def list_gateways(tree: Tree) -> dict[str, Gateway]:
@@ -129,7 +139,9 @@ def _find_problems(config: Any) -> Iterator[tuple[str, str]]:
     """Yield each key that boards do not support, and what it should be."""
     if config.app is not None:
         yield "app", "should not be set"
-    if get_spec_name(config.model) not in BOARD_MODELS:
+    if config.data.window is not None:
+        yield from _find_window_problems(config)
+    elif get_spec_name(config.model) not in BOARD_MODELS:
         yield "model", f"should be {' or '.join(BOARD_MODELS)}"
     if config.data.dataset.csv is None:
         yield "data.dataset", "should be {csv: {...}}"
@@ -137,9 +149,24 @@ def _find_problems(config: Any) -> Iterator[tuple[str, str]]:
         yield "data.dataset.csv.target", "should be set"
     if not config.data.is_own:
         yield "data.partition", "should be {kind: own}"
-    if config.evaluate.false_alarms is not None:
-        yield "evaluate.false_alarms", "should not be set"
+    boards = set(list_boards(config.tree))
+    if any(boards.intersection(devices) for devices in config.hosts.values()):
+        yield "hosts", "should name only other devices"
     yield from _find_unsupported_keys(config, "")
+
+
+def _find_window_problems(config: Any) -> Iterator[tuple[str, str]]:
+    """Yield what keeps a board from storing each window as its statistics and its own target."""
+    data = config.data
+    if config.task == "reconstruction" or data.window < 2:
+        yield "data.window", "should be 2 or more, and not be set for a reconstruction"
+        return
+    if get_spec_name(config.model) != BOARD_WINDOW_MODEL:
+        yield "model", f"should be {BOARD_WINDOW_MODEL} for data.window"
+    if config.task == "classification" and data.stride is None:
+        yield "data.stride", "should be set for data.window"
+    if data.horizon or (data.horizon is None and config.task == "regression"):
+        yield "data.horizon", "should be 0 for data.window"
 
 
 def _find_unsupported_keys(section: ConfigSection, prefix: str) -> Iterator[tuple[str, str]]:

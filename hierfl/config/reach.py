@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
+from hierfl.config.boards import list_boards
 from hierfl.config.schema import Config
 
 
@@ -12,7 +13,8 @@ class EdgeReach:
     """The edges that each device may use, and the devices that each edge admits.
 
     A device can move only between edges with the same parent, since only these hold the same model
-    at a round's start. Without `failover` and `mobility`, a device has only its own edge.
+    at a round's start. Without `failover` and `mobility`, a device has only its own edge, and
+    so has a board, whose gateway runs beside that edge.
 
     Args:
         config: the federation's configuration.
@@ -22,6 +24,7 @@ class EdgeReach:
         self._tree = config.tree
         self._allowed_edges = config.allowed_edges
         self._moves_devices = config.moves_devices
+        self._boards = frozenset(list_boards(config.tree))
         self._guests: dict[str, tuple[str, ...]] = {}
 
     def list_edges(self, device: str) -> tuple[str, ...]:
@@ -31,7 +34,7 @@ class EdgeReach:
         the same parent, beginning with the next one in the topology.
         """
         own_edge = self._tree.parent_of(device)
-        if not self._moves_devices:
+        if not self._moves_devices or device in self._boards:
             return (own_edge,)
         if device not in self._allowed_edges:
             return self._neighbours[own_edge]

@@ -15,8 +15,11 @@ from hierfl.limits import MAX_BOARD_CLASSES, MAX_BOARD_PARAMETERS, MAX_BOARD_WID
 from hierfl.numerics.layout import Layout
 from hierfl.units import format_bytes, join_names
 
-DEFAULT_HIDDEN_SIZES = {"linear": (), "mlp": (128,), "autoencoder": (32, 8)}
+DEFAULT_HIDDEN_SIZES = {"linear": (), "mlp": (128,), "autoencoder": (32, 8), "statistics": (16,)}
 """The default of each model's option `hidden`, as in `hierfl.learning.models.zoo`."""
+
+WINDOW_STATISTICS = 5
+"""The inputs that the model `statistics` makes of each column of a window."""
 
 MIN_HEAP_BYTES = 70_000
 """What a 64-bit build needs to compile the client, before any model exists."""
@@ -37,11 +40,16 @@ HEAP_BYTES_PER_CLASS_PAIR = 16
 """The confusion matrix, and its copies on the way into a frame."""
 
 
+def count_values_per_feature(config: Config) -> int:
+    """Return the number of inputs that a board makes of each feature of its rows."""
+    return WINDOW_STATISTICS if config.data.window else 1
+
+
 def list_layer_sizes(config: Config, facts: Facts) -> list[int]:
     """Return the number of the model's inputs, and then that of each layer's outputs."""
     name = get_spec_name(config.model)
     hidden = [*get_spec_options(config.model).get("hidden", DEFAULT_HIDDEN_SIZES[name])]
-    inputs = len(facts.columns)
+    inputs = len(facts.columns) * count_values_per_feature(config)
     if name == "autoencoder":
         return [inputs, *hidden, *hidden[-2::-1], inputs]
     outputs = {

@@ -21,13 +21,12 @@ import pytest
 import yaml
 from safetensors.numpy import load_file
 
-from hierfl.clients.micro import hierfl_micro
 from hierfl.clients.micro.board_folder import BoardOptions, write_board_folder
 from hierfl.config import load_config
 from hierfl.process.manager import ManagedProcess, ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
 from hierfl.tls.authority import make_certificates
-from tests.boards import BEST_COMMAND, CPYTHON_COMMAND, make_topology, write_rows
+from tests.boards import BEST_COMMAND, CPYTHON_COMMAND, hierfl_micro, make_topology, write_rows
 from tests.system.harness import ENVIRONMENT, ROOT, hierfl, metrics, summary, wait_until
 
 LIMIT_S = 400
@@ -133,7 +132,7 @@ class Site:
         names = sorted(tensors, key=lambda name: (name[0], "bias" in name))
         weights = np.concatenate([tensors[name].ravel() for name in names]).tobytes()
         stored = self.home / board / hierfl_micro.MODEL_FILE
-        return stored.exists() and stored.read_bytes()[-4 - len(weights) : -4] == weights
+        return stored.exists() and weights in stored.read_bytes()
 
 
 @pytest.fixture
@@ -244,8 +243,10 @@ def test_a_quorum_goes_on_without_a_wrong_certificate_and_the_board_gets_the_mod
         shutil.copy(file, site.home / "b-2")
     cloud = site.start("cloud", "cloud")
     site.start("edge", "shed", "--stay")
-    assert site.start_board("b-2").wait(LIMIT_S) == 1
-    assert "its certificate is for another node" in site.read_log("b-2")
+    refused = site.start_board("b-2")
+    site.wait(lambda: "its certificate is for another node" in site.read_log("b-2"))
+    assert refused.poll() is None  # on a microcontroller, an exit would be a reboot
+    refused.kill()
     site.finish(site.start_board("b-1"), cloud)
     best = site.out / "best.safetensors"
     assert site.has_model("b-1", best)

@@ -15,8 +15,7 @@ import numpy as np
 import pytest
 
 import hierfl
-from hierfl.clients.micro import hierfl_micro
-from tests.boards import BEST_COMMAND
+from tests.boards import BEST_COMMAND, hierfl_micro
 from tests.truth import properties
 from tests.truth.answers import predict_with_command
 from tests.truth.features import make_plain_case, parse_choices

@@ -6,9 +6,8 @@ import json
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
@@ -17,12 +16,12 @@ import numpy as np
 import pytest
 
 from hierfl.algorithms.base import Step
-from hierfl.clients.micro import hierfl_micro
 from hierfl.clients.micro import listener as listener_module
-from hierfl.clients.micro.board_data import BoardRequest, summarize_board_data
+from hierfl.clients.micro.board_data import summarize_board_data
 from hierfl.clients.micro.board_folder import BoardOptions, write_board_folder
+from hierfl.clients.micro.client_modules import import_client_module
 from hierfl.clients.micro.connection import BoardFailed, BoardLost, TcpConnection
-from hierfl.clients.micro.frames import BaseSource, BoardFrame, MessageKind
+from hierfl.clients.micro.frames import BaseSource, BoardFrame, BoardRequest, MessageKind
 from hierfl.clients.micro.listener import BoardListener
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.codecs import Sign
@@ -33,7 +32,16 @@ from hierfl.numerics.signs import apply_sign_step, pack
 from hierfl.process.ports import PortReservations
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.tls.authority import make_certificates
-from tests.boards import BEST_COMMAND, BoardInProcess, make_board_config, make_topology, write_rows
+from tests.boards import (
+    BEST_COMMAND,
+    BoardInProcess,
+    hierfl_micro,
+    make_board_config,
+    make_topology,
+    write_rows,
+)
+
+hierfl_tcp = import_client_module("hierfl_tcp")
 
 HEADER = "light,air,pressure,fixed,state\n"
 
@@ -59,18 +67,19 @@ def board(tmp_path: Path) -> BoardInProcess:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (HEADER + "1,2,3,4,a\n1,secret,3,4,a\n", "rows.csv, line 3 has no finite number for air"),
+        (HEADER + "1,secret,3,4,a\n", "rows.csv, line 2 has no finite number for air"),
         (HEADER + "1,2,1e39,4,a\n", "line 2 has no finite number for pressure"),
-        (HEADER + "1,2,3\n", "line 2 has 3 cells for 5 columns"),
+        (HEADER + "1,2,3\n", "line 2 does not have a cell for each column"),
         (HEADER + "1,2,3,4,\n" * 2 + "4,3,2,1,\n", "rows.csv, line 2 has no class"),
         (HEADER + "".join(f"{i},2,3,4,c{i}\n" for i in range(51)), "more than 50 classes"),
         (HEADER.replace(",", ";"), "no column 'light'"),
+        (HEADER + "1e30,2,3,4,a\n1,2,3,4,a\n", "too large for float32"),
         (HEADER, "no rows to train on"),
         ("", "it has no rows"),
     ],
-    ids=range(8),
+    ids=range(9),
 )
-def test_bad_rows_are_named_but_not_quoted(tmp_path: Path, text: str, message: str) -> None:
+def test_useless_rows_are_named_but_not_quoted(tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "rows.csv").write_text(text)
     with pytest.raises((BoardFailed, DataError), match=message) as raised:
         summarize_board_data(make_board_config(tmp_path), BoardInProcess(tmp_path).request)
@@ -117,7 +126,7 @@ def test_the_whole_model_is_sent_only_after_a_mismatch(
     trainer.model.weights += codec.decode(change)
     trainer.begin_round("run", 3, BaseSource.CHANGE, change)
     assert board.count_requests(MessageKind.WEIGHTS) == 2
-    board.client.model.weights[3] += 1
+    board.client.trainer.model.weights[3] += 1
     with pytest.raises(PayloadError, match="other weights"):
         trainer.compute_ballot(make_step(3, 1))
 
@@ -138,10 +147,11 @@ def test_a_power_cut_keeps_the_model_and_damage_is_noticed(
     trainer = set_up(tmp_path, board)
     trainer.store_model()
     stored = trainer.model.weights.tolist()
+    trainer = set_up(tmp_path, board)
     trainer.model.weights += 1
     with monkeypatch.context() as patch:
-        patch.setattr("os.replace", Mock(side_effect=OSError("no power")))
-        with pytest.raises(BoardFailed):
+        patch.setattr("os.replace", Mock(side_effect=OSError(28)))
+        with pytest.raises(BoardFailed, match="its flash is full"):
             trainer.store_model()
     assert hierfl_micro.load_model().weights.tolist() == stored
     file = Path(hierfl_micro.MODEL_FILE)
@@ -150,24 +160,24 @@ def test_a_power_cut_keeps_the_model_and_damage_is_noticed(
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
             file.write_bytes(damaged)
             assert hierfl_micro.load_model() is None
+            assert BoardInProcess(tmp_path).client.model_checksum is None
 
 
-def test_a_board_joins_its_wifi_and_gets_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    modules = {name: Mock() for name in ("network", "machine", "ntptime")}
+def test_a_board_gets_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    modules = {name: Mock() for name in ("machine", "ntptime")}
     for name, module in modules.items():
         monkeypatch.setitem(sys.modules, name, module)
-    station = modules["network"].WLAN()
-    station.isconnected.side_effect = [False, True]
-    hierfl_micro.join_wifi({"wifi": ["garden", "word"], "timeout_s": 5})
-    station.connect.assert_called_once_with("garden", "word")
-
     clock = modules["machine"].RTC().datetime
-    hierfl_micro.set_clock({"written_at": [2020, 1, 2, 3, 4, 5], "ntp": None})
+    hierfl_tcp.set_clock({"written_at": [2020, 1, 2, 3, 4, 5], "ntp": None})
     clock.assert_not_called()
-    hierfl_micro.set_clock({"written_at": [2999, 1, 2, 3, 4, 5], "ntp": None})
+    hierfl_tcp.set_clock({"written_at": [2999, 1, 2, 3, 4, 5], "ntp": None})
     clock.assert_called_once_with((2999, 1, 2, 0, 3, 4, 5, 0))
-    hierfl_micro.set_clock({"written_at": [2999, 1, 2, 3, 4, 5], "ntp": "router"})
+    hierfl_tcp.set_clock({"written_at": [2999, 1, 2, 3, 4, 5], "ntp": "router"})
     assert modules["ntptime"].host == "router" and modules["ntptime"].settime.called
+    assert clock.call_count == 1
+    modules["ntptime"].settime.side_effect = OSError(110)
+    hierfl_tcp.set_clock({"written_at": [2999, 1, 2, 3, 4, 5], "ntp": "router"})
+    assert clock.call_count == 2
 
 
 @pytest.mark.parametrize(
@@ -231,10 +241,17 @@ def test_a_stranger_is_told_why_it_is_refused(
             hierfl_micro.train()
 
 
+def receive_frame(settings: dict[str, object], stack: ExitStack) -> bytes:
+    link = stack.enter_context(closing(hierfl_tcp.TcpLink(settings)))
+    while not (frame := link.receive()):
+        link.wait(100)
+    return frame
+
+
 def test_wrong_certificates_are_refused_on_both_sides(tmp_path: Path) -> None:
     with listen(tmp_path, security={"certs": str(tmp_path / "certs")}) as (config, _):
-        with pytest.raises(OSError, match="mismatch"):
-            hierfl_micro.TcpLink(change_settings(edge="cloud"))
+        with pytest.raises(OSError, match="mismatch"), ExitStack() as stack:
+            receive_frame(change_settings(edge="cloud"), stack)
         change_settings(edge="shed", name="b-2")
         with pytest.raises(hierfl_micro.RefusedError, match="certificate is for another node"):
             hierfl_micro.train()
@@ -245,10 +262,8 @@ def test_wrong_certificates_are_refused_on_both_sides(tmp_path: Path) -> None:
         make_certificates(config, tmp_path / "other")
         Path("certificate.pem").write_bytes((tmp_path / "other/b-1.crt").read_bytes())
         Path("key.pem").write_bytes((tmp_path / "other/b-1.key").read_bytes())
-        link = hierfl_micro.TcpLink(settings)  # TLS 1.3 reports the refusal after the handshake
-        with pytest.raises(OSError, match=r"(?i)alert|reset|gone"):
-            link.receive()
-        link.close()
+        with pytest.raises(OSError, match=r"(?i)alert|reset|gone"), ExitStack() as stack:
+            receive_frame(settings, stack)
 
 
 def start_client(code: str) -> subprocess.Popen[str]:
@@ -266,9 +281,10 @@ def test_the_board_s_interpreter_checks_the_gateway(tmp_path: Path, wrong: str) 
             make_certificates(config, tmp_path / "other")
             other = config.model_copy(update={"security": Security(certs=tmp_path / "other")})
             write_board_folder(other, "b-1", Path(), BoardOptions())
-        client = start_client("hierfl_micro.TcpLink(json.load(open('settings.json')))")
-        assert "certificate" in client.communicate()[0].rpartition("Error")[2]
-        assert client.returncode
+        with start_client("hierfl_micro.train()") as client:
+            problem = client.stdout.readline()
+            client.kill()
+        assert "waits for its gateway" in problem and "certificate" in problem
 
 
 def train_alone(config: Config, request: BoardRequest) -> tuple[Facts, np.ndarray, EvaluationSums]:
@@ -341,21 +357,8 @@ def test_connections_that_say_nothing_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener_module, "MAX_UNADMITTED_PER_HOST", 2)
-    with listen(tmp_path):
-        links = [hierfl_micro.TcpLink(change_settings()) for _ in range(3)]
-        assert all(link.receive()[1] == MessageKind.HELLO for link in links[:2])
+    with listen(tmp_path), ExitStack() as stack:
+        for _ in range(2):
+            assert receive_frame(change_settings(), stack)[1] == MessageKind.HELLO
         with pytest.raises(OSError, match="gone"):
-            links[2].receive()
-        for link in links:
-            link.close()
-
-
-def test_a_board_gives_up_after_its_patience(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with listen(tmp_path):
-        pass
-    monkeypatch.setattr(hierfl_micro, "TcpLink", Mock(side_effect=OSError("no gateway")))
-    monkeypatch.setattr(hierfl_micro, "time", Mock(time=iter(range(100)).__next__, spec=time))
-    assert hierfl_micro.train(patience_s=3) is False
-    assert hierfl_micro.TcpLink.call_count == 3
+            receive_frame(change_settings(), stack)

@@ -14,12 +14,10 @@ import yaml
 from typer.testing import CliRunner
 
 from hierfl.cli.main import app
-from hierfl.clients.micro import hierfl_micro
 from hierfl.clients.micro.board_data import BoardData, summarize_board_data
-from hierfl.clients.micro.board_folder import write_client
+from hierfl.clients.micro.client_modules import write_client
 from hierfl.config import Config, make_config
 from hierfl.errors import DataError
-from hierfl.learning.training.node_data import load_node_data
 from tests.boards import BEST_COMMAND, BoardInProcess, make_topology
 
 
@@ -30,9 +28,9 @@ def make_keys(root: Path) -> dict:
     return keys
 
 
-def summarize_rows(root: Path, rows: list[tuple], first: str = "a") -> tuple[Config, BoardData]:
+def summarize_rows(root: Path, rows: list[tuple]) -> tuple[Config, BoardData]:
     (root / "b-1").mkdir()
-    lines = [(first, "b", "y"), *rows]
+    lines = [("a", "b", "y"), *rows]
     (root / "b-1/rows.csv").write_text("".join(",".join(map(str, row)) + "\n" for row in lines))
     config = make_config(make_keys(root))
     return config, summarize_board_data(config, BoardInProcess(root / "b-1").request)
@@ -41,7 +39,7 @@ def summarize_rows(root: Path, rows: list[tuple], first: str = "a") -> tuple[Con
 def evaluate_on_board(expression: str) -> object:
     """Return the value of an expression in the client's module, on the board's interpreter."""
     write_client(Path())
-    code = "import sys; sys.path.append('.'); from hierfl_micro import *; "
+    code = "import sys; sys.path.append('.'); import json; from hierfl_rows import *; "
     output = subprocess.check_output(
         [*BEST_COMMAND, "-c", f"{code}print(json.dumps({expression}))"]
     )
@@ -57,7 +55,7 @@ def test_files_of_spreadsheets_and_loggers() -> None:
         csv.writer(text, quoting=quoting).writerows([[], header, *rows, ["", ""], header, *rows])
         Path("data", name).write_bytes(f"{text.getvalue()}5,we".encode("utf-8-sig"))
     Path("data/._b.csv").write_bytes(b"\xff what macOS leaves on memory cards\n")
-    assert evaluate_on_board("[cells for _, cells in read_csv_rows('data')]") == [header, *rows * 4]
+    assert evaluate_on_board("[row[2] for row in read_rows('data')]") == [header, *rows] * 4
 
 
 def test_a_cell_without_digits_is_no_number() -> None:
@@ -68,27 +66,25 @@ def test_a_cell_without_digits_is_no_number() -> None:
     np.testing.assert_allclose([*map(float, texts)], expected, rtol=1e-6)
 
 
-def test_frequent_inputs_are_on_both_sides_as_on_other_devices(tmp_path: Path) -> None:
-    config, data = summarize_rows(tmp_path, [(i % 2, i // 2 % 2, i % 4) for i in range(200)])
-    held_out, trained = (
-        np.fromfile(file, np.float32).reshape(-1, 3)
-        for file in (hierfl_micro.HELD_OUT_FILE, hierfl_micro.TRAINING_FILE)
-    )
-    assert len(np.unique(held_out, axis=0)) == len(np.unique(trained, axis=0)) == 4
-    assert data.held_out == pytest.approx(200 * 0.25, abs=15)
-    expected = load_node_data(config, "b-1").test.get_batch(slice(None))[0]
-    assert np.array_equal(held_out[:, :2], expected)
+def test_bad_rows_are_left_out_and_counted(tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
+    good = [(i * 7 % 11, i % 5, i % 3) for i in range(40)]
+    bad = [("nan", 1, 1), (1, "E5", 1), (1, "inf", 1), (1, 1, ""), (1, 1), (1, 1, 1, 1)]
+    _, data = summarize_rows(tmp_path, [*good[:3], *bad, *good[3:]])
+    assert data.facts.examples + data.held_out == 40
+    np.testing.assert_allclose(data.facts.mean, np.mean(good, 0)[:2], rtol=1e-6)
+    assert "6 of its rows are left out" in data.warnings[0]
+    assert "rows.csv, line 5 has no finite number for a" in capsys.readouterr().out
 
 
-def test_a_log_with_times_gets_a_warning_about_its_score(tmp_path: Path) -> None:
-    _, data = summarize_rows(tmp_path, [(i, i % 5, i % 3) for i in range(40)], first="Time")
+def test_a_log_that_only_rises_gets_a_warning_about_its_score(tmp_path: Path) -> None:
+    _, data = summarize_rows(tmp_path, [(i, i % 5, i % 3) for i in range(400)])
     assert "optimistic" in data.warnings[0]
 
 
 def test_columns_that_float32_hardly_resolves_are_named(tmp_path: Path) -> None:
     rows = [(1_700_000_000 + 2 * i, (0.3, 0.30000004)[i % 2], i % 3) for i in range(120)]
     _, data = summarize_rows(tmp_path, rows)
-    assert "too coarse for 'a', 'b'" in data.warnings[0]
+    assert "too coarse for 'a', 'b'" in data.warnings[-1]
     # Left unscaled like the constant, the timestamps would be inputs of 128.
     times = np.float32([row[0] for row in rows]).astype(float)
     assert data.facts.deviation.tolist() == [pytest.approx(times.std(), rel=1e-4), 0]
@@ -96,15 +92,15 @@ def test_columns_that_float32_hardly_resolves_are_named(tmp_path: Path) -> None:
 
 
 def test_commands_find_files_that_only_other_devices_can_read(tmp_path: Path) -> None:
-    for name, word in (("b-1", "dry"), ("b-2", "dörr")):
+    for name, word in (("b-1", "a"), ("b-2", "ä")):
         (tmp_path / name).mkdir()
-        text = "a,b,y\n" + "".join(f"{i},{i * i},{('wet', word)[i % 2]}\n" for i in range(30))
+        text = "a,b,y\n" + "".join(f"{i},{i * i},{word}{i % 2}\n" for i in range(30))
         (tmp_path / name / "LOG.CSV").write_text(text + "30,900,we", encoding="cp1252")
     Path("topology.yaml").write_text(yaml.safe_dump(make_keys(tmp_path)))
-    problem = "the board b-2 cannot use its files: LOG.CSV, line 3 is not in UTF-8"
+    problem = "the board b-2 cannot use its files: its rows are left out: LOG.CSV, line 2"
     result = CliRunner().invoke(app, ["validate", "topology.yaml"])
-    assert isinstance(result.exception, DataError) and result.exception.message == problem
-    assert "b-1: LOG.CSV, line 32 has no line ending" in result.output
+    assert isinstance(result.exception, DataError) and problem in result.exception.message
+    assert "b-1: the last line of LOG.CSV has no line ending" in result.output
     result = CliRunner().invoke(app, ["micro", "topology.yaml", "--name=b-2", "--out=board"])
     assert result.exit_code == 0 and f"warning: {problem}" in result.output
     assert Path("board/data/LOG.CSV").exists()

@@ -6,15 +6,18 @@ After a deliberate change, run this file as a script in an empty folder: it prin
 from __future__ import annotations
 
 import re
+from collections import ChainMap
 from pathlib import Path
 
 import numpy as np
 
 from hierfl import limits
 from hierfl.algorithms.base import Step
-from hierfl.clients.micro import frames, hierfl_micro
+from hierfl.clients.micro import frames, held_out_blocks
 from hierfl.clients.micro.board_data import summarize_board_data
-from hierfl.clients.micro.frames import BaseSource, MessageKind, StepFlags
+from hierfl.clients.micro.client_modules import import_client_module
+from hierfl.clients.micro.frames import BaseSource, MessageKind, MissingFlags, StepFlags
+from hierfl.clients.micro.listener import GREETING
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.codecs import Sign
 from hierfl.config import make_config
@@ -25,12 +28,12 @@ PAGE = Path(__file__).parents[4] / "docs" / "micro-protocol.md"
 
 def record_run() -> str:
     """Return the frames of a tiny run, as the page shows them."""
-    Path("rows.csv").write_text("x,y\n1,2\n1,2\n3,6\n3,6\n")
+    Path("rows.csv").write_text("x,y\n1,2\n3,6\n1,2\n3,6\n")
     keys = make_topology(Path(), "regression", model="linear", algorithm={"name": "ef-lion"})
     keys["data"] |= {"dataset": {"csv": {"target": "y"}}, "validation": 0.5}
-    config = make_config(keys | {"seed": 2})
+    config = make_config(keys)
     board = BoardInProcess(Path())
-    board.request(MessageKind.HELLO, b"")
+    board.request(MessageKind.HELLO, GREETING)
     data = summarize_board_data(config, board.request)
     trainer = BoardTrainer(config, board.request, data.facts, data)
     weights = trainer.model.weights
@@ -46,6 +49,7 @@ def record_run() -> str:
     trainer.begin_round("run", 2, BaseSource.CHANGE, change)
     assert trainer.evaluate("loss") is not None
     trainer.store_model()
+    board.request(MessageKind.PAUSE, (3600).to_bytes(4, "little"))
     lines = []
     for request, reply in board.exchanges:
         lines.append(MessageKind(request[1]).name)
@@ -62,13 +66,16 @@ def test_the_page_has_the_bytes_of_a_run() -> None:
 
 
 def test_both_sides_and_the_page_have_the_same_numbers() -> None:
-    for member in (*MessageKind, *StepFlags):
-        assert getattr(hierfl_micro, member.name) == member.value
+    names = ("frames", "model", "rows", "samples", "trainer")
+    client = ChainMap(*(vars(import_client_module(f"hierfl_{name}")) for name in names))
+    for member in (*MessageKind, *StepFlags, *MissingFlags):
+        assert client[member.name] == member.value
         assert re.search(rf"\b{member.value}\b[ |]+`{member.name}`", PAGE.read_text())
     for source in BaseSource:
-        assert getattr(hierfl_micro, f"FROM_{source.name}") == source.value
-    assert hierfl_micro.VERSION == frames.VERSION
-    assert hierfl_micro.MAX_CLASSES == limits.MAX_BOARD_CLASSES
+        assert client[f"FROM_{source.name}"] == source.value
+    assert (client["VERSION"], client["REVISION"]) == (frames.VERSION, frames.REVISION)
+    assert client["MAX_CLASSES"] == limits.MAX_BOARD_CLASSES
+    assert client["FIRST_LOG_NUMBER"] == held_out_blocks.FIRST_LOG_NUMBER
 
 
 if __name__ == "__main__":

@@ -43,19 +43,16 @@ def call(*arguments: Any, **options: Any) -> str:
         "task=segmentation",
         "personal=['3.*']",
         "data.dataset=digits",
-        "data.dataset.csv.missing=drop",
+        "data.dataset.csv.missing_values=[-999]",
         "data.dataset.csv.target=null",
         "data.partition={kind: iid}",
-        "data.window=3",
         "data.standardize=device",
-        "loss.balance=true",
         "algorithm.name=ef-fedavg",
         "algorithm.tie=zero",
         "algorithm.clip=1",
         "algorithm.lr_factors={'3.*': 2}",
         "downlink.codec=ternary",
         "overlap.rounds=1",
-        "failover={}",
         "mobility=moves:choose",
         "privacy={kind: secure-sum}",
         "faults.sign_flip=[b-1]",
@@ -70,6 +67,20 @@ def test_what_boards_cannot_do_is_refused_with_its_key(topology: Path, override:
     with pytest.raises(ConfigError) as raised:
         load_config(topology, [override])
     assert override.partition("=")[0] in raised.value.message
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key"),
+    [
+        (["data.stride=2"], "model: .* should be statistics"),
+        (["model=statistics"], "data.stride: .* should be set"),
+        (["model=statistics", "task=regression"], "data.horizon: .* should be 0"),
+        (["model=autoencoder", "task=reconstruction"], "data.window: "),
+    ],
+)
+def test_boards_need_windows_that_they_can_store(topology: Path, overrides: list, key: str) -> None:
+    with pytest.raises(ConfigError, match=key):
+        load_config(topology, ["data.window=8", *overrides])
 
 
 def test_the_allowed_keys_exist(topology: Path) -> None:
@@ -139,5 +150,7 @@ def test_the_folder_of_a_board(topology: Path) -> None:
         call(*command, "b-2")
     with pytest.raises(ConfigError, match="no board named 'b-3'"):
         call(*command, "b-3")
+    with pytest.raises(ConfigError, match=r"--wifi: .* not in UTF-8"):
+        call(*command, "b-1", "--wifi", "G\udce4rten", input="word\n")
     with pytest.raises(ConfigError, match="cannot find its gateway"):
         call(*command, "b-1", "--set=edges.0.gateway.address=127.0.0.1:0")

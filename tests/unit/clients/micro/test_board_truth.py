@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import struct
 from array import array
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from hypothesis import given, settings
@@ -15,36 +18,99 @@ from hypothesis import strategies as st
 from sklearn import metrics
 
 from hierfl.algorithms.base import Step
-from hierfl.clients.micro import hierfl_micro
 from hierfl.clients.micro.board_data import summarize_board_data
-from hierfl.clients.micro.frames import BaseSource
+from hierfl.clients.micro.frames import BaseSource, MessageKind
 from hierfl.clients.micro.trainer import BoardTrainer, draw_minibatch
+from hierfl.config import make_config
+from hierfl.learning.inference.alarm_calibration import calibrate_alarms
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.setup import build_flat_model, make_trainer
 from hierfl.learning.training.tasks import make_task
 from hierfl.planning.boards import list_layer_sizes, make_layout
-from hierfl.planning.plan import make_plan
-from tests.boards import CLASSES, CSV_BY_TASK, BoardInProcess, make_board_config, write_rows
+from hierfl.planning.plan import make_plan, resolve_config
+from tests.boards import (
+    CLASSES,
+    CSV_BY_TASK,
+    BoardInProcess,
+    hierfl_micro,
+    make_board_config,
+    make_topology,
+    write_rows,
+)
 
 each_task = pytest.mark.parametrize("task", CSV_BY_TASK)
 
 
 class Twins:
-    """A board and a device with PyTorch, with the same rows and the same weights."""
+    """A board and a device with PyTorch, with the same samples on each side and the same weights.
 
-    def __init__(self, root: Path, task: str, **keys: object) -> None:
-        self.rows = write_rows(root / "b-1", 1)
-        self.config = make_board_config(root, task, **keys)
+    Args:
+        root: the folder of the data; rows are written unless it has some.
+        task: the task.
+        data: keys of the section `data`, and `csv` those of its reader.
+    """
+
+    def __init__(self, root: Path, task: str, data: dict = {}, csv: dict = {}, **keys: object):  # noqa: B006
+        self.rows = [] if (root / "b-1").exists() else write_rows(root / "b-1", 1)
+        topology = make_topology(root, task, **keys)
+        topology["data"] |= {"dataset": {"csv": CSV_BY_TASK[task] | csv}, **data}
+        self.config = resolve_config(make_config(topology))
         self.board = BoardInProcess(root / "b-1")
         self.data = summarize_board_data(self.config, self.board.request)
-        self.loaded = load_node_data(self.config, "b-1")
-        self.torch = make_trainer(self.config, "b-1", self.loaded, self.loaded.facts)
-        self.trainer = BoardTrainer(self.config, self.board.request, self.loaded.facts, self.data)
+        topology["data"]["validation"] = 0
+        topology["edges"][0].pop("gateway")
+        self.loaded = load_node_data(resolve_config(make_config(topology)), "b-1")
+        self.facts = replace(self.loaded.facts, counts=self.data.facts.counts)
+        self.torch = make_trainer(self.config, "b-1", self.loaded, self.facts)
+        self.all_samples = self.torch.samples
+        self.torch.samples, self.torch.test = (
+            self.all_samples.take_subset(self._find_samples(side)) for side in (0, 1)
+        )
+        self.trainer = BoardTrainer(self.config, self.board.request, self.facts, self.data)
         self.trainer.model.weights[:] = self.torch.model.weights
         self.trainer.begin_round("run", 1, BaseSource.WEIGHTS)
 
+    def _find_samples(self, side: int) -> torch.Tensor:
+        runs = self.board.client.samples._runs[side]
+        return torch.cat([torch.arange(first, first + length) for first, length in runs])
+
+    def compare_evaluations(self, metric: str) -> tuple:
+        reported = self.trainer.evaluate(metric)
+        expected = self.torch.evaluate(metric)
+        for ours, theirs in (
+            (reported.sums, expected.sums),
+            (reported.baseline, expected.baseline),
+        ):
+            assert ours.keys() == theirs.keys()
+            for name in ours:
+                assert ours[name].shape == theirs[name].shape
+                np.testing.assert_allclose(ours[name], theirs[name], rtol=1e-4, err_msg=name)
+        return reported, expected
+
+    def compare_all(self) -> None:
+        """Compare the summaries, the metrics, and the gradients of all training samples."""
+        ours, theirs = self.data.facts, self.loaded.facts
+        assert (ours.columns, ours.shape) == (theirs.columns, theirs.shape)
+        assert ours.inputs.count == theirs.inputs.count
+        assert ours.inputs.missing == theirs.inputs.missing
+        np.testing.assert_allclose(ours.mean, theirs.mean, rtol=1e-5, atol=1e-6)
+        np.testing.assert_allclose(ours.deviation, theirs.deviation, rtol=1e-4, atol=1e-6)
+        reported, expected = self.compare_evaluations("loss")
+        assert reported.worst == pytest.approx(expected.worst, rel=1e-4)
+        model = self.torch.model
+        model.zero_gradient()
+        self.torch.task.loss(model.module, self.torch.samples.get_batch(slice(None))).backward()
+        model.gather_gradient()
+        body = struct.pack("<fffIIIHB", 0, 0, 1, self.trainer.examples, 0, 1, 0, 0)
+        self.board.request(MessageKind.STEP, body)
+        np.testing.assert_allclose(self.board.client.trainer.state, model.gradient, atol=1e-5)
+
+    def compute_outputs(self) -> torch.Tensor:
+        with torch.no_grad():
+            return self.torch.model.module(self.all_samples.get_batch(slice(None))[0])
+
     def read_held_out(self) -> np.ndarray:
-        return np.fromfile(hierfl_micro.HELD_OUT_FILE, np.float32).reshape(self.data.held_out, -1)
+        return self.board.read_samples(True)
 
 
 @settings(max_examples=30, deadline=None)
@@ -92,28 +158,21 @@ def test_the_summary_and_the_held_out_rows(tmp_path: Path, task: str) -> None:
         targets = np.array([[row["growth"], row["air"]] for row in twins.rows])
         np.testing.assert_allclose(facts.targets.mean, targets.mean(0), rtol=1e-6, atol=1e-6)
         np.testing.assert_allclose(facts.targets.deviation(), targets.std(0), rtol=1e-5)
-    plain = {"inputs": None, "targets": None}
+    plain = {"inputs": None, "targets": None, "examples": 0}
     assert replace(facts, **plain) == replace(twins.loaded.facts, **plain)
-    held_out = twins.loaded.test.get_batch(slice(None))
-    held_out = held_out if task == "reconstruction" else held_out[0]
-    assert np.array_equal(twins.read_held_out()[:, : len(facts.columns)], held_out.float())
+    # A quarter of the first 192 rows, in their middle.
+    assert np.array_equal(twins.read_held_out()[:, : table.shape[1]], np.float32(table[72:120]))
+    assert facts.examples == 150 - 48
 
 
 @each_task
 def test_metrics_and_predictions(tmp_path: Path, task: str) -> None:
     metric = {"classification": "accuracy", "regression": "r2", "reconstruction": "mae"}[task]
     twins = Twins(tmp_path, task, evaluate={"metric": metric})
-    reported = twins.trainer.evaluate(metric)
-    expected = twins.torch.evaluate(metric)
-    for ours, theirs in ((reported.sums, expected.sums), (reported.baseline, expected.baseline)):
-        assert ours.keys() == theirs.keys()
-        for name in ours:
-            assert ours[name].shape == theirs[name].shape
-            np.testing.assert_allclose(ours[name], theirs[name], rtol=1e-4, err_msg=name)
-
+    reported, expected = twins.compare_evaluations(metric)
+    rows = twins.read_held_out()
     twins.trainer.store_model()
     model = hierfl_micro.load_model()
-    rows = twins.read_held_out()
     width = len(model.columns)
     predicted = [model.predict(row[:width].tolist()) for row in rows]
     by_name = dict(reversed([*zip(model.columns, rows[0].tolist(), strict=False)]))
@@ -165,7 +224,9 @@ def test_ballots_are_the_algorithm_s_of_pytorch_s_gradients(
         if ballot[:-size]:
             scales = [algorithm.scales_codec.decode(one[:-size]) for one in (ballot, expected)]
             np.testing.assert_allclose(*scales, rtol=1e-3)
-        np.testing.assert_allclose(twins.board.client.state, next(iter(state.values())), atol=1e-4)
+        np.testing.assert_allclose(
+            twins.board.client.trainer.state, next(iter(state.values())), atol=1e-4
+        )
         for weights in (model.weights, twins.trainer.model.weights):
             algorithm.apply(weights, ballot[-size:], at)
         twins.trainer.queue_decision(ballot[-size:], at)
@@ -189,3 +250,66 @@ def test_the_layers_are_those_of_the_built_in_models(
     facts = summarize_board_data(config, BoardInProcess(tmp_path / "b-1").request).facts
     built = build_flat_model(config, make_task(config), facts)
     assert make_layout(list_layer_sizes(config, facts)) == built.layout
+
+
+def test_balanced_classes(tmp_path: Path) -> None:
+    twins = Twins(tmp_path, "classification", loss={"balance": True})
+    trained = [row["state"] for row in (*twins.rows[:72], *twins.rows[120:])]
+    assert twins.data.facts.counts == tuple(map(trained.count, CLASSES))
+    twins.compare_all()
+
+
+@pytest.mark.parametrize("missing", ["drop", "previous", "mean", "previous-or-mean"])
+def test_missing_values(tmp_path: Path, missing: str) -> None:
+    rows = write_rows(tmp_path / "b-1", 1)
+    for row in rows[::7]:
+        row["air"] = None
+    pd.DataFrame(rows).to_csv(tmp_path / "b-1/rows.csv", index=False)
+    twins = Twins(tmp_path, "classification", csv={"missing": missing})
+    twins.compare_all()
+    expected = [CLASSES[i] for i in twins.compute_outputs().argmax(1)]
+    twins.trainer.store_model()
+    model = hierfl_micro.load_model()
+    answers = []
+    for row in rows:
+        with suppress(ValueError):
+            answers.append(model.predict(row))
+    assert answers == expected
+
+
+@pytest.mark.parametrize(
+    ("task", "keys"), [("classification", {"stride": 5}), ("regression", {"horizon": 0})]
+)
+def test_windows(tmp_path: Path, task: str, keys: dict) -> None:
+    rows = write_rows(tmp_path / "b-1", 1, 400)
+    for i, row in enumerate(rows):
+        row["state"] = CLASSES[i // 37 % 3]
+    pd.DataFrame(rows).to_csv(tmp_path / "b-1/rows.csv", index=False)
+    twins = Twins(tmp_path, task, {"window": 8, **keys}, model="statistics")
+    assert twins.trainer.model.layout == twins.torch.model.layout
+    twins.compare_all()
+    outputs = twins.compute_outputs()[0]
+    twins.trainer.store_model()
+    answer = hierfl_micro.load_model().predict(rows[:8])
+    if task == "classification":
+        assert answer == CLASSES[outputs.argmax()]
+    else:
+        mean, deviation = twins.torch.task.target_scale
+        np.testing.assert_allclose(answer, outputs * deviation + mean, rtol=1e-4)
+
+
+@pytest.mark.parametrize("false_alarms", [None, 0.1, 0.001])
+def test_alarms(tmp_path: Path, false_alarms: float | None) -> None:
+    twins = Twins(tmp_path, "reconstruction", evaluate={"false_alarms": false_alarms})
+    device = twins.torch
+    expected = calibrate_alarms(
+        device.task, device.model, [device.samples], [device.test], false_alarms
+    )
+    score = expected.make_score_function(device.task)
+    scores = score(device.model.module, twins.all_samples.get_batch(slice(None)))["mse"].detach()
+    twins.trainer.store_model(with_alarm=True)
+    model = hierfl_micro.load_model()
+    assert model.threshold == pytest.approx(expected.threshold, rel=1e-4)
+    np.testing.assert_allclose([*map(model.predict, twins.rows)], scores, rtol=1e-4)
+    assert [*map(model.is_alarm, twins.rows)] == (scores > expected.threshold).tolist()
+    assert model.is_alarm(twins.rows[0] | {"air": 1e38})
