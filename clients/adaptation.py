@@ -94,11 +94,13 @@ class _DeviceAdapter:
         job = self.start(request.best)
         if job is None:
             return AdaptStatus()
-        is_private = self._config.privacy is not None  # then nothing about the data may leave
+        is_private = self._config.privacy is not None  # then nothing may leave in the open
         if not (job.done() or self._worker.waits):
             return AdaptStatus(working=1, progress=0.0 if is_private else self._progress)
         sums = job.result()
         if is_private:
+            if not self._config.is_noisy:  # the comparison has no noise
+                self._device.adaptation_sums = sums
             return AdaptStatus(finished=1)
         return sums.add_to_status(AdaptStatus(finished=1)) if sums.evaluations else AdaptStatus()
 

@@ -17,6 +17,7 @@ from hierfl.algorithms.base import Step
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.checkpoint.stored_vector import InMemoryVector, OnDiskVector, StoredVector
+from hierfl.clients.masked_sums import MaskedSumResponder
 from hierfl.clients.replica import ModelReplica
 from hierfl.clients.shared_replica import SharedModel, SharedReplica
 from hierfl.config import Config
@@ -24,6 +25,8 @@ from hierfl.errors import CheckpointError, PayloadError
 from hierfl.link import link_pb2 as pb
 from hierfl.numerics.client_sampling import rank_encoded_positions, rank_sampled_devices
 from hierfl.planning.plan import RunPlan
+from hierfl.protocol.adaptation_sums import AdaptationSums
+from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.messages import (
     AdaptRequest,
     AdaptStatus,
@@ -32,6 +35,7 @@ from hierfl.protocol.messages import (
     OutOfSync,
     Redo,
     Redone,
+    SumRequest,
     check_round_and_step,
     from_record_dict,
     make_reply,
@@ -42,6 +46,7 @@ from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.vectors import FLOAT32_LE
 from hierfl.rounds.evaluation_history import DeviceEvaluationHistory
 from hierfl.rounds.follower import NO_LOCK, RoundFollower, make_base_app
+from hierfl.secure.array_sums import NamedArrays
 
 if TYPE_CHECKING:  # the gateway of boards uses this module without torch
     from hierfl.clients.privacy_ledger import PrivacyLedger
@@ -104,6 +109,8 @@ class TrainingDevice(RoundFollower):
         replica: the device's copy of the model, with its algorithm state.
         round_state: the device's progress within the current round.
         answer_adaptation: set by an `AdaptationWorker`; by default, the device does not adapt.
+        adaptation_sums: with `secure-sum`, its comparison of models, once it has adapted.
+        masked_sums: answers the requests for secure sums of metrics.
     """
 
     def __init__(
@@ -136,6 +143,9 @@ class TrainingDevice(RoundFollower):
             else SharedReplica(trainer, plan.algorithm, plan.downlink, shared_model)
         )
         self.answer_adaptation: Callable[[AdaptRequest], AdaptStatus] = lambda _: AdaptStatus()
+        self.adaptation_sums = AdaptationSums()
+        self.masked_sums = MaskedSumResponder(self)
+        self._trainer = trainer
         self._ledger = ledger
         if ledger is not None:
             ledger.attach(trainer)
@@ -260,10 +270,7 @@ class TrainingDevice(RoundFollower):
             round_state.contribution = (
                 b"" if idle else replica.compute_opening_contribution(self.start)
             )
-        if evaluate and round_state.evaluated is None:
-            is_former = self.config.repeat is not None and self.start.round == 1
-            round_state.evaluated = replica.evaluate(self.config.evaluate.metric, is_former)
-        evaluated = (round_state.evaluated or b"") if evaluate else b""
+        evaluated = self._evaluate_base() if evaluate and not self.config.is_masked else b""
         return BaseAck(
             replica.hash,
             self._examples,
@@ -271,6 +278,22 @@ class TrainingDevice(RoundFollower):
             evaluated=evaluated,
             privacy=[] if self._ledger is None else encode_history(self._ledger.history),
         )
+
+    def _evaluate_base(self) -> bytes:
+        """Return the evaluation of the round's base; b"" if there is none, or it is too late."""
+        round_state = self.round_state
+        if round_state.evaluated is None and not self._has_begun:
+            is_former = self.config.repeat is not None and self.start.round == 1
+            self._trainer.has_final_model = self.start.round > self._total_rounds
+            round_state.evaluated = self.replica.evaluate(self.config.evaluate.metric, is_former)
+        return round_state.evaluated or b""
+
+    def collect_summed_arrays(self, topic: str) -> NamedArrays:
+        """Return what the device adds to a secure sum, one of `SUM_TOPICS`; it may be nothing."""
+        if topic == "adaptation":
+            return self.adaptation_sums.to_arrays()
+        evaluated = self._evaluate_base()
+        return EvaluationSums.from_bytes(evaluated).to_arrays() if evaluated else {}
 
     def _restore_checkpoint(self, checkpoint: Checkpoint) -> Step:
         self.start, rests = self.replica.restore_checkpoint(checkpoint, self.start)
@@ -465,6 +488,12 @@ def make_device_app(
         content = from_record_dict(Redo, message.content)
         with compute_lock:
             return make_reply(message, device.redo_round(parse_round(message), content))
+
+    @app.train("sum")
+    def add_to_sum(message: Message, context: Context) -> Message:
+        request = from_record_dict(SumRequest, message.content)
+        with compute_lock:
+            return make_reply(message, device.masked_sums.answer(parse_round(message), request))
 
     @app.train("adapt")
     def adapt(message: Message, context: Context) -> Message:

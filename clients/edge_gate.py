@@ -17,6 +17,8 @@ from hierfl.protocol.messages import (
     AdaptStatus,
     Base,
     Redo,
+    SumPart,
+    SumRequest,
     from_record_dict,
     make_reply,
     parse_round,
@@ -57,6 +59,7 @@ class EdgeGate:
         self.app = ClientApp()
         self.app.train("base")(self._answer_base)
         self.app.train("redo")(self._answer_redo)
+        self.app.train("sum")(self._answer_sum)
         self.app.train("adapt")(self._answer_adaptation)
 
     def handle_welcome(self, welcome: pb.Welcome) -> None:
@@ -97,6 +100,14 @@ class EdgeGate:
             if not self._is_followed:
                 return self._decline(message)
             return make_reply(message, self._device.redo_round(parse_round(message), redo))
+
+    def _answer_sum(self, message: Message, context: Context) -> Message:
+        request = from_record_dict(SumRequest, message.content)
+        with self._compute_lock:
+            if not self._is_followed:
+                return make_reply(message, SumPart())
+            part = self._device.masked_sums.answer(parse_round(message), request)
+        return make_reply(message, part)
 
     def _answer_adaptation(self, message: Message, context: Context) -> Message:
         if not self._is_followed:  # the device counts at one edge only

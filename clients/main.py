@@ -237,7 +237,7 @@ class DeviceProcess:
         config = self._config
         try:
             self._trainers, environment = _make_trainers(
-                config, self._upstream, self._identities, self._check_held_out_samples
+                config, self._upstream, self._identities, self._load_own_data
             )
         except RunAlreadyFinished:
             if self._keeps_model:
@@ -257,8 +257,10 @@ class DeviceProcess:
             fingerprint = environment.with_model_options(trainer.model.options)
             self._upstream[name]["common"] = fingerprint.to_text()
 
-    def _check_held_out_samples(self, name: str, data: NodeData) -> NodeData:
+    def _load_own_data(self, name: str) -> NodeData:
         """Return a device's data, with a remark if earlier runs know its held-out samples."""
+        ledger = self._ledgers.get(name)
+        data = load_node_data(self._config, name) if ledger is None else ledger.load_data(name)
         self._sample_counts[name] = data.count_samples_before_split()
         data_by_node = {self._own_name or name: data}
         for record in check_held_out_samples(self._config, data_by_node, self._state_folder):
@@ -471,7 +473,7 @@ def _make_trainers(
     config: Config,
     upstream: Mapping[str, ChildOptions],
     identities: Mapping[str, NodeIdentity | None],
-    check_own_data: Callable[[str, NodeData], NodeData],
+    load_own_data: Callable[[str], NodeData],
 ) -> tuple[dict[str, DeviceTrainer], EnvironmentFingerprint]:
     """Return the trainer of each device, and the fingerprint that must be equal on all nodes.
 
@@ -490,9 +492,9 @@ def _make_trainers(
     own_data: dict[str, NodeData] = {}
     with _announce_loading(config, upstream):
         for name, options in upstream.items():
-            data = _load_data_or_skip_run(config, name, options)
+            data = _load_data_or_skip_run(config, name, options, load_own_data)
             if data is not None:
-                own_data[name] = check_own_data(name, data)
+                own_data[name] = data
     # In parallel, because an edge replies only after its other devices have enrolled, too.
     replies = run_parallel(
         [
@@ -524,10 +526,12 @@ def _announce_loading(config: Config, upstream: Mapping[str, ChildOptions]) -> I
         yield
 
 
-def _load_data_or_skip_run(config: Config, name: str, upstream: ChildOptions) -> NodeData | None:
+def _load_data_or_skip_run(
+    config: Config, name: str, upstream: ChildOptions, load: Callable[[str], NodeData]
+) -> NodeData | None:
     """Load a device's own data. Report a failure to the edge; with `repeat`, return None then."""
     try:
-        return load_node_data(config, name)
+        return load(name)
     except HierflError as error:
         # The error can quote cells of the device's files, which must not leave the device.
         reason = "its data cannot be used; its log says why"
@@ -562,15 +566,14 @@ def _enrol_or_skip_run(
 ) -> Facts | None:
     """Enrol a device, and return the facts of all nodes; with `repeat`, None if it is refused."""
     try:
-        client = EnrolmentClient(**upstream)
         own_facts = require_facts(data)
-        if config.is_masked:
-            edge = config.tree.parent_of(name)
-            cluster = config.tree.clusters[edge]
-            return enrol_masked(client, own_facts, name, edge, cluster, identity, data.remarks)
 
         def enrol_at_edge(edge: str, options: ChildOptions) -> Facts:
             client = EnrolmentClient(**options)
+            if config.is_masked:
+                # A guest's statistics are not added, so it has no cluster there.
+                cluster = config.tree.clusters[edge] if edge == config.tree.parent_of(name) else ()
+                return enrol_masked(client, own_facts, name, edge, cluster, identity, data.remarks)
             marks: list[bytes] = []
             if config.privacy is None:
                 marks = compute_data_marks(client.query_parent().key, data.digest)

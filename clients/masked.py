@@ -10,6 +10,7 @@ vote, and masks its ballot for exactly this sum:
 - Two sums of one step that differ in one device reveal that device's vote. Since a device can be
   lost at any time, such a request is answered once per round for each other device, and refused
   from then on. The record of these sums is stored beside the checkpoints, to survive a restart.
+- A device that moves draws new keys at its new edge, and keeps a record for each edge.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.responder import VoteHandler
 from hierfl.protocol.vectors import FLOAT32_LE
-from hierfl.rounds.enrolment import encode_full_facts
+from hierfl.rounds.enrolment import encode_full_facts, enrol_with_facts
 from hierfl.secure import MIN_MASKED_BALLOTS, compute_min_ballots
 from hierfl.secure.keys import (
     bitmap_to_positions,
@@ -60,14 +61,16 @@ class MaskingVoter:
 
     def __init__(self, device: TrainingDevice, identity: NodeIdentity | None = None) -> None:
         self._device = device
-        self._min_ballots = compute_min_ballots(device.config, device.edge)
+        self._own_edge = device.config.tree.parent_of(device.start.node)
+        self._min_ballots = compute_min_ballots(device.config, self._own_edge)
         self._algorithm = device.algorithm
         self._signer = None if identity is None else NodeSigner(identity)
+        device.masked_sums.signer = self._signer
         self._keys: MaskingKeys | None = None
         self._step = 0  # the last step for which a vote was computed with these keys
         self._unmasked_ballot: pb.Ballot | None = None  # of the last step, not masked
         self._model_digests: list[bytes] = []  # identify the model after each decision
-        self._sum_history: MaskedSumHistory | None = None  # once the device has joined a run
+        self._sum_histories: dict[str, MaskedSumHistory] = {}  # by edge, once in a run
 
     def vote(self, request: pb.StepRequest) -> pb.Ballot | pb.OutOfSync:
         """Return a masked ballot, or this device's public key if it lacks the other voters' keys.
@@ -85,15 +88,17 @@ class MaskingVoter:
         voters = request.voters
         at = (request.round, request.step)
         assert keys is not None
-        if self._sum_history is None:
-            self._sum_history = MaskedSumHistory(self._device.notes_path)
+        if keys.edge not in self._sum_histories:
+            label = "" if keys.edge == self._own_edge else keys.edge
+            self._sum_histories[keys.edge] = MaskedSumHistory.open(self._device.notes_path, label)
+        history = self._sum_histories[keys.edge]
         if request.keys:
             keys.set_peer_keys(voters, request.keys)
         if not voters or not keys.has_keys_for(voters):
-            before = self._sum_history.voters_by_step.get(at, b"")
+            before = history.voters_by_step.get(at, b"")
             return pb.Ballot(round=at[0], step=at[1], key=keys.signed_key, voters=before)
         # Record before the ballot is sent, so that a restart cannot erase the record.
-        self._record_or_refuse_sum(self._sum_history, at, voters)
+        self._record_or_refuse_sum(history, keys.cluster, at, voters)
         added, subtracted = keys.derive_mask_keys(
             voters, request.step, self._model_digests[request.step - 1]
         )
@@ -109,7 +114,8 @@ class MaskingVoter:
         ballot = self._device.vote(request)
         if isinstance(ballot, pb.Ballot):
             keys = self._keys
-            if keys is None or keys.round != request.round or self._step >= request.step:
+            place = (self._device.edge, request.round)
+            if keys is None or (keys.edge, keys.round) != place or self._step >= request.step:
                 self._keys = self._generate_round_keys(request.round)
             self._step = request.step
             self._unmasked_ballot = ballot
@@ -132,7 +138,7 @@ class MaskingVoter:
         device = self._device
         name = device.start.node
         run = device.run_id
-        return MaskingKeys(name, device.edge, device.cluster, run, round_, self._signer)
+        return MaskingKeys.from_config(device.config, name, device.edge, run, round_, self._signer)
 
     def _update_model_digests(self, request: pb.StepRequest) -> None:
         """Update the hash chain of base and decisions, which binds the masks to one model."""
@@ -146,7 +152,7 @@ class MaskingVoter:
             self._model_digests.append(extend_model_digest(self._model_digests[-1], decision))
 
     def _record_or_refuse_sum(
-        self, history: MaskedSumHistory, at: tuple[int, int], voters: bytes
+        self, history: MaskedSumHistory, cluster: Sequence[str], at: tuple[int, int], voters: bytes
     ) -> None:
         """Record a requested sum, or refuse it if it can reveal a vote.
 
@@ -155,7 +161,6 @@ class MaskingVoter:
                 the second time in a round.
             CheckpointError: if the record cannot be written.
         """
-        cluster = self._device.cluster
         round_, step = at
         positions = {*bitmap_to_positions(voters)}
         if len(positions) < self._min_ballots or max(positions) >= len(cluster):
@@ -204,7 +209,7 @@ def enrol_masked(
         own_facts: the summary of the device's data.
         name: the device's name.
         edge: the edge's name.
-        cluster: the names of the edge's devices.
+        cluster: the names of the edge's devices; empty at another edge than the device's own.
         identity: the device's certificate and key; None: there are no certificates.
         remarks: see `EnrolmentClient.enrol`.
 
@@ -212,6 +217,9 @@ def enrol_masked(
         HierflError: as `EnrolmentClient.enrol`.
         RunFailed: if the edge asks for a sum that can reveal the device's statistics.
     """
+    open_facts = strip_statistics(own_facts)
+    if not cluster:
+        return enrol_with_facts(client, open_facts, remarks)
     signer = None if identity is None else NodeSigner(identity)
     keys = MaskingKeys(name, edge, cluster, "", 0, signer)
     requested_voters: list[bytes] = []
@@ -237,7 +245,6 @@ def enrol_masked(
         words = encode_statistics(own_facts, Facts.from_bytes(asked.facts))
         return mask_ballot([], words, 0, 0, added, subtracted)
 
-    open_facts = strip_statistics(own_facts)
     reply = client.enrol(
         open_facts.to_bytes(),
         keys.signed_key,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hierfl.algorithms.base import Abstention, Algorithm, LocalSteps, State, Step
+from hierfl.algorithms.common_scales import SECURE_SUM_VARIANTS
 from hierfl.checkpoint.state import require_array, require_arrays_like
 from hierfl.numerics.accelerator import has_finite_norm
 
@@ -70,10 +71,14 @@ class PersonalOptimizer:
 
     def __init__(self, model: FlatModel, algorithm: Algorithm) -> None:
         local_settings = replace(
-            algorithm.settings, participation=1.0, uplink=None, air=None, factors=()
+            algorithm.settings, participation=1.0, uplink=None, air=None, factors=(), summed=0
+        )
+        # Nothing is masked here, so the algorithm needs no variant for secure sums.
+        plain = (
+            kind for kind, summed in SECURE_SUM_VARIANTS.items() if isinstance(algorithm, summed)
         )
         self._model = model
-        self._algorithm = type(algorithm)(model.personal_layout, local_settings)
+        self._algorithm = next(plain, type(algorithm))(model.personal_layout, local_settings)
         self._steps = algorithm.settings.steps
         self._device_state = self._algorithm.device_state()
         self._edge_state = self._algorithm.edge_state()

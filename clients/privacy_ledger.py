@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.errors import ConfigError
+from hierfl.errors import ConfigError, HierflError
+from hierfl.learning.training.node_data import NodeData, load_node_data
 from hierfl.learning.training.private_trainer import PrivateTrainer
 from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.numerics.secret_noise import SECRET_BYTES, draw_secret
 from hierfl.planning.privacy import compute_total_epsilon, describe_exceeded_limit
+from hierfl.process.replace_file import replace_file
 from hierfl.protocol.privacy_history import PrivacyHistory
 from hierfl.runs.privacy_records import (
     PRIVACY_FILE,
     PrivacyRecord,
+    PrivacyRecords,
+    list_summary_records,
     read_records,
     sum_records,
     write_records,
@@ -28,6 +34,7 @@ class PrivacyLedger:
     Gradients are counted in whole rounds, and before they are sent, so a crash refunds nothing.
     There is a record for each secret that the device has drawn its noise from: a device that
     continues from its checkpoint repeats the same ballots, and one without it releases new ones.
+    Statistics and metrics have records of their own, which count as a whole from the start.
 
     Args:
         config: the resolved configuration, with noise.
@@ -46,6 +53,9 @@ class PrivacyLedger:
         self._file = state / f"{name}.{PRIVACY_FILE}"
         self._run_steps = config.steps_after(config.algorithm.rounds)
         self._records, details = read_records(self._file)
+        self._secret_file = state / f"{name}.privacy.secret"
+        self._summaries = list_summary_records(config.privacy)
+        self._details = details
         self._last_key = str(details.get("last"))
         # The last run had fewer steps than this one, so this may be that run with more rounds.
         is_extended = details.get("last_run_steps") in range(self._run_steps)
@@ -61,6 +71,54 @@ class PrivacyLedger:
         """Make a `PrivateTrainer` record its gradients in this ledger; ignore other trainers."""
         if isinstance(trainer, PrivateTrainer):
             trainer.reserve_budget = self.reserve
+            trainer.reserve_metrics = lambda key: self._reserve_summary(key, "metrics")
+
+    def load_data(self, name: str) -> NodeData:
+        """Load the device's data, and record the noisy statistics in their summary.
+
+        Raises:
+            ConfigError: if the statistics would exceed `privacy.total_epsilon`.
+            HierflError: as `load_node_data`, or if a file cannot be written.
+        """
+        secret = self._load_secret() if "statistics" in self._summaries else b""
+        data = load_node_data(self._config, name, secret)
+        if data.noise_key and not self._reserve_summary(data.noise_key, "statistics"):
+            raise ConfigError(
+                "privacy.total_epsilon",
+                f"the statistics of the samples of {self._name} would exceed this limit",
+                f"Raise the limit, or remove {self._file} once all samples have been replaced.",
+            )
+        return data
+
+    def _load_secret(self) -> bytes:
+        """Return the secret of the noise in the statistics, which lasts for the run.
+
+        A device that is started again so sends the same statistics, and spends nothing on them.
+        """
+        with suppress(OSError):
+            if len(secret := self._secret_file.read_bytes()) == SECRET_BYTES:
+                return secret
+        secret = draw_secret()
+        try:
+            self._secret_file.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(self._secret_file, secret, mode=0o600, durable=True)
+        except OSError as error:
+            raise HierflError(f"cannot write {self._secret_file}: {error.strerror}") from error
+        return secret
+
+    def _reserve_summary(self, key: str, kind: str) -> bool:
+        records = self._records | {f"{key} {kind}": self._summaries[kind]}
+        if records != self._records:
+            if self._exceeds_limit(records):
+                return False
+            write_records(self._file, records, **self._details)
+            self._records = records
+        return True
+
+    def _exceeds_limit(self, records: PrivacyRecords) -> bool:
+        limit = self._privacy.total_epsilon
+        history = sum_records(records.values())
+        return limit is not None and compute_total_epsilon(history, self._privacy.delta) > limit
 
     def check_run_fits(self) -> None:
         """Check that the rest of the run stays within `privacy.total_epsilon`.
@@ -74,7 +132,9 @@ class PrivacyLedger:
         last = self._records.get(self._last_key)
         steps_done = last.steps if last is not None and self._may_continue else 0
         rest = PrivacyRecord.from_config(self._config, max(0, self._run_steps - steps_done))
-        problem = describe_exceeded_limit(self._privacy, [*self._records.values()], rest)
+        summaries = () if steps_done else self._summaries.values()
+        earlier = [*self._records.values()]
+        problem = describe_exceeded_limit(self._privacy, earlier, rest, *summaries)
         if problem:
             raise ConfigError(
                 "privacy.total_epsilon",
@@ -101,14 +161,13 @@ class PrivacyLedger:
         whole_rounds = -(-gradients // round_steps)
         record = PrivacyRecord.from_config(self._config, whole_rounds * round_steps)
         records = self._records | {key: record}
-        limit = self._privacy.total_epsilon
-        history = sum_records(records.values())
-        if limit is not None and compute_total_epsilon(history, self._privacy.delta) > limit:
+        if self._exceeds_limit(records):
             log.error("%s has reached privacy.total_epsilon, and abstains from now on", self._name)
             self._is_exhausted = True
             return False
         # Write before the ballot is sent, so that a crash cannot hide a released gradient.
-        write_records(self._file, records, last=key, last_run_steps=self._run_steps)
+        self._details = {"last": key, "last_run_steps": self._run_steps}
+        write_records(self._file, records, **self._details)
         self._records = records
         self._last_key = key
         return True
@@ -119,6 +178,8 @@ class PrivacyLedger:
         Raises:
             HierflError: if the file cannot be written.
         """
+        with suppress(OSError):
+            self._secret_file.unlink()
         if self._records:
             write_records(
                 self._file,

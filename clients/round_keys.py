@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Sequence
 
+from google.protobuf.message import DecodeError
+
+from hierfl.config import Config
 from hierfl.errors import PayloadError
 from hierfl.link import link_pb2 as pb
+from hierfl.secure import list_masking_devices
 from hierfl.secure.keys import (
     bitmap_to_positions,
     derive_mask_key,
@@ -27,12 +32,15 @@ class MaskingKeys:
     Args:
         name: the device's name.
         edge: the edge's name.
-        cluster: the names of the edge's devices.
+        cluster: the names of the devices that may vote at the edge.
         run: the run's identifier.
         round_: the round for which the keys are drawn.
         signer: signs the public key, and verifies the peers' keys; None: no key is signed.
+        get_own_edge: returns the edge for which a device's certificate is issued; None: `edge`.
 
     Attributes:
+        edge: the edge's name.
+        cluster: as the argument.
         round: the round.
         signed_key: the device's public key.
         position: the device's position in the cluster.
@@ -46,12 +54,14 @@ class MaskingKeys:
         run: str,
         round_: int,
         signer: NodeSigner | None,
+        get_own_edge: Callable[[str], str] | None = None,
     ) -> None:
         self.round = round_
         self.position = cluster.index(name)
-        self._edge = edge
-        self._cluster = cluster
+        self.edge = edge
+        self.cluster = cluster
         self._run = run
+        self._get_own_edge = get_own_edge or (lambda device: edge)
         self._signer = signer
         self._private_key = generate_private_key()
         self.signed_key = pb.SignedKey(key=self._private_key.public_key().public_bytes_raw())
@@ -62,6 +72,26 @@ class MaskingKeys:
             self.signed_key.certificate = signer.certificate
         self._peer_keys: dict[int, pb.SignedKey] = {}
         self._secrets: dict[int, bytes] = {}
+
+    @classmethod
+    def from_config(
+        cls, config: Config, name: str, edge: str, run: str, round_: int, signer: NodeSigner | None
+    ) -> MaskingKeys:
+        """Return new keys for a device at an edge, which may be another than its own."""
+        cluster = list_masking_devices(config, edge)
+        return cls(name, edge, cluster, run, round_, signer, config.tree.parent_of)
+
+    def encode_signed_key(self) -> str:
+        """Return the device's public key as text, for a Flower message."""
+        return b64encode(self.signed_key.SerializeToString()).decode()
+
+    def set_encoded_peer_keys(self, voters: bytes, keys: Sequence[str]) -> None:
+        """Like `set_peer_keys`, for results of `encode_signed_key`."""
+        try:
+            parsed = [pb.SignedKey.FromString(b64decode(key)) for key in keys]
+        except (ValueError, DecodeError):
+            raise PayloadError("a key that is malformed") from None
+        self.set_peer_keys(voters, parsed)
 
     def set_peer_keys(self, voters: bytes, keys: Sequence[pb.SignedKey]) -> None:
         """Store the voters' public keys, as the edge has sent them.
@@ -111,12 +141,12 @@ class MaskingKeys:
         return keys
 
     def _derive_pair_secret(self, other: int) -> bytes:
-        name = self._cluster[other]
+        name = self.cluster[other]
         peer_key = self._peer_keys[other]
         if self._signer is not None:
             signed = self._make_key_statement(name, peer_key.key)
             self._signer.verify_sibling(
-                name, self._edge, peer_key.certificate, peer_key.signature, signed
+                name, self._get_own_edge(name), peer_key.certificate, peer_key.signature, signed
             )
         context = self._make_key_statement(
             "", join_with_lengths(*sorted([self.signed_key.key, peer_key.key]))
@@ -124,4 +154,4 @@ class MaskingKeys:
         return derive_pair_secret(self._private_key, peer_key.key, context)
 
     def _make_key_statement(self, name: str, key: bytes) -> bytes:
-        return make_key_statement(self._run, self._edge, self.round, name, key)
+        return make_key_statement(self._run, self.edge, self.round, name, key)

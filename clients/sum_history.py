@@ -34,6 +34,11 @@ class MaskedSumHistory:
                 round_, step, voters = line.split()
                 self._remember_sum((int(round_), int(step)), bytes.fromhex(voters))
 
+    @classmethod
+    def open(cls, notes: Path | None, label: str) -> MaskedSumHistory:
+        """Return the record with a label beside a device's notes; "": in these notes themselves."""
+        return cls(notes and (notes.with_name(f"{notes.name}.{label}") if label else notes))
+
     def find_revealed_votes(
         self, round_and_step: tuple[int, int], voters: bytes
     ) -> set[tuple[int, int]]:

@@ -67,7 +67,7 @@ def adapt_on_devices(
     if config.adapt is None:
         return None
     record = summarize_adaptation(task, _collect_sums(config, grid, round_, view), devices)
-    return record.model_dump() | {"private": config.privacy is not None}
+    return record.model_dump() | {"private": config.privacy is not None and not record.metrics}
 
 
 def _collect_sums(config: Config, grid: BaseGrid, round_: int, view: View) -> AdaptationSums:

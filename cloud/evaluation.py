@@ -22,6 +22,7 @@ from hierfl.config import Config
 from hierfl.learning.training.baselines import compute_baselines
 from hierfl.learning.training.evaluation import (
     check_metrics,
+    check_noisy_metrics,
     choose_evaluation_batch_size,
     compute_evaluation_sums,
     compute_metrics_from_devices,
@@ -92,13 +93,21 @@ class ModelEvaluator:
         self._evaluates_at_devices = should_evaluate_at_devices(config, self._test_samples)
         if self._test_samples is not None and not self._evaluates_at_devices:
             check_metrics(self._task, self._model, self._test_samples, config.evaluate)
+        if self._evaluates_at_devices:
+            check_noisy_metrics(config, self._task)
         # A single worker keeps the evaluations in round order, and has the model to itself.
         self._executor = ThreadPoolExecutor(1, "evaluation")
         self._pending: deque[Future[None]] = deque()
         # The round whose evaluation the devices send with their reply to the next base.
         self._awaited_round: int | None = None
         self._has_warned = False
+        self._has_metrics = False  # with `privacy`, which can withhold a later evaluation
         self._was_finite = True
+
+    @property
+    def may_evaluate(self) -> bool:
+        """Whether the cloud has test samples, or asks the devices for their metrics."""
+        return self._evaluates_at_devices or self._test_samples is not None
 
     def start_evaluation(self, round_: int, state: ParentState) -> None:
         """Start evaluating the model after a round; re-raises an earlier evaluation's error."""
@@ -173,13 +182,16 @@ class ModelEvaluator:
             return
         evaluation = ModelEvaluation(round_, rounds.state.base, rounds.state.buffers)
         if rounds.evaluated is not None:
+            self._has_metrics = self._config.privacy is not None
             self._fill_device_metrics(evaluation, *rounds.evaluated)
             if rounds.evaluation_group is not None:
                 coverage = self._compute_coverage(rounds.evaluation_group)
                 split = dict(sorted(rounds.evaluated[0].split.items()))
                 evaluation.coverage = replace(coverage, split=split or None)
-        elif self._config.evaluate.is_required:
+        elif self._config.evaluate.is_required and not self._has_metrics:
             raise make_no_evaluation_data_error()
+        elif self._config.privacy is not None and self._config.data.validation:
+            log.warning("round %d has no metric: too few devices of each edge sent one", round_)
         elif not self._has_warned:
             self._has_warned = True
             log.warning(

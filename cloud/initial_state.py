@@ -231,6 +231,12 @@ def prepare_initial_state(
                 facts_by_edge = collector.collect_facts(attendance)
             except NodeSkipsRun as error:  # all nodes skip the run, so there is no run
                 raise RunFailed(error.message, error.hint) from None
+            if config.is_masked and not any(one.examples for one in facts_by_edge.values()):
+                raise RunFailed(
+                    "no edge has three devices of its own, which a secure sum of their data "
+                    "statistics needs",
+                    "Start the missing edges and devices, and then the cloud again.",
+                )
             attendance = attendance.restrict_to_enrolled(facts_by_edge)
             for remark in collect_data_warnings(
                 enrolment, facts_by_edge, compute_data_marks(key, cloud_data.digest)

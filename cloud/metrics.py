@@ -10,6 +10,7 @@ from hierfl.quoting import escape_unprintable
 from hierfl.runs.metric_keys import (
     LINE_KEYS,
     METRICS_KEY,
+    NOISE_SUFFIX,
     PREFIXED_NAMES,
     SUMMARY_KEYS,
     get_line_metrics,
@@ -140,6 +141,7 @@ class Summary:
             have taken part in all rounds. See `hierfl.runs.participation`.
         absences: the same as a sentence.
         adaptation: with `adapt`, the fields of an `AdaptationRecord`.
+        no_metric: with `privacy`, if the last model has no metric: how to get one.
         node_costs: the energy of a simulated run with `watts` or `radio_watts`, as in a line.
     """
 
@@ -176,6 +178,7 @@ class Summary:
     adaptation: Mapping[str, Any] | None = field(default=None, kw_only=True)
     node_costs: Mapping[str, Any] | None = None
     split: Mapping[str, int] | None = None
+    no_metric: str | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""
@@ -194,11 +197,17 @@ def figures_text(figures: Figures, between: str = "  ") -> str:
     'accuracy 87.50%  r2 -  loss 0.2500'
     >>> figures_text({"mse": 0.0000123456, "perplexity": 1e30})
     'mse 1.235e-05  perplexity 1e+30'
+    >>> figures_text({"accuracy": 0.875, "accuracy_noise_std": 0.02})
+    'accuracy 87.50% +/- 2.00%'
     """
-    ordered = [name for name in figures if name != "loss"] + ["loss"] * ("loss" in figures)
-    return between.join(
-        f"{escape_unprintable(name)} {format_metric(name, figures[name])}" for name in ordered
-    )
+    noise_names = {name + NOISE_SUFFIX for name in figures}
+    parts = []
+    for name in sorted(figures, key="loss".__eq__):
+        if name not in noise_names:
+            parts.append(f"{escape_unprintable(name)} {format_metric(name, figures[name])}")
+            if name + NOISE_SUFFIX in figures:
+                parts[-1] += f" +/- {format_metric(name, figures[name + NOISE_SUFFIX])}"
+    return between.join(parts)
 
 
 def worst_text(worst: Worst | None) -> str:

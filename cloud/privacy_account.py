@@ -12,6 +12,7 @@ from hierfl.runs.privacy_records import (
     PRIVACY_FILE,
     PrivacyRecord,
     collect_run_records,
+    list_summary_records,
     sum_records,
     write_records,
 )
@@ -38,7 +39,12 @@ class RunPrivacyAccount:
         self._key = run_id or uuid.uuid4().hex
         self._records = collect_run_records(config, out)
         self._reported: PrivacyHistory = {}
-        check_total_budget(config, [one for key, one in self._records.items() if key != self._key])
+        assert config.privacy is not None
+        summaries = list_summary_records(config.privacy)
+        self._summaries = {f"{self._key} {kind}": record for kind, record in summaries.items()}
+        own_keys = {self._key, *self._summaries}
+        earlier = [record for key, record in self._records.items() if key not in own_keys]
+        check_total_budget(config, earlier)
 
     def begin_round(self, round_: int) -> None:
         """Count a round before it is trained, so that it counts even if the run fails in it.
@@ -51,7 +57,7 @@ class RunPrivacyAccount:
         rounds = min(round_ + config.overlap.rounds, config.algorithm.rounds)
         record = PrivacyRecord.from_config(config, config.steps_after(rounds))
         if self._key not in self._records or self._records[self._key].steps < record.steps:
-            self._records[self._key] = record
+            self._records |= {self._key: record, **self._summaries}
             write_records(self._file, self._records)
 
     def add_device_history(self, history: PrivacyHistory) -> None:

@@ -32,6 +32,7 @@ from hierfl.runs.baseline_file import BASELINE_FILE, BEST_BASELINE_FILE, Baselin
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, is_same_group
 from hierfl.runs.interface_counters import read_interface_counters
 from hierfl.runs.metric_keys import get_column_name, get_line_columns, get_line_metrics
+from hierfl.runs.missing_metric import explain_missing_metric
 from hierfl.runs.participation import (
     count_participating_nodes,
     describe_missed_rounds,
@@ -291,6 +292,8 @@ class RunWriter:
             evaluated_on=coverage.to_counts() if coverage else None,
             split=coverage.split if coverage else None,
         )
+        if config.privacy is not None and not final.metrics:
+            summary = replace(summary, no_metric=explain_missing_metric(config))
         if worse is not None:
             log.warning("%s", describe_worse_model(worse))
         else:

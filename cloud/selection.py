@@ -15,10 +15,14 @@ from hierfl.config import Config
 from hierfl.config.sections import Evaluate
 from hierfl.errors import ConfigError
 from hierfl.runs.coverage import COVERAGE_KEY, MAX_MISSED_EVALUATIONS, Coverage, is_same_group
+from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.repeated import find_last_model
 from hierfl.runs.strict_json import dump_strict_json
 
 log = logging.getLogger(__name__)
+
+NOISE_MARGIN_STDS = 2.0
+"""With noisy metrics, an earlier model stays only if it leads by so many noise deviations."""
 
 
 def find_former_metrics_file(config: Config, out: Path) -> Path | None:
@@ -65,6 +69,8 @@ class ModelSelection:
         self._evaluations_since_best = 0  # evaluations without an improvement
         self._kept_value: float | None = None  # the metric of the model that nodes would keep
         self._kept_coverage: Coverage | None = None
+        self._best_noise = 0.0  # the standard deviation of the noise in the best value
+        self._kept_noise = 0.0
         self._incomplete_evaluations = 0  # in a row, without some devices of `best_coverage`
 
     def list_compared_rounds(self) -> list[int]:
@@ -101,21 +107,25 @@ class ModelSelection:
                 "evaluate.metric", f"the task has no metric {metric!r}; it has {known}"
             )
         value = metrics[metric]
+        noise = metrics.get(metric + NOISE_SUFFIX) or 0.0
+        margin = NOISE_MARGIN_STDS * math.hypot(noise, self._best_noise)
         is_complete = self._covers_devices_of_best(coverage)
         self._incomplete_evaluations = 0 if is_complete else self._incomplete_evaluations + 1
         is_best = False
         if 0 < self._incomplete_evaluations <= MAX_MISSED_EVALUATIONS:
             log.debug("round %d: the model is not compared, because a device is late", round_)
-        elif _is_finite(value) and self._replaces_best(round_, value, coverage):
+        elif _is_finite(value) and self._replaces_best(round_, value, coverage, margin):
             is_best = True
             self.best = (round_, float(value))
             self.best_coverage = coverage
+            self._best_noise = noise
             self._evaluations_since_best = 0
             self._incomplete_evaluations = 0
         else:
             self._evaluations_since_best += 1
         if is_best or not self._settings.keep_best:
             self._kept_value = value
+            self._kept_noise = noise
             self._kept_coverage = coverage
         if self.best is not None:
             self._check_early_stopping(*self.best)
@@ -129,15 +139,18 @@ class ModelSelection:
         # After a restart of the cloud, only the totals are known.
         return (coverage.versus_best or coverage).samples >= best.samples
 
-    def _replaces_best(self, round_: int, value: float, coverage: Coverage | None) -> bool:
-        """Return whether a model with a finite metric becomes the best one."""
+    def _replaces_best(
+        self, round_: int, value: float, coverage: Coverage | None, margin: float
+    ) -> bool:
+        """Return whether a model with a finite metric, raised by `margin`, becomes the best one."""
         if self.best is None:
             return True
         if coverage is None or is_same_group(coverage, self.best_coverage):
-            return self._sign * value > self._sign * self.best[1]
+            return self._sign * value + margin > self._sign * self.best[1]
         common = coverage.versus_best
         if common and not common.has_joined and _is_finite(common.earlier):
-            return _is_finite(common.new) and self._sign * common.new > self._sign * common.earlier
+            new = common.new
+            return _is_finite(new) and self._sign * new + margin > self._sign * common.earlier
         if self._settings.decides or self._settings.keep_best:
             log.warning(
                 "round %d: the search for the best model starts again, because the model of round "
@@ -164,11 +177,13 @@ class ModelSelection:
         metric = self._settings.metric
         former = None
         former_coverage = None
+        former_noise = 0.0
         new = self._kept_value
         with suppress(OSError, ValueError, KeyError, TypeError):
             record = json.loads(self.former_metrics_file.read_bytes())
             former = float(record[metric])
             former_coverage = Coverage.from_record(record)
+            former_noise = float(record.get(metric + NOISE_SUFFIX, 0.0))
         if former is None:
             log.warning("the last model has no %s on held-out data: it is replaced", metric)
             return None
@@ -180,7 +195,8 @@ class ModelSelection:
                 return None
             former = common.earlier
             new = common.new
-        if _is_finite(new) and self._sign * new >= self._sign * former:
+        margin = NOISE_MARGIN_STDS * math.hypot(self._kept_noise, former_noise)
+        if _is_finite(new) and self._sign * new + margin >= self._sign * former:
             return None
         return {"metric": metric, "former": former, "new": new}
 

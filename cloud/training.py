@@ -24,8 +24,9 @@ from hierfl.cloud.metrics import Figures
 from hierfl.cloud.run_writer import EnergyReader, RunWriter
 from hierfl.cloud.selection import ModelSelection, find_former_metrics_file
 from hierfl.cloud.strategy import HierarchicalStrategy
-from hierfl.cloud.views.base import View
+from hierfl.cloud.views.base import View, Waiting
 from hierfl.config import CLOUD, Config
+from hierfl.learning.data.noisy_facts import describe_unscaled_columns
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.accelerator import to_host
@@ -37,6 +38,7 @@ from hierfl.rounds.runner import ParentStateWriter, RoundRunner
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.coverage import Coverage
 from hierfl.runs.metric_keys import get_line_metrics
+from hierfl.runs.missing_metric import explain_missing_metric
 from hierfl.runs.placement_record import get_placement_record_path, read_placements
 
 log = logging.getLogger(__name__)
@@ -105,6 +107,11 @@ class CloudTraining:
         )
         for line in collect_config_notes(config, initial.model.steepness):
             log.info("%s", line)
+        warnings = describe_unscaled_columns(config, initial.task.facts)
+        if config.privacy is not None and not self._evaluator.may_evaluate:
+            warnings.append(explain_missing_metric(config))
+        for line in warnings:
+            view.handle(Waiting(f"warning: {line}"))
 
     def run(self) -> None:
         """Run the rounds until the last one, or until a criterion for early stopping is met."""

@@ -25,7 +25,9 @@ from hierfl.config import CLOUD, Config
 from hierfl.edge.device_selection import DeviceSelector
 from hierfl.edge.hooked_voting import HookedVotingRound
 from hierfl.edge.journal import DecisionJournal
+from hierfl.edge.masked_sums import MaskedSumCollector
 from hierfl.edge.masked_voting import MaskedVotingRound
+from hierfl.edge.present_devices import PresentDeviceSampler
 from hierfl.edge.trained_model import TrainedWeights
 from hierfl.edge.voting import VotingRound
 from hierfl.errors import CheckpointError, PayloadError, RunFailed, TooFewMembers
@@ -34,6 +36,7 @@ from hierfl.link.traffic import FaultCounts, TwoWayTraffic
 from hierfl.membership import events
 from hierfl.membership.pacing import RoundPaces
 from hierfl.membership.parent import ParentMembership
+from hierfl.membership.policy import count_round_members
 from hierfl.numerics.client_sampling import encode_positions, sample_devices
 from hierfl.numerics.layout import Layout
 from hierfl.planning.plan import RunPlan, make_plan
@@ -102,9 +105,11 @@ class EdgeCluster(InnerNodeFollower):
         self.placement = DevicePlacement()
         self.disk_failure = ""
         self.on_disk_failure: Callable[[], None] = lambda: None
-        self._min_devices = config.tree.min_children.get(name, 1)
+        self._min_devices = count_round_members(config, name)
         self._has_trained = False  # whether steps have changed the state since the round's start
-        self.poll_adaptation = AdaptationPoller(config, grid).poll
+        self._masked_sums = MaskedSumCollector(config, name, grid) if config.is_masked else None
+        sum_masked = self._masked_sums.sum_adaptations if self._masked_sums else None
+        self.poll_adaptation = AdaptationPoller(config, grid, sum_masked).poll
         self._grid = grid
         self._config = config
         self._send_progress = send_progress
@@ -117,6 +122,8 @@ class EdgeCluster(InnerNodeFollower):
         self._opening = b""  # the edge's contribution to this round's opening
         self._own_devices = config.tree.clusters[name]
         self._selector = DeviceSelector(config, name) if config.algorithm.selection else None
+        self._sampler = PresentDeviceSampler(config, name, grid)
+        self._sampled: tuple[str, ...] = ()  # see `RoundRecord.sampled`
         self._evaluation_history = EvaluationHistory(has_devices=True)
         self._paces = RoundPaces(grid.roster.membership.policy, has_devices=True)
         self._coordinator: RoundCoordinator  # in this round
@@ -319,6 +326,13 @@ class EdgeCluster(InnerNodeFollower):
     # -- the devices -----------------------------------------------------------------------------
 
     def _sync_children(self, evaluate: bool) -> BaseAck:
+        if evaluate and self._masked_sums is not None:
+            ack = self._sync_children(evaluate=False)
+            summed = self._masked_sums.sum_evaluations(self.start.round, self._coordinator.acks)
+            if summed is None:
+                return ack
+            sent = TierTraffic(self._count_traffic_and_faults()[0]).to_list()
+            return summed.add_to_ack(replace(ack, evaluated=summed.sums.to_bytes(), traffic=sent))
         devices = self._send_base(evaluate)
         # A stuck device has to redo the last round, whose decisions this edge has lost. Running
         # that round again recreates them; failing that, the device gets the whole model.
@@ -342,7 +356,9 @@ class EdgeCluster(InnerNodeFollower):
             )
         examples = {self._grid.names[one]: ack.examples for one, ack in devices.acks.items()}
         at_start = {1: StepVoters(examples)}
-        self._skipped_round_record = RoundRecord(self.start.round, devices.hash[:16], at_start, [])
+        self._skipped_round_record = RoundRecord(
+            self.start.round, devices.hash[:16], at_start, [], sampled=self._sampled
+        )
         traffic, faults = self._count_traffic_and_faults()
         ack = BaseAck(
             hash=devices.hash,
@@ -380,7 +396,9 @@ class EdgeCluster(InnerNodeFollower):
         if config.algorithm.round_time and (last := self._find_redo_request()) is not None:
             base = replace(base, steps=len(last[1].decisions) + 1)
         sampled = self._sample_devices([names[node_id] for node_id in placed])
-        if self._selector is not None:
+        if self._sampler.is_needed:
+            self._sampled = tuple(names[placed[position]] for position in sorted(sampled))
+        if self._selector is not None or (sampled and self._sampler.is_needed):
             base = replace(base, selected=encode_positions(sampled))
         devices = RoundCoordinator(
             self._grid,
@@ -404,6 +422,11 @@ class EdgeCluster(InnerNodeFollower):
 
     def _sample_devices(self, names: list[str]) -> set[int]:
         """Return the positions in `names` of the devices that take part in the round."""
+        if self._sampler.is_needed:
+            return self._sampler.sample_devices(self.start.round, names, self._choose_devices)
+        return self._choose_devices(names)
+
+    def _choose_devices(self, names: list[str]) -> set[int]:
         start = self.start
         if self._selector is not None and names and start.round <= self._total_rounds:
             return self._selector.select_devices(start.round, names)
@@ -488,10 +511,18 @@ class EdgeCluster(InnerNodeFollower):
         try:
             self._run_steps(voting, devices)
         except RunFailed as error:
-            voters = (one for one in self._grid.roster if one.node_id not in devices.resting)
-            if not any(device.member.in_round for device in voters):
+            voters = [one for one in self._grid.roster if one.node_id not in devices.resting]
+            left = sum(device.member.in_round for device in voters)
+            if not left:
                 raise TooFewMembers("all of its voters are lost") from error
-            raise
+            if self._config.is_masked and self._config.moves_devices and left < self._min_devices:
+                raise TooFewMembers(f"only {left} of its voters are left") from error
+            is_deserted = self._sampler.can_replace_voters([one.node_id for one in voters])
+            if not (is_deserted and self._restart_round(self.start.round)):
+                raise
+            log.warning("round %d begins again with other devices", self.start.round)
+            self._ack = self._sync_children(evaluate=False)
+            return self._train_round(parent_opening)
         finishers = [one.name for one in self._grid.roster if one.voter.has_voted]
         self._grid.roster.handle(events.RoundClosed(finishers))
         self._faults += FaultCounts(abstained=voting.abstained)
@@ -502,7 +533,13 @@ class EdgeCluster(InnerNodeFollower):
         decisions = [compute_decision_crc(decision) for decision in voting.journal.decisions]
         self._record_round(
             self.run_id,
-            RoundRecord(self.start.round, devices.hash[:16], voting.electorates, decisions),
+            RoundRecord(
+                self.start.round,
+                devices.hash[:16],
+                voting.electorates,
+                decisions,
+                sampled=self._sampled,
+            ),
         )
         return replace(
             voting.make_report(),

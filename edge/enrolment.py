@@ -12,7 +12,7 @@ from hierfl.algorithms.outvoted_classes import describe_outvoted_children
 from hierfl.config import Config
 from hierfl.datastats.data_warnings import collect_data_warnings
 from hierfl.datastats.facts import Facts, merge_facts
-from hierfl.datastats.node_comparison import describe_mismatched_nodes
+from hierfl.datastats.node_comparison import describe_mismatched_nodes, describe_summed_time_steps
 from hierfl.edge.forwarding import ProgressForwarder
 from hierfl.errors import NodeSkipsRun
 from hierfl.learning.inference.model_folder import read_model_facts
@@ -32,6 +32,7 @@ from hierfl.rounds.enrolment import (
     sum_masked_statistics,
 )
 from hierfl.rounds.guest_enrolment import GuestSummaries, encode_guest_summaries
+from hierfl.secure import MIN_MASKED_BALLOTS
 from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.telemetry.presence import make_enrolment_report
 from hierfl.telemetry.progress import ProgressMessage, encode_progress_json
@@ -142,13 +143,18 @@ def _enrol_at_parent(
         *describe_mismatched_nodes(config, child_facts),
         *remarks,
     ]
-    for remark in remarks:
-        log.warning("%s", remark)
     # Only devices mask their statistics; a region receives the sums of clusters.
-    if config.is_masked and client.name in config.tree.clusters:
+    if not (config.is_masked and client.name in config.tree.clusters):
+        cluster_facts = merge_facts(child_facts)
+    elif config.failover is not None and len(child_facts) < MIN_MASKED_BALLOTS:
+        # Guests can still make up a cluster. The other edges' statistics scale the inputs.
+        cluster_facts = merge_facts(child_facts).without_samples()
+    else:
         devices = config.tree.clusters[client.name]
         timeout = config.quorum.round_timeout
         cluster_facts = sum_masked_statistics(enrolment, devices, child_facts, timeout)
-    else:
-        cluster_facts = merge_facts(child_facts)
+        if not any(one.time_step_s for one in child_facts.values()):
+            remarks += describe_summed_time_steps(client.name, cluster_facts)
+    for remark in remarks:
+        log.warning("%s", remark)
     return enrol_with_facts(client, cluster_facts, remarks, marks)

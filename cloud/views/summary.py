@@ -14,6 +14,7 @@ from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import format_adaptation_lines
 from hierfl.runs.baseline_file import format_baseline_lines
 from hierfl.runs.coverage import Coverage
+from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.model_choice import ModelChoice, read_best_evaluation
 from hierfl.runs.privacy_records import format_privacy_budget
 from hierfl.units import format_bytes, format_count, format_duration, join_names
@@ -41,6 +42,7 @@ def format_summary_lines(summary: Summary, folder: Path) -> Iterator[str]:
         f"{format_count(summary.steps, 'step')}, {format_duration(summary.wall_s)}"
         f"{' simulated' if summary.simulated else ''} ({summary.steps_per_s:.1f} steps/s)"
     )
+    yield from _describe_private_metrics(summary)
     if summary.absences:
         yield summary.absences
     best = read_best_evaluation(folder) if summary.best else None
@@ -76,6 +78,13 @@ def format_summary_lines(summary: Summary, folder: Path) -> Iterator[str]:
         yield f"privacy: {format_privacy_budget(summary.privacy)}"
     yield f"model {summary.model_sha256}"
     yield f"results: {folder}"
+
+
+def _describe_private_metrics(summary: Summary) -> Iterator[str]:
+    if summary.no_metric:
+        yield f"warning: {summary.no_metric}"
+    if summary.privacy and any(name.endswith(NOISE_SUFFIX) for name in summary.figures):
+        yield "+/- is the standard deviation of the noise that privacy adds to a metric"
 
 
 def format_traffic_lines(summary: Summary) -> list[str]:

@@ -89,6 +89,9 @@ class ReplayClusterGrid(RecordedGrid):
         devices: name to device, in the topology's order.
         rounds: the edge's records by round number; in a round without a record, all devices take
             part.
+
+    Attributes:
+        sampled_by_round: `RoundRecord.sampled` of the rounds that have it.
     """
 
     def __init__(
@@ -96,6 +99,9 @@ class ReplayClusterGrid(RecordedGrid):
     ) -> None:
         super().__init__(devices, collect_participants(rounds.values()) if rounds else None)
         self._rounds = rounds
+        self.sampled_by_round = {
+            number: one.sampled for number, one in rounds.items() if one.sampled
+        }
         self._round = 0
 
     def get_participation(self, name: str, message: Message) -> Participation:

@@ -219,6 +219,7 @@ class RunCheckpoints:
         """
         if self.is_finished:
             own = [self.notes_path, self._partial_path, self._finished_path]
+            own += self._folder.glob(f"{self.notes_path.name}.*")
             self._remove([*map(self.get_path, self.list_rounds()), *own])
             with suppress(OSError):  # not empty: other nodes use it too
                 self._folder.rmdir()

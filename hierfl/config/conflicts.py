@@ -79,7 +79,6 @@ def _not_built(first: Feature, second: Feature, reason: str) -> Conflict:
 def _list_conflicts_of_moves(moves: Feature) -> list[Conflict]:
     return [
         _impossible(moves, f.OVERLAP, "edges that run ahead start from different models"),
-        _not_built(moves, f.SECURE_SUM, "a device shares masks only with those of its own edge"),
         _impossible(f.FOREIGN_EDGES, moves, "only the edges of one parent have the same model"),
         _impossible(moves, algorithms(Trait.NO_RENEWAL), "that state belongs to one cluster"),
         _not_built(moves, mode(RunMode.TESTBED), "a device has a link to its own edge only"),
@@ -136,31 +135,26 @@ CONFLICTS: dict[str, list[Conflict]] = {
             f.PRIVACY,
             "noise and masks are made for a number of steps that is known before",
         ),
-        _not_built(f.EVALUATION_AT_DEVICES, f.PRIVACY, "devices send no metrics"),
+        _not_built(
+            f.EVALUATION_AT_DEVICES,
+            f.NOISE_WITHOUT_METRICS,
+            "the noise needs a limit on what one sample adds to a metric",
+        ),
         _not_built(
             f.PERSONAL,
-            f.PRIVACY,
+            f.NOISE,
             "these parameters are trained without noise, and the votes on the others depend "
             "on them",
         ),
         _not_built(
             f.SELECTION, f.SECURE_SUM, "an edge would choose with whom a device shares masks"
         ),
-        _not_built(f.OWN_WEIGHTS, f.SECURE_SUM, "devices do not reveal how many samples they have"),
-        _impossible(
-            f.MEASURED_SCALING, f.NOISE, "each sample changes the exact mean and deviation"
-        ),
-        _not_built(f.BALANCE, f.NOISE, "devices would send exact counts of their classes"),
         _impossible(f.GRADIENT_CLIP, f.NOISE, "`privacy.clip` takes its place"),
     ],
-    "Devices that move, join or rest": [
+    "Devices that move": [
         *_list_conflicts_of_moves(f.FAILOVER),
         *_list_conflicts_of_moves(f.MOBILITY),
         _not_built(f.MOBILITY_ALONE, f.OPTIONAL_NODES, "it needs failover if nodes may be missing"),
-        *(
-            _not_built(sampling, f.OPTIONAL_DEVICES, "the devices of a round may not be there")
-            for sampling in (f.PARTICIPATION, f.SELECTION)
-        ),
     ],
     "Rounds": [
         _not_built(f.OVERLAP, f.REGIONS, "only edges run ahead"),

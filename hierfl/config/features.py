@@ -245,10 +245,6 @@ MOBILITY_ALONE = _make_feature(
 OPTIONAL_NODES = _make_feature(
     "`repeat`, `least` or a minimum of nodes", lambda c: c.repeat or c.tree.min_children
 )
-OPTIONAL_DEVICES = _make_feature(
-    "`least` or `min_devices` of an edge",
-    lambda c: c.tree.min_children.keys() & c.tree.clusters.keys(),
-)
 SMALL_CLUSTER = _make_feature(
     "an edge with fewer than three devices",
     lambda c: _count_fewest_devices(c) < MIN_MASKED_BALLOTS,
@@ -259,7 +255,6 @@ SMALL_CLUSTER = _make_feature(
 PERSONAL = make_key_feature("personal")
 BALANCE = make_key_feature("loss.balance")
 ROUND_TIME = make_key_feature("algorithm.round_time")
-PARTICIPATION = make_key_feature("algorithm.participation")
 SELECTION = make_key_feature("algorithm.selection")
 GRADIENT_CLIP = make_key_feature("algorithm.clip")
 FALSE_ALARMS = make_key_feature("evaluate.false_alarms")
@@ -318,16 +313,6 @@ SHARED_DATA = _make_feature("a partition other than `own`", lambda c: not c.data
 NEW_ROWS_TRIGGER = _make_feature(
     "`repeat.when`", lambda c: c.repeat and c.repeat.when, {"repeat": None}
 )
-MEASURED_SCALING = _make_feature(
-    "standardizing devices' own data",
-    lambda c: c.data.is_own and c.data.standardize != "none",
-    {"data.standardize": "none"},
-)
-OWN_WEIGHTS = _make_feature(
-    "`weights: examples` with devices' own data",
-    lambda c: c.data.is_own and c.weights != "equal",
-    {"weights": "equal"},
-)
 
 # -- channels and attacks --------------------------------------------------------------------------
 
@@ -348,11 +333,18 @@ COLLUSION = Feature(
 
 # -- privacy ---------------------------------------------------------------------------------------
 
+TASKS_WITH_NOISY_METRICS = ("classification", "regression", "reconstruction", "next-token")
+
 PRIVACY = make_key_feature("privacy")
 SECURE_SUM = Feature(
     "`privacy.kind: secure-sum`", lambda setup: setup.config.is_masked, _remove_secure_sum
 )
 NOISE = _make_feature("`privacy.epsilon`", lambda c: c.is_noisy, {"privacy": None})
+NOISE_WITHOUT_METRICS = _make_feature(
+    "`privacy.epsilon` for `segmentation` or a task of your own",
+    lambda c: c.is_noisy and c.task not in TASKS_WITH_NOISY_METRICS,
+    {"privacy": None},
+)
 SHARED_NOISE = _make_feature(
     "shared noise", lambda c: c.is_noisy and c.privacy.shares_noise, {"privacy.noise": "own"}
 )

@@ -377,6 +377,9 @@ class Security(ConfigSection):
     insecure: Bool = False
 
 
+DEFAULT_DELTA = 1e-5
+
+
 class Privacy(ConfigSection):
     """Votes that an edge cannot read, and differential privacy of each sample of a device.
 
@@ -388,7 +391,8 @@ class Privacy(ConfigSection):
             devices; with `sign-dp`, each device adds all the noise itself, and sends signs.
         epsilon: the privacy budget of the whole run, at least 0.01; with `secure-sum`, 0 means no
             noise.
-        delta: should be well below 1 / the number of samples of a device.
+        delta: should be well below 1 / the number of samples of a device; 0.00001 if only
+            `epsilon` is set.
         sample_rate: the probability with which a sample is in a step's minibatch;
             `algorithm.batch_size` is not used.
         clip: the maximum norm of a sample's gradient.
@@ -398,6 +402,11 @@ class Privacy(ConfigSection):
             with null), or all of the noise (`own`).
         total_epsilon: the limit of what a device's samples spend in all runs together. A device
             takes no part in a run that would exceed it, and the cloud begins none; null: no limit.
+        ranges: the usual lowest and highest value of each column, and of `*` for all others, by
+            which devices' own data are scaled; null: devices estimate the scale, with noise.
+        statistics_noise: the noise multiplier of these estimates and of the counts of classes;
+            null: they get a fixed share of the budget if they are needed.
+        metrics_noise: the noise multiplier of all evaluations of a device together; null: likewise.
     """
 
     kind: Literal["sign-dp", "secure-sum"] = "sign-dp"
@@ -408,6 +417,22 @@ class Privacy(ConfigSection):
     noise_multiplier: Annotated[Float, Field(gt=0)] | None = None
     noise: Literal["shared", "own"] | None = None
     total_epsilon: Annotated[Float, Field(gt=0)] | None = None
+    ranges: dict[NonEmptyText, tuple[Float, Float]] | None = None
+    statistics_noise: Annotated[Float, Field(ge=0.001, le=1e6)] | None = None
+    metrics_noise: Annotated[Float, Field(ge=0.001, le=1e6)] | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _add_default_delta(cls, given: Any) -> Any:
+        has_budget = isinstance(given, dict) and given.get("epsilon")
+        return {"delta": DEFAULT_DELTA, **given} if has_budget else given
+
+    @model_validator(mode="after")
+    def _check_ranges(self) -> Privacy:
+        for name, (low, high) in (self.ranges or {}).items():
+            if not 0 < high - low < 1e38:
+                raise make_validation_error(f"ranges.{name}: should be [LOW, HIGH] with LOW < HIGH")
+        return self
 
     @property
     def is_noisy(self) -> bool:

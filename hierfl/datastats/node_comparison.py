@@ -80,12 +80,26 @@ def describe_own_mismatch(config: Config, name: str, own: Facts, merged: Facts) 
         merged: the summary of all nodes' data. Its ranges cover each device that was compared.
     """
     own = own.arranged(merged.columns)
+    if config.is_masked and merged.profile is not None:  # the odd device must find out itself
+        usual_step = merged.profile.time_steps[:1]
+        merged = replace(merged, profile=replace(merged.profile, time_steps=usual_step))
     # With `start_from`, the merged moments can be those of the earlier model's data.
     if config.is_masked and config.start_from is None:
         inputs = _subtract_moments(merged.inputs, own.inputs)
         targets = _subtract_moments(merged.targets, own.targets)
         merged = replace(merged, inputs=inputs, targets=targets)
     return describe_mismatched_nodes(config, {OTHER_NODES_LABEL: merged, name: own})
+
+
+def describe_summed_time_steps(edge: str, facts: Facts) -> list[str]:
+    """Return a warning if the secure sum of an edge's devices has several time steps."""
+    if facts.profile is None or len(facts.profile.time_steps) < 2:
+        return []
+    usual, other = (format_time_step(step) for step, _ in facts.profile.time_steps[:2])
+    return [
+        f"rows are {usual} apart at some devices of {edge}, but {other} at others, whose logs say "
+        f"so: {RESAMPLING_REMEDY}"
+    ]
 
 
 def _subtract_moments(
@@ -181,8 +195,7 @@ def _describe_units(
     if not findings:
         return ""
     remedy = "If the units differ, convert the data to one unit"
-    # Targets are always scaled alike on all devices, and privacy by noise allows no scaling.
-    if findings[0][0] not in targets and not config.is_noisy:
+    if findings[0][0] not in targets:  # these are always scaled alike on all devices
         remedy += ", or set data.standardize: device"
     return f"{_join_findings([text for _, text in findings])}. {remedy}"
 

@@ -1,32 +1,32 @@
 """Encodes data statistics (counts, means, variances) so that an edge learns only their sum.
 
-Each device openly sends the names of its columns and classes and the shape and time step of its
-data, but no statistic. Statistics are fixed-point numbers, wide enough for the sums of squares of
-any features that occur. A number is sent as `LIMBS_PER_NUMBER` limbs of 32 bits, each in a 64-bit
-word, so that words can be added without a carry.
+Each device openly sends the names of its columns and classes and the shape of its data, but no
+statistic. Statistics are fixed-point numbers, wide enough for the sums of squares of any features
+that occur. Time steps are a histogram that has the count and the sum of the steps in each bin.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hierfl.datastats.facts import Facts, FeatureMoments, merge_facts
 from hierfl.datastats.name_matching import normalize_class_name
+from hierfl.datastats.profile import MAX_STEP_RATIO, DataProfile, count_time_steps
+from hierfl.numerics.wide_integers import (
+    FRACTION_BITS,
+    LimbArray,
+    float_to_wide,
+    join_summed_limbs,
+    split_into_limbs,
+)
 from hierfl.protocol.typed_json import MAX_COUNT
 
-LimbArray = NDArray[np.uint64]
-
-LIMBS_PER_NUMBER = 12
-LIMB_BITS = 32
-FRACTION_BITS = 160
-"""The number of bits after the binary point of a fixed-point number."""
-
-SIGN_OFFSET = 1 << LIMBS_PER_NUMBER * LIMB_BITS - 9
-"""The offset that makes each number non-negative. Sums of up to 2^8 numbers are exact."""
+TIME_STEP_BINS = range(-100, 140)
+"""The powers of `MAX_STEP_RATIO` near which time steps are counted: 1 microsecond to 8 years."""
 
 
 def strip_statistics(facts: Facts) -> Facts:
@@ -37,7 +37,7 @@ def strip_statistics(facts: Facts) -> Facts:
         inputs=_make_zero_moments(facts.inputs),
         targets=_make_zero_moments(facts.targets),
         counts=tuple(1 for _ in facts.counts),
-        profile=facts.profile and replace(facts.profile, ranges={}),
+        profile=facts.profile and DataProfile(),
     )
 
 
@@ -47,7 +47,7 @@ def encode_statistics(facts: Facts, cluster_facts: Facts) -> LimbArray:
     Args:
         facts: the summary of the device's data.
         cluster_facts: the merged `strip_statistics` of all devices of the cluster, which defines
-            the order of columns and classes.
+            the order of columns and classes. Time steps are included if it has a profile.
     """
     aligned = facts.arranged(cluster_facts.columns)
     numbers = [facts.examples << FRACTION_BITS]
@@ -66,7 +66,9 @@ def encode_statistics(facts: Facts, cluster_facts: Facts) -> LimbArray:
             found.get(normalize_class_name(str(one)), 0) << FRACTION_BITS
             for one in cluster_facts.labels
         ]
-    return _to_limbs(numbers)
+    if cluster_facts.profile is not None:
+        numbers += _bin_time_steps(facts.profile or DataProfile())
+    return split_into_limbs(numbers)
 
 
 def decode_statistics(cluster_facts: Facts, total: LimbArray, devices: int) -> Facts:
@@ -77,7 +79,7 @@ def decode_statistics(cluster_facts: Facts, total: LimbArray, devices: int) -> F
         total: the sum of the devices' `encode_statistics`.
         devices: the number of devices.
     """
-    numbers = iter(_from_limbs(total, devices))
+    numbers = iter(join_summed_limbs(total, devices))
     examples = _decode_count(next(numbers))
     inputs, targets = (
         _sums_to_moments(blank, numbers) for blank in (cluster_facts.inputs, cluster_facts.targets)
@@ -87,7 +89,8 @@ def decode_statistics(cluster_facts: Facts, total: LimbArray, devices: int) -> F
         if cluster_facts.counts
         else ()
     )
-    return replace(cluster_facts, examples=examples, inputs=inputs, targets=targets, counts=counts)
+    facts = replace(cluster_facts, examples=examples, inputs=inputs, targets=targets, counts=counts)
+    return replace(facts, profile=facts.profile and _read_time_steps([*numbers]))
 
 
 def merge_as_secure_sum(facts: Mapping[str, Facts]) -> Facts:
@@ -150,19 +153,20 @@ def _decode_count(number: int) -> int:
     return min(max(1, number >> FRACTION_BITS), MAX_COUNT)
 
 
-def _to_limbs(numbers: Sequence[int]) -> LimbArray:
-    limited = (
-        min(max(number, 1 - SIGN_OFFSET), SIGN_OFFSET - 1) + SIGN_OFFSET for number in numbers
-    )
-    data = b"".join(
-        number.to_bytes(LIMBS_PER_NUMBER * LIMB_BITS // 8, "little") for number in limited
-    )
-    return np.frombuffer(data, "<u4").astype(np.uint64)
+def _bin_time_steps(profile: DataProfile) -> list[int]:
+    """Return the count and the sum of the steps for each of `TIME_STEP_BINS`, by turns."""
+    numbers = [0] * (2 * len(TIME_STEP_BINS))
+    for step, count in profile.time_steps:
+        place = round(math.log(step, MAX_STEP_RATIO)) - TIME_STEP_BINS.start
+        place = 2 * min(max(place, 0), len(TIME_STEP_BINS) - 1)
+        numbers[place] += count
+        numbers[place + 1] += count * float_to_wide(step)
+    return numbers
 
 
-def _from_limbs(total: LimbArray, devices: int) -> list[int]:
-    rows = total.reshape(-1, LIMBS_PER_NUMBER).tolist()
-    return [
-        sum(limb << LIMB_BITS * place for place, limb in enumerate(row)) - devices * SIGN_OFFSET
-        for row in rows
-    ]
+def _read_time_steps(numbers: Sequence[int]) -> DataProfile:
+    bins = zip(numbers[::2], numbers[1::2], strict=True)
+    steps = (
+        (total / (count << FRACTION_BITS), count) for count, total in bins if min(count, total) > 0
+    )
+    return DataProfile(time_steps=count_time_steps(pair for pair in steps if pair[0] > 0))

@@ -17,7 +17,7 @@ M = TypeVar("M", bound=ProtobufMessage)
 PROTOCOL_VERSION = 7
 """The version of the protocol. Peers with different versions do not connect."""
 
-PROTOCOL_REVISION = 5
+PROTOCOL_REVISION = 6
 """The number of the last addition to the protocol; peers may have different ones.
 
 1: a parent sends new nodes a configuration in the format that they read.
@@ -26,6 +26,7 @@ PROTOCOL_REVISION = 5
 4: a child sends the name of its federation, and its process id when it enrols.
 5: a parent accepts the devices' spent privacy budget in the reply to a base; edges and regions
    say which nodes were absent from a round, and which devices an evaluation covers.
+6: with `secure-sum`, devices mask their metrics and their time step.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -34,6 +35,7 @@ REVISION_CHECKS_FEDERATION = 4
 REVISION_ACCEPTS_PRIVACY = 5
 REVISION_COMPARES_EVALUATIONS = 5
 REVISION_ACCEPTS_ABSENT_NODES = 5
+REVISION_MASKS_SUMMARIES = 6
 
 ATTACH_METHOD = "/hierfl.link.v1.Link/Attach"
 ATTACH_ALL_METHOD = "/hierfl.link.v1.Link/AttachAll"

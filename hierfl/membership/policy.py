@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Self
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.min_ballots import compute_min_ballots
 from hierfl.config.nodes import ANY_DEVICE_COUNT
 from hierfl.config.reach import EdgeReach
 from hierfl.config.tree import Tree
@@ -39,6 +40,9 @@ class MembershipPolicy:
         later: the nodes that may never join.
         needs: for each edge and region below the parent, its children and how many it needs.
         deadlines: the time limits.
+        min_voters: at an edge whose resting devices count for `least`, the fewest answers with
+            which a step goes on without lost voters; None: only the quorum applies.
+        has_secure_sums: whether children must not send a single device's metrics.
     """
 
     quorum: float = 0.0
@@ -53,6 +57,8 @@ class MembershipPolicy:
     later: frozenset[str] = frozenset()
     needs: Mapping[str, tuple[Sequence[str], int]] = field(default_factory=dict)
     deadlines: ParentDeadlines = field(default_factory=ParentDeadlines)
+    min_voters: int | None = None
+    has_secure_sums: bool = False
 
     @classmethod
     def from_config(
@@ -62,6 +68,9 @@ class MembershipPolicy:
         tree = config.tree
         is_edge = parent in tree.clusters
         below = tree.children.keys() - {CLOUD} if parent == CLOUD else tree.names_below(parent)
+        min_voters = None
+        if is_edge and config.algorithm.samples_devices and parent in tree.min_children:
+            min_voters = compute_min_ballots(config, parent) if config.is_masked else 0
         return cls(
             quorum=config.quorum_of(parent),
             max_missed=config.quorum.max_missed,
@@ -79,6 +88,8 @@ class MembershipPolicy:
                 if name in tree.children
             },
             deadlines=ParentDeadlines.from_config(config, parent, is_launched),
+            min_voters=min_voters,
+            has_secure_sums=config.is_masked,
         )
 
     @property
@@ -202,7 +213,9 @@ def get_min_children(config: Config, parent: str) -> int | None:
         return None
     allows_absent = config.repeat is not None and not config.algorithm.samples_devices
     fewest = _count_fewest_children(config, parent)
-    return config.tree.min_children.get(parent) or (fewest if allows_absent else None)
+    if minimum := config.tree.min_children.get(parent):
+        return max(minimum, fewest)
+    return fewest if allows_absent else None
 
 
 def count_needed_children(config: Config, parent: str) -> int:
@@ -212,6 +225,13 @@ def count_needed_children(config: Config, parent: str) -> int:
     children = len(config.tree.children[parent])
     quorum = compute_quorum_size(config.quorum_of(parent), children)
     return get_min_children(config, parent) or quorum
+
+
+def count_round_members(config: Config, parent: str) -> int:
+    """Return the fewest children with which a parent takes part in a round, if devices can move."""
+    is_summed = config.is_masked and parent in config.tree.clusters
+    fewest = compute_min_ballots(config, parent) if is_summed else 1
+    return max(config.tree.min_children.get(parent, 1), fewest)
 
 
 def can_run_without(config: Config, absent: Collection[str]) -> bool:
@@ -238,7 +258,7 @@ def can_fail_over(config: Config, absent: Collection[str]) -> bool:
         if name not in tree.children:
             return True
         children = (*tree.children[name], *reach.list_guests(name))
-        return sum(map(is_usable, children)) >= tree.min_children.get(name, 1)
+        return sum(map(is_usable, children)) >= count_round_members(config, name)
 
     return config.failover is not None and is_usable(CLOUD)
 

@@ -124,7 +124,19 @@ class QuorumWaiter:
         if self._patient:
             return not self._awaited
         needed = self._membership.count_needed_answers(len(self._asked))
-        return not self.missing or len(self._asked) - len(self.missing) >= needed
+        answers = len(self._asked) - len(self.missing)
+        return not self.missing or answers >= needed or self._can_spare_lost(answers)
+
+    def _can_spare_lost(self, answers: int) -> bool:
+        """Return whether only lost children are missing, and resting ones make up the minimum."""
+        policy = self._membership.policy
+        if policy.min_voters is None or policy.least is None or answers < policy.min_voters:
+            return False
+        if any(self._members[node_id].is_connected for node_id in self.missing):
+            return False
+        # Only a step leaves out connected children; the wait for a base asks them all.
+        connected = [node_id for node_id, member in self._members.items() if member.is_connected]
+        return len(connected) >= policy.least and not self._asked.issuperset(connected)
 
     def list_late_children(self) -> list[int]:
         """Return the node ids of missing children that are waited for even with a quorum."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
+from secrets import token_bytes
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher
@@ -16,6 +17,11 @@ from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
 SECRET_BYTES = 32
 """The length of a secret in bytes."""
+
+
+def draw_secret() -> bytes:
+    """Return a new secret from the operating system."""
+    return token_bytes(SECRET_BYTES)
 
 
 class SecretNoiseGenerator:

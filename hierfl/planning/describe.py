@@ -28,7 +28,11 @@ from hierfl.planning.forecast import (
     format_compression_ratio,
 )
 from hierfl.planning.plan import check_runtime, collect_config_notes, make_lr_schedule, make_plan
-from hierfl.planning.privacy import PrivacyAccountant, describe_total_budget
+from hierfl.planning.privacy import (
+    PrivacyAccountant,
+    describe_small_budget,
+    describe_total_budget,
+)
 from hierfl.quoting import escape_unprintable
 from hierfl.units import format_bytes, format_count
 
@@ -175,6 +179,19 @@ def _suggest_lower_lr(config: Config, trainer: DeviceTrainer, lr: float) -> str:
     return f"the loss rises in a short trial at the learning rate {lr:g}: set {advice}"
 
 
+def _describe_budget(config: Config) -> list[str]:
+    """Return lines on the noise multipliers, and on the budget that the run spends."""
+    accountant = PrivacyAccountant(config)
+    epsilon = accountant.compute_epsilon_after(config.algorithm.rounds)
+    multipliers = ", ".join(
+        f"{key} {value:g}"
+        for key in ("noise_multiplier", "statistics_noise", "metrics_noise")
+        if (value := getattr(config.privacy, key))
+    )
+    spent = f"epsilon {epsilon:.4g} after the last round (delta {accountant.delta:g})"
+    return [f"privacy: {multipliers}, {spent}", *describe_total_budget(config)]
+
+
 def make_console(file: IO[str]) -> Console:
     """Return a rich console for a file; without a terminal, a small $COLUMNS sets the width."""
     value = os.environ.get("COLUMNS", "")
@@ -197,7 +214,10 @@ def print_config_summary(config: Config, file: IO[str]) -> None:
     layout = dry_run_result.model.layout
     buffers = dry_run_result.model.buffer_layout.d
     traffic = forecast_traffic(
-        config, make_plan(config, layout, buffers), dry_run_result.metrics_bytes
+        config,
+        make_plan(config, layout, buffers),
+        dry_run_result.metrics_bytes,
+        masked_metrics=dry_run_result.trainer.masked_metrics_bytes if dry_run_result.trainer else 0,
     )
     settings = config.algorithm
     steepness = dry_run_result.model.steepness
@@ -235,15 +255,13 @@ def print_config_summary(config: Config, file: IO[str]) -> None:
         print_line(line)
     if cost := describe_adaptation_cost(config, layout):
         print_line(cost)
-    if config.is_noisy:
-        accountant = PrivacyAccountant(config)
-        epsilon = accountant.compute_epsilon_after(settings.rounds)
-        print_line(
-            f"privacy: noise_multiplier {accountant.noise_multiplier:g}, epsilon "
-            f"{epsilon:.4g} after the last round (delta {accountant.delta:g})"
-        )
-        for line in describe_total_budget(config):
-            print_line(line)
+    for line in _describe_budget(config) if config.is_noisy else ():
+        print_line(line)
+    samples = [one.samples for one in dry_run_result.sample_counts.values()]
+    for line in (
+        describe_small_budget(config, samples, layout.d) if config.is_noisy and samples else ()
+    ):
+        warn(line)
     if dry_run_result.trainer and (
         lr_warning := _suggest_lower_lr(config, dry_run_result.trainer, lr)
     ):

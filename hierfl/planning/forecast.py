@@ -91,7 +91,11 @@ class TrafficForecast:
 
 
 def forecast_traffic(
-    config: Config, plan: RunPlan, metrics: int = 0, clusters: Sequence[int] | None = None
+    config: Config,
+    plan: RunPlan,
+    metrics: int = 0,
+    clusters: Sequence[int] | None = None,
+    masked_metrics: int = 0,
 ) -> TrafficForecast:
     """Predict the payloads on each link for a resolved configuration.
 
@@ -104,6 +108,7 @@ def forecast_traffic(
         plan: the run plan for this configuration and model.
         metrics: the size in bytes of a device's evaluation result; 0 if devices do not evaluate.
         clusters: the number of devices of each edge; None: as in the configuration.
+        masked_metrics: the size of that result in a secure sum; 0: the same.
     """
     sizes = plan.sizes
     d = plan.algorithm.layout.d
@@ -158,8 +163,10 @@ def forecast_traffic(
     evaluations = -(-rounds // config.evaluate.every)  # the last round is always evaluated
 
     def make_evaluation_item(link: str, nodes: int) -> PayloadForecast:
+        is_masked = config.is_masked and link == "device_up"
+        size = (is_masked and masked_metrics) or metrics
         return PayloadForecast(
-            link, "metrics", "evaluation", metrics, metrics, evaluations * nodes * bool(metrics)
+            link, "metrics", "evaluation", size, size, evaluations * nodes * bool(metrics)
         )
 
     def make_round_item(link: str, what: str, size: int, full: int, times: int) -> PayloadForecast:

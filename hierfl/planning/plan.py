@@ -125,7 +125,9 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
     if config.moves_devices:  # all devices may be at one edge
         max_devices = len(config.tree.devices)
         max_ballots = count_participants(share, max_devices)
-    algorithm = _make_algorithm(config, layout, ballots)
+    # A sum of noisy gradients has a fixed width, which must suffice for any cluster.
+    is_wider = config.moves_devices and config.privacy is not None and config.privacy.shares_noise
+    algorithm = _make_algorithm(config, layout, len(config.tree.devices) if is_wider else ballots)
     downlink = _make_contracting_codec(config.downlink, "downlink", layout)
     uplinks = {
         region.name: _make_contracting_codec(region.uplink, f"{key}.uplink", layout)
@@ -159,7 +161,10 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
     if config.devices_evaluate:
         max_payload_bytes = max(max_payload_bytes, MAX_METRICS_BYTES)
     if config.is_masked:
-        max_payload_bytes += MAX_SIGNED_KEY_BYTES * ballots
+        summed = len(config.tree.devices)  # resting devices and guests evaluate, too
+        largest_ballot = count_masked_ballot_bytes(algorithm, summed) + 2 * buffer_bytes
+        max_payload_bytes = max(max_payload_bytes, MAX_METRICS_BYTES, largest_ballot)
+        max_payload_bytes += 2 * MAX_SIGNED_KEY_BYTES * summed
     if config.moves_devices:
         largest = replace(
             sizes,
@@ -260,6 +265,8 @@ def resolve_config(config: Config) -> Config:
         "downlink.codec": config.downlink.codec or algorithm_type.downlink,
         "uplink.codec": config.uplink.codec or algorithm_type.uplink,
     }
+    if config.is_masked and config.data.is_own:  # devices do not reveal their number of samples
+        defaults["weights"] = "equal"
     resolved = replace_config_values(config, defaults)
     check_conflicts(config, traits=_find_algorithm_traits(resolved, algorithm_type))
     resolved = resolve_privacy_noise(resolved)
@@ -296,6 +303,8 @@ def collect_config_notes(config: Config, steepness: float) -> list[str]:
     if config.speeds and not config.is_simulated and config.algorithm.selection is None:
         lines.append("speeds: ignored, as processes run in real time; runtime: memory simulates it")
     lines += describe_simulation_gaps(config)
+    if config.is_masked and config.data.is_own:
+        lines.append("weights: equal, as devices do not reveal their number of samples")
     try:
         check_options(config)
     except ConfigError as error:  # earlier releases accepted them

@@ -6,8 +6,15 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+import numpy as np
+
 from hierfl.errors import PayloadError
-from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
+from hierfl.protocol.evaluation_sums import (
+    EvaluationSums,
+    Float64,
+    merge_evaluations,
+    select_arrays,
+)
 from hierfl.protocol.messages import AdaptStatus
 
 MODEL_KINDS = ("alone", "common", "adapted")
@@ -40,6 +47,34 @@ class AdaptationSums:
             evaluated=[b"" if one is None else one.to_bytes() for one in evaluations],
             counts=[self.counts.get(name, 0) for name in _COUNTED],
         )
+
+    def to_arrays(self) -> dict[str, Float64]:
+        """Return one device's comparison for a secure sum; empty if there is none."""
+        if not self.evaluations:
+            return {}
+        arrays = {f"counts/{name}": np.array(float(self.counts.get(name, 0))) for name in _COUNTED}
+        for kind, evaluation in self.evaluations.items():
+            arrays[f"devices/{kind}"] = np.array(1.0)
+            sums = EvaluationSums(evaluation.sums, evaluation.worst).to_arrays()
+            arrays |= {f"{kind}/{name}": array for name, array in sums.items()}
+        return arrays
+
+    @classmethod
+    def from_arrays(cls, arrays: Mapping[str, Float64], devices: int) -> AdaptationSums:
+        """Return the sum of some devices' `to_arrays`, without the kinds that one of them lacks.
+
+        Raises:
+            PayloadError: if the arrays are malformed.
+        """
+        counts, holders = (
+            {name: int(np.nan_to_num(one).sum().clip(0, devices)) for name, one in part.items()}
+            for part in (select_arrays(arrays, "counts"), select_arrays(arrays, "devices"))
+        )
+        kinds = [kind for kind in _EVALUATED if holders.get(kind) == devices]
+        evaluations = {
+            kind: EvaluationSums.from_arrays(select_arrays(arrays, kind)) for kind in kinds
+        }
+        return cls(evaluations, counts)
 
     @classmethod
     def from_status(cls, status: AdaptStatus) -> AdaptationSums:

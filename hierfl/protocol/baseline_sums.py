@@ -12,7 +12,7 @@ is a float64 vector. For c classes and v target values per sample, they are:
   or else of the last one; `day_counts` [2]: their samples, and those with such an earlier target.
 - `zero_squared` [1], `zero_absolute` [1]: the errors of reconstructing standardized inputs as 0.
 
-With `privacy`, devices do not evaluate, so none of these sums leaves a device.
+With `secure-sum`, they are masked; with differential privacy, none of them leaves a device.
 """
 
 from __future__ import annotations

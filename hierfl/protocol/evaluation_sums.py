@@ -1,7 +1,7 @@
 """Evaluations of a base by the devices: sums of metrics, which each parent adds up.
 
 An edge sends the cloud only the sums of its cluster and the metric of its worst device, without the
-device's name.
+device's name. With `secure-sum`, no device's own metric is known.
 """
 
 from __future__ import annotations
@@ -103,6 +103,30 @@ class EvaluationSums:
         }
         return cls(sums, float(worst), _read_metadata_sums(data, _BASELINE_KEY), split)
 
+    def to_arrays(self) -> dict[str, Float64]:
+        """Return all that can be added, by unique names; the worst device's metric cannot."""
+        parts = {"sums": self.sums, "baseline": self.baseline, "split": self.split}
+        return {
+            f"{part}/{name}": np.asarray(value, np.float64)
+            for part, values in parts.items()
+            for name, value in values.items()
+        }
+
+    @classmethod
+    def from_arrays(cls, arrays: Mapping[str, Float64]) -> EvaluationSums:
+        """Return the evaluation in a sum of several devices' `to_arrays`.
+
+        Raises:
+            PayloadError: if the arrays are no evaluation.
+        """
+        sums, baseline, split = (
+            select_arrays(arrays, part) for part in ("sums", "baseline", "split")
+        )
+        if any(array.ndim != 1 for array in baseline.values()):
+            raise PayloadError("baseline sums that are malformed")
+        counts = {kind: int(np.nan_to_num(count).sum()) for kind, count in split.items()}
+        return cls.from_bytes(cls(sums, math.nan, baseline, counts).to_bytes())  # which checks it
+
     @property
     def is_finite(self) -> bool:
         """Whether all sums are finite numbers."""
@@ -115,6 +139,12 @@ class EvaluationSums:
         if self.sums.keys() <= sums.keys():
             return True
         return len(save({_WORST_KEY: np.array(0.0), **sums, **self.sums})) <= MAX_EVALUATION_BYTES
+
+
+def select_arrays(arrays: Mapping[str, Float64], part: str) -> dict[str, Float64]:
+    """Return the arrays whose names are PART/NAME, by NAME."""
+    prefix = f"{part}/"
+    return {name.removeprefix(prefix): arrays[name] for name in arrays if name.startswith(prefix)}
 
 
 def _read_metadata_sums(data: bytes, key: str) -> BaselineSums:

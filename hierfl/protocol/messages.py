@@ -237,8 +237,44 @@ class AdaptStatus:
     counts: list[int] = field(default_factory=list)
 
 
-RequestContent = Base | Round | Redo | AdaptRequest
-ReplyContent = BaseAck | Redone | Report | OutOfSync | AbsenceReply | AdaptStatus
+SUM_TOPICS = ("evaluation", "adaptation")
+"""What a secure sum can have: the metrics of a base, or the comparison of models after `adapt`."""
+
+
+@dataclass(frozen=True)
+class SumRequest:
+    """Request to a device of revision 6, with `secure-sum`: send a key, or else masked values.
+
+    Attributes:
+        topic: one of `SUM_TOPICS`.
+        voters: the positions of the devices whose values are added, sorted; empty: send a key.
+        keys: the keys of these devices.
+        shapes: `encode_shapes` of the arrays that are added.
+    """
+
+    topic: str
+    voters: list[int] = field(default_factory=list)
+    keys: list[str] = field(default_factory=list)
+    shapes: str = ""
+
+
+@dataclass(frozen=True)
+class SumPart:
+    """Reply to `SumRequest`; empty if the device takes no part.
+
+    Attributes:
+        key: a new public key with its signature, in Base64.
+        shapes: `encode_shapes` of the device's arrays.
+        masked: the result of `mask_arrays`.
+    """
+
+    key: str = ""
+    shapes: str = ""
+    masked: bytes = b""
+
+
+RequestContent = Base | Round | Redo | AdaptRequest | SumRequest
+ReplyContent = BaseAck | Redone | Report | OutOfSync | AbsenceReply | AdaptStatus | SumPart
 MessageContent = RequestContent | ReplyContent
 C = TypeVar("C", bound=MessageContent)
 
@@ -377,6 +413,7 @@ _MESSAGE_TYPES: dict[type, str] = {
     Round: "train.round",
     Redo: "train.redo",
     AdaptRequest: "train.adapt",
+    SumRequest: "train.sum",
 }
 _CONTENT_CLASSES: tuple[type[MessageContent], ...] = (
     Base,
@@ -389,6 +426,8 @@ _CONTENT_CLASSES: tuple[type[MessageContent], ...] = (
     AbsenceReply,
     AdaptRequest,
     AdaptStatus,
+    SumRequest,
+    SumPart,
 )
 _MAX_INT = 2**63 - 1
 _MAX_FLOAT32 = (2 - 2.0**-23) * 2.0**127

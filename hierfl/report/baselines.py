@@ -8,6 +8,7 @@ from html import escape
 from hierfl.report.sections import format_column_label, render_table
 from hierfl.runs.baseline_file import BaselineRecord, ClassCounts, read_baseline_record
 from hierfl.runs.metric_keys import get_line_metrics
+from hierfl.runs.missing_metric import explain_missing_metric
 from hierfl.runs.model_choice import read_best_evaluation
 from hierfl.runs.results import RunResult
 from hierfl.units import format_metric
@@ -23,11 +24,6 @@ table.classes tr > :first-child { text-align: left; padding-left: 0; }
 _HIT_COLOR = "46 160 100"
 _MISS_COLOR = "217 90 43"
 
-_PRIVACY_NOTE = (
-    "With privacy, devices send neither metrics nor counts of classes. Baselines, recall and the "
-    "confusion matrix need test data at the cloud."
-)
-
 
 def render_baselines_section(runs: Sequence[RunResult]) -> str:
     """Render the metrics of each run's kept model beside its baselines; "" if no run has any."""
@@ -41,7 +37,10 @@ def render_baselines_section(runs: Sequence[RunResult]) -> str:
 def _render_run(run: RunResult) -> str:
     line = next((line for line in reversed(run.metrics) if get_line_metrics(line)), None)
     if line is None:
-        return _render_note(_PRIVACY_NOTE) if run.config.privacy and run.summary else ""
+        has_note = run.config.privacy and run.summary
+        return (
+            _render_note(f"With privacy, {explain_missing_metric(run.config)}.") if has_note else ""
+        )
     record = read_baseline_record(run.folder, line["round"])
     metrics = get_line_metrics(line)
     kind = "last"
@@ -60,8 +59,8 @@ def _render_run(run: RunResult) -> str:
     notes = list(record.notes)
     if record.classes and run.config.devices_evaluate and not run.config.data.is_own:
         notes.append("Devices share a data set: a sample counts once for each that evaluates it.")
-    if run.config.privacy:
-        notes.append("With privacy, devices send no counts: only the cloud's test data count here.")
+    if run.config.is_noisy:
+        notes.append("With noise, devices send no counts: only the cloud's test data count here.")
     return html + "".join(map(_render_note, notes))
 
 

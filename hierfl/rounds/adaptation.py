@@ -8,6 +8,7 @@ the next request.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from flwr.app import Message
 
@@ -26,14 +27,22 @@ log = logging.getLogger(__name__)
 
 
 class AdaptationPoller:
-    """Keeps one request open at each child, and adds up their latest replies; it never waits.
+    """Keeps one request open at each child, and adds up their latest replies.
 
     Args:
         config: the configuration.
         grid: the link to the children.
+        sum_masked: at an edge with `secure-sum`, returns the devices' sums for the final base's
+            round. It is called when none is at work any longer; nothing else here waits.
     """
 
-    def __init__(self, config: Config, grid: BaseGrid) -> None:
+    def __init__(
+        self,
+        config: Config,
+        grid: BaseGrid,
+        sum_masked: Callable[[int], AdaptationSums] | None = None,
+    ) -> None:
+        self._sum_masked = sum_masked
         self._grid = grid
         self._tree = config.tree
         self._is_simulated = config.is_simulated
@@ -70,7 +79,13 @@ class AdaptationPoller:
             if is_present:
                 working += status.working
                 progress += status.progress
-        return merge_adaptation_sums(sums).add_to_status(AdaptStatus(working, finished, progress))
+        is_ready = finished and not working
+        total = (
+            self._sum_masked(round_)
+            if self._sum_masked and is_ready
+            else merge_adaptation_sums(sums)
+        )
+        return total.add_to_status(AdaptStatus(working, finished, progress))
 
     def _count_devices(self, child: str) -> int:
         if child not in self._tree.children:

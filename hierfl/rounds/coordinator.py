@@ -28,6 +28,7 @@ from hierfl.link.frames import (
     REVISION_COMPARES_EVALUATIONS,
     REVISION_FIRST_BY_HASH,
     REVISION_KEEPS_BEST,
+    REVISION_MASKS_SUMMARIES,
 )
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership import events
@@ -438,6 +439,10 @@ class RoundCoordinator:
             revision = self.grid.roster.of(node_id).revision
             self.get_child_state(node_id).revision = revision
             contents[node_id] = content(node_id in self.resting, revision)
+            # An edge of an earlier release would collect its devices' metrics without masks.
+            is_open = revision < REVISION_MASKS_SUMMARIES
+            if is_open and self.grid.roster.membership.policy.has_secure_sums:
+                contents[node_id] = replace(contents[node_id], evaluate=False)
         return make_request_messages(contents, self.round)
 
     def charge_recovery(self, node_id: int, size: int = 0, recoveries: int = 0) -> None:

@@ -10,7 +10,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import RunCheckpoints
@@ -29,6 +29,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import MAX_CALL_BYTES
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
+from hierfl.link.frames import REVISION_MASKS_SUMMARIES
 from hierfl.membership import events
 from hierfl.membership.parent import ParentMembership, ParentPhase
 from hierfl.rounds.attendance import AttendancePolicy
@@ -209,11 +210,12 @@ def sum_masked_statistics(
             f"only {join_names(sorted(facts))} enrolled: with secure-sum, the data statistics of "
             f"at least {MIN_MASKED_BALLOTS} devices are added"
         )
-    cluster_facts = merge_facts(facts)
+    merged = merge_facts(facts)
     deadline = time.monotonic() + timeout
     names = [name for name in cluster if name in facts]
     voters = positions_to_bitmap([cluster.index(name) for name in names])
     sum_request = pb.Sum()
+    cluster_facts = merged
     while True:
         seconds = max(0.0, deadline - time.monotonic())
         if not enrolment.wait_until(lambda there: there.keys() >= facts.keys(), seconds):
@@ -227,14 +229,17 @@ def sum_masked_statistics(
         if sum_request.id and all(requests[name].sum == sum_request.id for name in names):
             break
         keys = [requests[name].key for name in names]
-        sum_request = pb.Sum(
-            id=os.urandom(16), voters=voters, keys=keys, facts=cluster_facts.to_bytes()
-        )
+        # Devices of earlier releases have sent their time steps openly, and cannot mask them.
+        masks_steps = all(requests[one].hello.revision >= REVISION_MASKS_SUMMARIES for one in names)
+        cluster_facts = merged if masks_steps else replace(merged, profile=None)
+        form = cluster_facts.to_bytes(with_profile=True)
+        sum_request = pb.Sum(id=os.urandom(16), voters=voters, keys=keys, facts=form)
         enrolment.request_masked_statistics(names, sum_request)
     total = MaskedSum(0, 0, len(encode_statistics(cluster_facts, cluster_facts)))
     for name in names:
         total.add(requests[name].figures)
-    return decode_statistics(cluster_facts, total.get_sums()[1], len(names))
+    summed = decode_statistics(cluster_facts, total.get_sums()[1], len(names))
+    return replace(summed, profile=summed.profile or merged.profile)
 
 
 def publish_facts(enrolment: EnrolmentServer, merged: Facts) -> None:

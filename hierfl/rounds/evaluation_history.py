@@ -9,6 +9,8 @@ With `failover` or `mobility`, a move must not look like one device that leaves 
 joins. So the hash of a group does not depend on the edges of its devices, and a device that has
 moved brings its earlier sums to its new edge.
 
+With `secure-sum`, an edge knows no device's sums, so a cluster counts as common only as a whole.
+
 The history is held in memory. After a restart, a parent's devices count as common only if they are
 all the same as before.
 """
@@ -83,6 +85,12 @@ class GroupEvaluation:
         total = EvaluationSums.from_bytes(ack.evaluated)
         group_id = ack.group_id or _hash_child(name, ack.devices, float(total.sums["examples"]))
         return cls(total, devices, group_id, common)
+
+    @classmethod
+    def from_secure_sum(cls, total: EvaluationSums, devices: Sequence[str]) -> GroupEvaluation:
+        """Return the evaluation by the named devices, of which nothing is known singly."""
+        group_id = sum(_hash_child(name, 1, 0.0) for name in devices) % _GROUP_ID_MODULUS
+        return cls(total, len(devices), group_id)
 
     def add_to_ack(self, ack: BaseAck) -> BaseAck:
         """Return a reply that also says which devices its evaluation covers."""

@@ -41,7 +41,10 @@ def encode_guest_summaries(config: Config, enrolment: EnrolmentServer) -> bytes:
     groups = {}
     for edge, facts_by_device in facts_by_edge.items():
         group = find_largest_compatible_group(facts_by_device, None)
-        groups[edge] = ([*group], merge_facts(group).to_bytes().decode())
+        merged = merge_facts(group)
+        if config.is_masked:  # a device masks its statistics only for its own edge
+            merged = merged.without_samples()
+        groups[edge] = ([*group], merged.to_bytes().decode())
     return _PREFIX + json.dumps(groups).encode()
 
 

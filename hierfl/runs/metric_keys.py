@@ -14,6 +14,9 @@ MetricsRecord = Mapping[str, Any]
 
 METRICS_KEY = "metrics"
 
+NOISE_SUFFIX = "_noise_std"
+"""With differential privacy, NAME + this is the standard deviation of the noise in a metric."""
+
 APP_PREFIX = "app_"
 """A Flower app's metric with one of the `PREFIXED_NAMES` is also stored with this prefix."""
 
@@ -42,7 +45,7 @@ here or to `SHARED_SUMMARY_KEYS`.
 
 SHARED_SUMMARY_KEYS = frozenset(
     {"unchanged", "worse_than_former", "failures", "messages_up", "messages_down", "simulated"}
-    | {"missed_rounds", "absences", "adaptation"}
+    | {"missed_rounds", "absences", "adaptation", "no_metric"}
     | {"evaluated_on", "split", "node_costs"}
 )
 """The keys of a summary that may also be the name of a user's metric; see `SHARED_LINE_KEYS`."""

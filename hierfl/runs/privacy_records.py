@@ -16,6 +16,7 @@ from typing import Any
 
 from hierfl.config import Config, load_config
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE
+from hierfl.config.sections import Privacy
 from hierfl.errors import ConfigError, HierflError
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.privacy_history import PrivacyHistory, is_valid_mechanism
@@ -51,6 +52,15 @@ class PrivacyRecord:
 
 
 PrivacyRecords = dict[str, PrivacyRecord]
+
+
+def list_summary_records(privacy: Privacy) -> PrivacyRecords:
+    """Return the records of a run's "statistics" and "metrics", as far as it has them.
+
+    Each is one Gaussian mechanism on all samples, and so counts like one step without sampling.
+    """
+    multipliers = {"statistics": privacy.statistics_noise, "metrics": privacy.metrics_noise}
+    return {kind: PrivacyRecord(1.0, noise, 1) for kind, noise in multipliers.items() if noise}
 
 
 def sum_records(records: Iterable[PrivacyRecord]) -> PrivacyHistory:

@@ -52,6 +52,7 @@ class RoundRecord:
         decisions: the CRC-32 of each step's decision; empty if the edge and its devices had the
             base, but were not asked to run the round.
         has_other_attempt: whether the file has an earlier attempt at the round with another result.
+        sampled: the devices that were drawn, if that depended on who was connected; else empty.
     """
 
     round: int
@@ -59,6 +60,7 @@ class RoundRecord:
     voters_by_step: Mapping[int, StepVoters]
     decisions: Sequence[int]
     has_other_attempt: bool = field(default=False, compare=False)
+    sampled: tuple[str, ...] = ()
 
     @property
     def initial_voters(self) -> StepVoters:
@@ -119,6 +121,7 @@ class StepRecordWriter:
             "round": record.round,
             "base": record.base,
             **({} if changes == {1: {}} else {"from": changes}),
+            **({"sampled": record.sampled} if record.sampled else {}),
             "decisions": "".join(f"{each:08x}" for each in record.decisions),
         }
 
@@ -160,6 +163,7 @@ def _parse_rounds(lines: Iterable[bytes]) -> Iterator[RoundRecord]:
                 voters_by_step[int(step)] = StepVoters(examples, absent, late)
             digits = str(line["decisions"])
             decisions = [int(digits[i : i + 8], 16) for i in range(0, len(digits), 8)]
-            yield RoundRecord(int(line["round"]), str(line["base"]), voters_by_step, decisions)
+            record = RoundRecord(int(line["round"]), str(line["base"]), voters_by_step, decisions)
+            yield replace(record, sampled=tuple(map(str, line.get("sampled", ()))))
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             log.warning("a damaged line in a record of steps is left out: %.80r", text)

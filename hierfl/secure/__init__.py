@@ -14,22 +14,11 @@ Single-Server Aggregation with (Poly)Logarithmic Overhead), where random graphs 
 from __future__ import annotations
 
 from hierfl.config import Config
+from hierfl.config.min_ballots import compute_min_ballots as compute_min_ballots
+from hierfl.config.reach import EdgeReach
 from hierfl.limits import MIN_MASKED_BALLOTS as MIN_MASKED_BALLOTS
-from hierfl.numerics.client_sampling import count_participants
 
 
-def compute_min_ballots(config: Config, edge: str) -> int:
-    """Return the minimum number of masked ballots that devices allow their edge to add up.
-
-    If the devices each add a share of the privacy noise, a sum of fewer would have too little
-    noise.
-    """
-    if config.privacy is None or not config.privacy.shares_noise:
-        return MIN_MASKED_BALLOTS
-    devices = len(config.tree.clusters[edge])
-    min_devices = config.tree.min_children.get(edge)
-    voters = count_participants(config.algorithm.participation, devices)
-    return max(
-        MIN_MASKED_BALLOTS,
-        min(voters, min_devices or count_participants(config.quorum.devices, devices)),
-    )
+def list_masking_devices(config: Config, edge: str) -> tuple[str, ...]:
+    """Return the devices that may vote at an edge; a sum names them by their positions here."""
+    return (*config.tree.clusters[edge], *EdgeReach(config).list_guests(edge))

@@ -74,14 +74,8 @@ def test_devices_adapt_with_overlap(topology, tmp_path):
     check_odd_device_has_its_own_model(run)
 
 
-@pytest.mark.parametrize(
-    "keys",
-    [
-        [NOISE, "data.standardize=none"],
-        pytest.param(["privacy={kind: secure-sum}", "weights=equal"], marks=pytest.mark.slow),
-    ],
-)
-def test_with_privacy_no_figure_leaves_a_device(keys, topology, tmp_path, monkeypatch):
+def test_with_noise_no_figure_leaves_a_device(topology, tmp_path, monkeypatch):
+    keys = [NOISE, "data.standardize=none"]
     received = []
     parse = AdaptationSums.from_status
     monkeypatch.setattr(AdaptationSums, "from_status", lambda s: received.append(s) or parse(s))

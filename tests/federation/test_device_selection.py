@@ -96,7 +96,7 @@ def test_an_invalid_choice_is_named(function):
 
 @pytest.mark.parametrize(
     "other",
-    ["privacy.kind=secure-sum", "edges.0.least=2", "edges.0.min_devices=2", SELECT + "missing"],
+    ["privacy.kind=secure-sum", SELECT + "missing"],
 )
 def test_what_cannot_work_is_refused_by_name(other):
     with pytest.raises(ConfigError, match=r"algorithm\.selection"):

@@ -257,8 +257,7 @@ class Learning(HierSignSGD):
     ("sets", "words"),
     [
         (["overlap.rounds=1"], "overlap.rounds"),
-        (["privacy.kind=secure-sum"], "secure-sum"),
-        ([REGION, "reach={a: [east, up]}"], "only the edges of town"),
+        ([REGION, "reach={a: [east, up]}"], "only the edges of one parent"),
         ([f"algorithm.name={HERE}:Learning"], "renew_device_state"),
         (["failover=null", COMMUTERS, "cloud.min_edges=1"], "needs failover"),
     ],

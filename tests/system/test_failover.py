@@ -22,6 +22,7 @@ from tests.system.harness import (
     nodes,
     started,
     summary,
+    wait_until,
 )
 
 pytestmark = pytest.mark.system
@@ -35,6 +36,34 @@ def slow(test):
 def site(tmp_path):
     with open_site(tmp_path) as site:
         yield site
+
+
+@slow
+@pytest.mark.parametrize("victim", ["east", "east-0"])
+def test_secure_sums_go_on_when_an_edge_or_its_third_device_is_killed(tmp_path, victim):
+    topology = tmp_path / "tree.yaml"
+    topology.write_text(
+        "edges: [{name: east, devices: 3}, {name: west, devices: 3}]\nfailover: {after: 1}\n"
+        "hosts: {rest: [east-1, east-2, west-0, west-1, west-2]}\nprivacy: {kind: secure-sum}\n"
+        "evaluate: {at: devices, keep_best: true}\nsecurity: {certs: certs}\n"
+        "algorithm: {name: ef-lion, rounds: 20}\ntask: paced:Paced\n"
+    )
+    (tmp_path / "paced.py").write_text(PACED_TASK)
+    (tmp_path / "slow").touch()
+    assert hierfl("certs", str(topology), "--out", str(tmp_path / "certs")).returncode == 0
+    out = tmp_path / "run"
+    with started("run", str(topology), *TINY, "--out", str(out), cwd=tmp_path) as run:
+        line_with(run, "round  2/")
+        pid = next(pid for pid, text in nodes(out).items() if f"--name {victim} " in text)
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: "east" not in metrics(out)[-1]["quorum"], WAIT_S)
+        (tmp_path / "slow").unlink()
+        _, errors = run.communicate(timeout=WAIT_S)
+    assert run.returncode == 0, errors
+    first, *_, last = metrics(out)
+    voters = 6 if victim == "east" else 3  # two devices never make a sum
+    assert (first["quorum"], first["evaluated_on"]["devices"]) == ({"east": 3, "west": 3}, 6)
+    assert (last["quorum"], last["evaluated_on"]["devices"]) == ({"west": voters}, voters)
 
 
 def test_hierfl_run_goes_on_when_an_edge_is_killed(tmp_path: Path) -> None:

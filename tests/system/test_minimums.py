@@ -93,3 +93,18 @@ def test_a_killed_run_continues_from_its_model_with_another_device(tmp_path):
     assert continued.returncode == 0, continued.stderr
     assert summary(tmp_path / "run-2")["devices"] == 4
     assert summary(tmp_path / "run-2")["rounds"] < ROUNDS
+
+
+def test_devices_are_sampled_among_those_that_are_left(tmp_path):
+    tree = ["edges=[{name: east, devices: 4, min_devices: 1}]", "algorithm.participation=0.5"]
+    options = [*TREE, *(word for one in tree for word in ("--set", one)), "--out", str(tmp_path)]
+    with started("run", *options) as run:
+        line_with(run, "accuracy")
+        for victim in ("east-0", "east-1", "east-3"):
+            kill(tmp_path, victim)
+        _, errors = run.communicate(timeout=LIMIT_S)
+    assert run.returncode == 0, errors
+    lines = metrics(tmp_path)
+    assert (lines[0]["quorum"], lines[-1]["quorum"]) == ({"east": 2}, {"east": 1})
+    replayed = hierfl("replay", str(tmp_path))
+    assert replayed.returncode == 0 or "with certainty" in replayed.stdout, replayed.stderr

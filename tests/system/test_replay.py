@@ -137,7 +137,7 @@ def test_data_that_have_moved_and_data_that_have_changed(tmp_path: Path) -> None
 
 def test_runs_that_cannot_be_replayed_are_refused(tmp_path: Path) -> None:
     assert "is not a run folder" in hierfl("replay", str(tmp_path)).stderr
-    with pytest.raises(ConfigError, match="privacy: the secrets that the noise depends on"):
+    with pytest.raises(ConfigError, match="the secrets that the noise depends on"):
         replay_run(load_config(None, ["privacy={epsilon: 4, delta: 0.001}"]), tmp_path)
     for name in ("summary.json", "summary-2.json"):  # of a run that was made longer
         (tmp_path / name).write_text(json.dumps({"bytes": dict.fromkeys(REQUIRED_LINKS, 0)}))

@@ -228,16 +228,16 @@ def handle_device_frame(node: FlowerNode, request: pb.Tunnelled) -> bytes:
         return b""
     configure_torch()
     config: Config = node.localize_config(request.config)
-    data = load_node_data(config, node.name)
+    folder = get_state_folder(config)
+    ledger = PrivacyLedger(config, folder, node.name) if config.is_noisy else None
+    data = load_node_data(config, node.name) if ledger is None else ledger.load_data(node.name)
     if not request.frame:  # a request for the data summary
         return require_facts(data).to_bytes(request.reads_profile)
     facts = Facts.from_bytes(request.facts) if request.facts else require_facts(data)
     trainer = make_trainer(config, node.name, data, facts)
-    folder = get_state_folder(config)
     model = trainer.model
     plan = make_plan(config, model.layout, model.buffer_layout.d)
     store = CheckpointStore(folder, node.name, shared_config_values(config))
-    ledger = PrivacyLedger(config, folder, node.name) if config.is_noisy else None
     device = TrainingDevice(node.name, config, plan, trainer, store, ledger)
     device.join_run(request.run)
     # Flower starts a new process for each frame, so the state within a round is kept on disk too,

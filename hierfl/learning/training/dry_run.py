@@ -20,6 +20,7 @@ from hierfl.datastats.data_warnings import MAX_DATA_WARNINGS
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.errors import DataError
 from hierfl.learning.data.datasets import is_dataset_available
+from hierfl.learning.data.noisy_facts import describe_unscaled_columns
 from hierfl.learning.data.samples import SampleSet, get_stored_targets
 from hierfl.learning.data.statistics import read_class_labels
 from hierfl.learning.models.flat_model import FlatModel
@@ -27,6 +28,7 @@ from hierfl.learning.models.weights_file import load_weights
 from hierfl.learning.training.class_coverage import collect_class_warnings
 from hierfl.learning.training.evaluation import (
     check_metrics,
+    check_noisy_metrics,
     make_no_evaluation_data_error,
     should_evaluate_at_devices,
 )
@@ -49,6 +51,7 @@ from hierfl.learning.training.setup import (
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import WarmStart
 from hierfl.numerics.rng import make_keyed_generator
+from hierfl.runs.missing_metric import explain_missing_metric
 
 MAX_TRIAL_STEPS = 200
 """The maximum number of steps with which a learning rate is tried."""
@@ -165,6 +168,9 @@ def _check_data_and_model(config: Config) -> DryRunResult:
     smallest_device = min(sample_counts, key=lambda name: sample_counts[name].samples)
     trainer = make_trainer(config, smallest_device, node_data[smallest_device], facts)
     metrics_bytes = _try_evaluation(config, trainer, cloud, node_data.values(), facts)
+    data_warnings += describe_unscaled_columns(config, facts)
+    if config.privacy and not (metrics_bytes or cloud.test or config.evaluate.at == "cloud"):
+        data_warnings.append(explain_missing_metric(config))
     return DryRunResult(trainer.model, metrics_bytes, sample_counts, trainer, data_warnings)
 
 
@@ -200,6 +206,7 @@ def _try_evaluation(
         if test is not None:
             check_metrics(trainer.task, trainer.model, test, config.evaluate)
         return 0
+    check_noisy_metrics(config, trainer.task)
     evaluating_device = next((loaded for loaded in device_data if loaded.test is not None), None)
     if evaluating_device is not None:  # the device with the fewest samples may hold out none
         trainer.test = prepare_evaluation_samples(config, evaluating_device, facts)

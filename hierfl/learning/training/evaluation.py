@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from math import isfinite, nan
 from typing import Any
 
@@ -19,8 +19,14 @@ from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.learning.training.baseline_counter import BaselineCounter
+from hierfl.learning.training.noisy_metrics import (
+    compute_noisy_metrics,
+    find_metric_limits,
+    has_noise,
+)
 from hierfl.learning.training.tasks import MetricSums, PartlyMeasuredBatch, Reconstruction, Task
 from hierfl.protocol.evaluation_sums import EvaluationSums
+from hierfl.runs.missing_metric import explain_missing_metric
 
 MetricValues = Mapping[str, float]
 """The loss and the task's metrics, by name; empty if the model was not evaluated."""
@@ -89,15 +95,7 @@ def compute_metric_sums(
         ConfigError: if the task's metrics are invalid.
     """
     total: dict[str, torch.Tensor] = {}
-    model.enter()
-    with (
-        use_eval_mode(model.module),
-        torch.no_grad(),  # a tensor that the module keeps may be used in training
-        # A fixed seed makes the metrics repeatable even if the samples or the model are random.
-        seeded_rng(0, user_code=samples.runs_user_code),
-        seeded_gpu_rng(0, model.device),
-        guard_user_code("the metrics"),
-    ):
+    with _enter_evaluation(model, samples):
         for batch in _iter_scored_batches(task, samples, batch_size):
             with counter.watch_batch(model.module, batch) if counter else nullcontext():
                 batch_sums = _compute_batch_sums(task, model, move_batch(batch, model.device))
@@ -107,6 +105,31 @@ def compute_metric_sums(
                     raise ConfigError("task", f"the shape of the sum {name!r} changes")
                 total[name] = total[name] + part if name in total else part
     return total
+
+
+def iter_sample_metrics(
+    task: Task, model: FlatModel, samples: SampleSet
+) -> Iterator[dict[str, float]]:
+    """Yield the scalar metrics of each sample, which the model sees apart from all others."""
+    with _enter_evaluation(model, samples):
+        for batch in _iter_scored_batches(task, samples, 1):
+            sums = _compute_batch_sums(task, model, move_batch(batch, model.device))
+            values = {name: _to_float64_sum(name, value) for name, value in sums.items()}
+            yield {name: float(value) for name, value in values.items() if not value.ndim}
+
+
+@contextmanager
+def _enter_evaluation(model: FlatModel, samples: SampleSet) -> Iterator[None]:
+    model.enter()
+    with (
+        use_eval_mode(model.module),
+        torch.no_grad(),  # a tensor that the module keeps may be used in training
+        # A fixed seed makes the metrics repeatable even if the samples or the model are random.
+        seeded_rng(0, user_code=samples.runs_user_code),
+        seeded_gpu_rng(0, model.device),
+        guard_user_code("the metrics"),
+    ):
+        yield
 
 
 def _iter_scored_batches(task: Task, samples: SampleSet, size: int) -> Iterator[Batch]:
@@ -145,6 +168,18 @@ def check_metrics(
             "evaluate.metric", f"the task has no metric {evaluate.metric!r}; it has {metric_names}"
         )
     return sums
+
+
+def check_noisy_metrics(config: Config, task: Task) -> None:
+    """Raise ConfigError if devices that add noise lack the metric that compares models."""
+    if not (config.is_noisy and config.evaluate.compares):
+        return
+    if config.evaluate.metric not in (names := find_metric_limits(task)):
+        raise ConfigError(
+            "evaluate.metric",
+            f"with privacy.epsilon, devices have no metric {config.evaluate.metric!r}; they have "
+            f"{', '.join(names)}",
+        )
 
 
 def select_checked_samples(samples: SampleSet) -> SampleSet:
@@ -210,6 +245,8 @@ def compute_metrics(task: Task, sums: MetricSums) -> dict[str, float]:
 
 def compute_metrics_from_devices(task: Task, evaluation: EvaluationSums) -> dict[str, float]:
     """Return the final metrics, such as accuracy, from the devices' summed evaluations."""
+    if has_noise(evaluation):
+        return compute_noisy_metrics(task, evaluation)
     # Copies, since a user's `compute` may change its sums in place.
     return compute_metrics(task, {name: torch.tensor(v) for name, v in evaluation.sums.items()})
 
@@ -262,12 +299,12 @@ def should_evaluate_at_devices(config: Config, test: SampleSet | None) -> bool:
             "Put data into its data.root, or let devices hold out a part of theirs: "
             "evaluate: {at: devices}, data: {validation: 0.1}.",
         )
-    if config.privacy is not None and test is None:  # devices must not send exact metrics
+    privacy = config.privacy
+    lacks_budget = privacy is not None and privacy.is_noisy and privacy.metrics_noise is None
+    if test is None and (lacks_budget or (privacy is not None and config.overlap.rounds)):
         if config.evaluate.is_required:
             raise ConfigError(
-                "evaluate",
-                "models must be compared, but privacy does not let devices send metrics",
-                "Put data into the cloud's data.root.",
+                "evaluate", f"models must be compared, but {explain_missing_metric(config)}"
             )
         return False
     if not config.data.is_own:

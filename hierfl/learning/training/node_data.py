@@ -35,6 +35,7 @@ from hierfl.learning.data.dataframes import convert_dataframes
 from hierfl.learning.data.fingerprints import hash_samples
 from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.loader_results import convert_loader_results
+from hierfl.learning.data.noisy_facts import add_noise_to_facts
 from hierfl.learning.data.partition import SampleIndices, partition_samples
 from hierfl.learning.data.partition_function import partition_by_function
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
@@ -76,6 +77,7 @@ from hierfl.learning.splitting.layout import Integers
 from hierfl.learning.training.forecast_layout import describe_missing_past, share_target_scaling
 from hierfl.learning.training.tasks import Task, choose_sample_form, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
+from hierfl.numerics.secret_noise import draw_secret
 
 log = logging.getLogger(__name__)
 
@@ -102,6 +104,7 @@ class NodeData:
         logged_remarks: those of `remarks` that this process has logged already.
         held_out_groups: the group of each sample of `test`, such as its block of time, numbered
             from 0, int64 [n]. Only groups are independent of each other. None: they are unknown.
+        noise_key: with differential privacy, identifies the noise in `facts`; "": there is none.
     """
 
     task: Task
@@ -114,6 +117,7 @@ class NodeData:
     sides: SplitSampleIdentities | None = None
     logged_remarks: tuple[str, ...] = ()
     held_out_groups: Integers | None = None
+    noise_key: str = ""
 
     def count_samples_before_split(self) -> int:
         """Return the number of training samples with those that are held out or lie in a gap."""
@@ -137,7 +141,7 @@ def make_node(config: Config, name: str) -> Node:
     return Node(name, edge, role, config.data_root(name) or Path("."))
 
 
-def load_node_data(config: Config, name: str = CLOUD) -> NodeData:
+def load_node_data(config: Config, name: str = CLOUD, secret: bytes = b"") -> NodeData:
     """Load the data of a node.
 
     If all devices share one data set (any partition except `own`), each node loads all of it. With
@@ -147,6 +151,7 @@ def load_node_data(config: Config, name: str = CLOUD) -> NodeData:
     Args:
         config: the configuration.
         name: the name of a device, or the cloud.
+        secret: with differential privacy, keys the noise in a device's summary; b"": a new one.
 
     Raises:
         DataError: if the data are missing or invalid.
@@ -160,7 +165,17 @@ def load_node_data(config: Config, name: str = CLOUD) -> NodeData:
         return _load_cloud_test_data(config, task, node) or NodeData(
             task, None, None, None, Data(None)
         )
-    return _run_loader(config, task, node)
+    loaded = _run_loader(config, task, node)
+    if not (config.is_noisy and config.data.is_own and node.role == "device"):
+        return loaded
+    facts, key = add_noise_to_facts(
+        config,
+        require_facts(loaded),
+        loaded.require_train_samples(),
+        secret or draw_secret(),
+        has_fixed_scaling=loaded.data.standard is not None and config.data.standardize is None,
+    )
+    return replace(loaded, facts=facts, noise_key=key)
 
 
 def list_loader_node_arguments(config: Config, task: Task) -> frozenset[str]:
@@ -435,8 +450,6 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
     data = replace(data, remarks=(*data.remarks, *describe_mixed_time_steps(profile)))
     facts = replace(facts, profile=restrict_profile(config, profile))
     digest = hash_samples(train) if config.data.is_own else b""
-    if config.data.is_own and config.is_noisy:
-        facts = replace(facts, targets=None)  # they would be sent without noise
     if config.data.is_own and node.role == "cloud":
         return NodeData(task, None, test or train, facts.without_samples(), data, digest)
     sides = None

@@ -1,10 +1,10 @@
-"""Computes gradients with differential privacy: clipped for each sample, and with noise."""
+"""Computes gradients and metrics with differential privacy: limited by sample, and with noise."""
 
 from __future__ import annotations
 
 import hashlib
 import math
-import os
+import struct
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from hierfl.algorithms.noisy_sum import MAX_GRADIENT_NOISE_STDS
+from hierfl.config.sections import Evaluate
 from hierfl.errors import CheckpointError, ConfigError
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.models.flat_model import FlatModel
@@ -23,11 +24,26 @@ from hierfl.learning.runtime.compute_device import (
 )
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
+from hierfl.learning.training.evaluation import iter_sample_metrics
+from hierfl.learning.training.noisy_metrics import (
+    find_metric_limits,
+    make_noisy_evaluation,
+    sum_limited_values,
+)
+from hierfl.learning.training.sample_gradients import is_linear_chain, sum_clipped_in_one_pass
 from hierfl.learning.training.tasks import Task
 from hierfl.learning.training.trainer import DeviceTrainer
-from hierfl.numerics.secret_noise import SECRET_BYTES, SecretNoiseGenerator
+from hierfl.numerics.secret_noise import SECRET_BYTES, SecretNoiseGenerator, draw_secret
+from hierfl.protocol.evaluation_sums import EvaluationSums
+
+LAST_EVALUATION_SHARE = 0.5
+"""The last of several evaluations, which users read, gets this share of the metrics' budget."""
+
+MAX_PASS_SAMPLES = 512
+"""The largest number of samples whose gradients are computed together."""
 
 _COUNT_BYTES = 8
+_SHARE = struct.Struct("<d")
 _KEY_BYTES = 16  # of `SecretNoiseGenerator.key`
 
 
@@ -55,6 +71,8 @@ class GaussianMechanism:
             adds all the noise.
         repeatable_gradients: how many of the latest gradients a restarted device can repeat without
             counting them again.
+        metrics_noise: the noise multiplier of all evaluations together; 0: there are none.
+        evaluations: the number of evaluations in the run, among which that budget is divided.
     """
 
     rate: float
@@ -63,6 +81,8 @@ class GaussianMechanism:
     max_gradients: int
     noise_sharing_devices: int = 0
     repeatable_gradients: int = 0
+    metrics_noise: float = 0.0
+    evaluations: int = 1
 
 
 class PrivateTrainer(DeviceTrainer):
@@ -78,12 +98,13 @@ class PrivateTrainer(DeviceTrainer):
     which adds in any order.
 
     The model processes each sample separately, so that no layer can mix samples. The model's
-    buffers must not store statistics of the data. No loss is returned, and the device does not
-    evaluate.
+    buffers must not store statistics of the data. No loss is returned. Evaluations get their noise
+    in the same way; see `hierfl.learning.training.noisy_metrics`.
 
     Attributes:
         reserve_budget: called before a new gradient is released, with a name for the secret and
             the number of its gradients so far; returns whether the gradient is allowed.
+        reserve_metrics: likewise for an evaluation, with the name for the secret.
         is_out_of_budget: whether the last gradient was withheld, as the privacy budget is spent.
     """
 
@@ -98,16 +119,23 @@ class PrivateTrainer(DeviceTrainer):
         self.mechanism = mechanism
         self.is_out_of_budget = False
         self.reserve_budget: Callable[[str, int], bool] = lambda secret_name, gradients: True
+        self.reserve_metrics: Callable[[str], bool] = lambda secret_name: True
         # Not derived from the run's seed: anyone who knows the seed could subtract the noise.
-        self._secret = os.urandom(SECRET_BYTES)
+        self._secret = draw_secret()
         self._computed_keys: set[bytes] = set()
         self._latest_keys: deque[bytes] = deque(maxlen=mechanism.repeatable_gradients)
         self._spent_gradients = 0
+        self._spent_metrics_share = 0.0
+        self._uses_one_pass = is_linear_chain(task, model) and not samples.runs_user_code
 
     def export_state(self) -> bytes:
-        """Return the noise's secret, the count of released gradients, and the latest ones' keys."""
+        """Return the noise's secret, the count of released gradients, and the latest ones' keys.
+
+        After an evaluation, the spent share of the metrics' budget follows.
+        """
         count = self._spent_gradients.to_bytes(_COUNT_BYTES, "little")
-        return b"".join([self._secret, count, *self._latest_keys])
+        share = _SHARE.pack(self._spent_metrics_share) if self._spent_metrics_share else b""
+        return b"".join([self._secret, count, *self._latest_keys, share])
 
     def restore_state(self, state: bytes) -> None:
         """Restore the result of `export_state`, unless it has the secret that is in use.
@@ -116,6 +144,10 @@ class PrivateTrainer(DeviceTrainer):
             CheckpointError: if the state belongs to another kind of trainer.
         """
         keys_at = SECRET_BYTES + _COUNT_BYTES
+        share = 0.0
+        if len(state) > keys_at and (len(state) - keys_at) % _KEY_BYTES == _SHARE.size:
+            (share,) = _SHARE.unpack(state[-_SHARE.size :])
+            state = state[: -_SHARE.size]
         if len(state) < keys_at or (len(state) - keys_at) % _KEY_BYTES:
             raise CheckpointError("the checkpoint belongs to a device without differential privacy")
         secret = state[:SECRET_BYTES]
@@ -124,6 +156,7 @@ class PrivateTrainer(DeviceTrainer):
         if secret != self._secret:
             self._secret = secret
             self._spent_gradients = spent
+            self._spent_metrics_share = share
             keys = [state[at : at + _KEY_BYTES] for at in range(keys_at, len(state), _KEY_BYTES)]
             self._computed_keys = set(keys)
             self._latest_keys.clear()
@@ -166,13 +199,15 @@ class PrivateTrainer(DeviceTrainer):
         if key not in self._computed_keys:
             if self._spent_gradients >= self.mechanism.max_gradients:
                 return False
-            secret_name = hashlib.sha256(b"ledger" + self._secret).hexdigest()[:32]
-            if not self.reserve_budget(secret_name, self._spent_gradients + 1):
+            if not self.reserve_budget(self._name_secret(), self._spent_gradients + 1):
                 return False
             self._computed_keys.add(key)
             self._latest_keys.append(key)
             self._spent_gradients += 1
         return True
+
+    def _name_secret(self) -> str:
+        return hashlib.sha256(b"ledger" + self._secret).hexdigest()[:32]
 
     def _sum_clipped_gradients(self, chosen: np.ndarray, seed: int) -> torch.Tensor:
         """Return the sum of some samples' clipped gradients, float64[d] on the compute device.
@@ -182,20 +217,60 @@ class PrivateTrainer(DeviceTrainer):
         device = self.model.device
         gradient = torch.as_tensor(self.model.gradient)
         total = torch.zeros(len(gradient), dtype=get_widest_float_dtype(device), device=device)
+        clip = self.mechanism.clip
+        size = MAX_PASS_SAMPLES if self._uses_one_pass else 1
         with (
             seeded_rng(seed, user_code=self.samples.runs_user_code),
             seeded_gpu_rng(seed, device),
             guard_user_code("the gradient"),
         ):
-            for index in chosen:
+            for start in range(0, len(chosen), size):
+                indices = torch.from_numpy(chosen[start : start + size])
+                batch = move_batch(self.samples.get_batch(indices), device)
+                if self._uses_one_pass:
+                    total += sum_clipped_in_one_pass(
+                        self.task, self.model, batch, clip, total.dtype
+                    )
+                    continue
                 self.model.zero_gradient()
-                sample = move_batch(self.samples.get_batch(torch.tensor([index])), device)
-                self.task.loss(self.model.module, sample).backward()  # type: ignore[no-untyped-call]
+                self.task.loss(self.model.module, batch).backward()  # type: ignore[no-untyped-call]
                 self.model.gather_gradient()
                 norm = torch.linalg.vector_norm(gradient, dtype=total.dtype).item()
                 if math.isfinite(norm):
-                    total += gradient * min(1.0, self.mechanism.clip / max(norm, 1e-30))
+                    total += gradient * min(1.0, clip / max(norm, 1e-30))
         return total
+
+    def _evaluate_samples(self, samples: SampleSet, metric: str) -> EvaluationSums | None:
+        """Return sums of metrics with noise; None if their budget is spent."""
+        mechanism = self.mechanism
+        if not mechanism.metrics_noise:
+            return None
+        share = 1.0
+        if mechanism.evaluations > 1:
+            others = (1 - LAST_EVALUATION_SHARE) / (mechanism.evaluations - 1)
+            share = LAST_EVALUATION_SHARE if self.has_final_model else others
+        limits = find_metric_limits(self.task)
+        exact = sum_limited_values(limits, iter_sample_metrics(self.task, self.model, samples))
+        context = (b"metrics".ljust(16), self.model.weights.data.cast("B"))
+        noise = SecretNoiseGenerator(self._secret, (*context, np.append(exact, share).tobytes()))
+        if noise.key not in self._computed_keys:
+            spent = self._spent_metrics_share + share
+            if spent > 1 + 1e-9 or not self.reserve_metrics(self._name_secret()):
+                return None
+            self._spent_metrics_share = spent
+            self._computed_keys.add(noise.key)
+            self._latest_keys.append(noise.key)
+        devices = mechanism.noise_sharing_devices or 1
+        multiplier = mechanism.metrics_noise / math.sqrt(share * devices)
+        normal = noise.draw_normal(len(limits))
+        return make_noisy_evaluation(limits, exact, len(samples), multiplier, normal)
+
+    def check_metrics(self, evaluate: Evaluate) -> None:
+        """Set `metrics_bytes`, without spending any budget on a trial."""
+        if self.test is not None and self.mechanism.metrics_noise:
+            limits = find_metric_limits(self.task)
+            zeros = np.zeros(len(limits))
+            self._note_metrics_size(make_noisy_evaluation(limits, zeros, 1, 1.0, zeros))
 
     def check_gradient(self, name: str) -> None:
         """Run the checks of `DeviceTrainer`, and check that samples leave no trace in buffers.

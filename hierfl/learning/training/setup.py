@@ -20,6 +20,7 @@ from hierfl.config.user_modules import fingerprint_user_code
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.fingerprints import summarize_split
+from hierfl.learning.data.noisy_facts import describe_unscaled_columns
 from hierfl.learning.data.partition import SampleIndices
 from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.samples import SampleSet
@@ -93,6 +94,7 @@ def build_flat_model(config: Config, task: Task, facts: Facts) -> FlatModel:
         UserCodeError: if the user's code fails.
     """
     _check_targets(task, facts)
+    describe_unscaled_columns(config, facts)  # for its error; the cloud shows the warning
     _check_variation(task, facts)
     task.facts = facts
     model_name = get_spec_name(config.model)
@@ -301,6 +303,8 @@ def make_trainer(
         trainer: DeviceTrainer = PrivateTrainer(
             data.task, model, samples, _make_privacy_mechanism(config, name)
         )
+        if config.privacy is not None and config.privacy.metrics_noise:
+            trainer.test = prepare_evaluation_samples(config, data, facts)
     else:
         kind = attack_class or DeviceTrainer
         test = prepare_evaluation_samples(config, data, facts)
@@ -343,5 +347,7 @@ def _make_privacy_mechanism(config: Config, name: str) -> GaussianMechanism:
         privacy.noise_multiplier,
         budget,
         devices,
-        repeatable_gradients=RECENT_CHECKPOINTS_KEPT * config.steps_after(1),
+        repeatable_gradients=RECENT_CHECKPOINTS_KEPT * (config.steps_after(1) + 1),
+        metrics_noise=privacy.metrics_noise or 0.0,
+        evaluations=-(-config.algorithm.rounds // config.evaluate.every) + bool(config.repeat),
     )

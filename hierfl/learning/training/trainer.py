@@ -37,6 +37,7 @@ from hierfl.learning.training.evaluation import (
 from hierfl.learning.training.tasks import Task
 from hierfl.numerics.accelerator import clip_norm
 from hierfl.protocol.evaluation_sums import EvaluationSums
+from hierfl.secure.array_sums import count_masked_bytes, describe_shapes
 
 
 @dataclass(frozen=True)
@@ -76,7 +77,9 @@ class DeviceTrainer:
         former_test: these samples with the scaling of the last run's model; None: `test` has it.
         batch_size: the size of a minibatch, at most the number of samples.
         clip: the maximum norm of a gradient; None: no clipping.
+        has_final_model: whether the model is that after the run's last round.
         metrics_bytes: the size of an evaluation's result; 0 before `check_metrics`.
+        masked_metrics_bytes: its size in a secure sum.
         batch_norm_hint: what to do if a minibatch is too small for BatchNorm.
     """
 
@@ -103,7 +106,9 @@ class DeviceTrainer:
         self.batch_size = min(batch_size, len(samples))
         self.clip: float | None = None
         self.profile: DataProfile | None = None  # of this device's data alone
+        self.has_final_model = False
         self.metrics_bytes = 0
+        self.masked_metrics_bytes = 0
         self._prefetched: DrawnMinibatch | None = None
 
     @property
@@ -212,7 +217,10 @@ class DeviceTrainer:
             return self.evaluate(metric)
         return self._evaluate_samples(self.former_test, metric)
 
-    def _evaluate_samples(self, samples: SampleSet, metric: str) -> EvaluationSums:
+    def _evaluate_samples(self, samples: SampleSet, metric: str) -> EvaluationSums | None:
+        return self._compute_exact_sums(samples, metric)
+
+    def _compute_exact_sums(self, samples: SampleSet, metric: str) -> EvaluationSums:
         batch_size = choose_evaluation_batch_size(self.batch_size)
         evaluation = compute_evaluation_sums(self.task, self.model, samples, batch_size)
         value = compute_metrics_from_devices(self.task, evaluation).get(metric, math.nan)
@@ -225,8 +233,11 @@ class DeviceTrainer:
         check_metrics(self.task, self.model, self.test, evaluate)
         samples = select_checked_samples(self.test)
         samples.group_kind = self.test.group_kind
-        trial = self._evaluate_samples(samples, evaluate.metric)
+        self._note_metrics_size(self._compute_exact_sums(samples, evaluate.metric))
+
+    def _note_metrics_size(self, trial: EvaluationSums) -> None:
         self.metrics_bytes = len(trial.to_bytes())
+        self.masked_metrics_bytes = count_masked_bytes(describe_shapes(trial.to_arrays()))
 
     def check_gradient(self, name: str) -> None:
         """Check that one batch's loss and gradient can be computed; leave the model unchanged.

@@ -61,7 +61,6 @@ SETTINGS = {
     "`overlap.rounds`": ["overlap.rounds=1"],
     "`loss.balance`": ["loss.balance=true"],
     "`algorithm.round_time`": ["algorithm.round_time=1s"],
-    "`algorithm.participation`": ["algorithm.participation=0.9"],
     "`algorithm.selection`": ["algorithm.selection=tests.truth.commuters:rest_one_device"],
     "`algorithm.clip`": ["algorithm.clip=1"],
     "`algorithm.adapt_lr`": ["algorithm.adapt_lr=true"],
@@ -83,7 +82,6 @@ SETTINGS = {
     f.FOREIGN_EDGES.name: [REGIONS, "allowed_edges={a-0: [a, b]}"],
     f.MOBILITY_ALONE.name: ["mobility={probability: 0.1}"],
     f.OPTIONAL_NODES.name: ["cloud.min_edges=1"],
-    f.OPTIONAL_DEVICES.name: ["edges.0.min_devices=3"],
     f.SMALL_CLUSTER.name: ["edges.1.devices=2"],
     f.FEW_PARTICIPANTS.name: ["algorithm.participation=0.6"],
     f.EVALUATION_AT_CLOUD.name: ["evaluate.at=cloud"],
@@ -95,14 +93,13 @@ SETTINGS = {
     f.RECORDINGS.name: ["data.dataset={sound: {}}"],
     f.SHARED_DATA.name: [],
     f.NEW_ROWS_TRIGGER.name: ["repeat={when: {rows: 10}}"],
-    f.MEASURED_SCALING.name: [OWN],
-    f.OWN_WEIGHTS.name: [OWN],
     f.AVERAGING_CHANNEL.name: ["channel={kind: analog}"],
     f.BALLOT_CHANNEL.name: ["channel={kind: errors}"],
     f.FSK_CHANNEL.name: ["channel={kind: fsk}"],
     f.COLLUSION.name: ["faults.colluding=[east-0]"],
     f.SECURE_SUM.name: ["privacy={kind: secure-sum}"],
     f.NOISE.name: [f"privacy={{{BUDGET}}}"],
+    f.NOISE_WITHOUT_METRICS.name: [f"privacy={{{BUDGET}}}", "task=segmentation"],
     f.SHARED_NOISE.name: [f"privacy={{kind: secure-sum, {BUDGET}}}"],
     f.MASKED_ERROR_FEEDBACK.name: ["privacy={kind: secure-sum}", "algorithm.name=ef-lion"],
 }
@@ -179,14 +176,13 @@ def test_all_conflicts_are_in_one_error_and_privacy_stays():
     sets = [
         f"privacy={{kind: secure-sum, {BUDGET}}}",
         "algorithm={name: ef-lion, round_time: 1s, clip: 1}",
-        "loss.balance=true",
-        OWN,
+        "personal=[head.*]",
     ]
     with pytest.raises(ConfigError) as refusal:
         load_config(None, sets)
     keys = [line.split(":")[0].strip() for line in refusal.value.message.splitlines()[1:]]
-    wanted = {"algorithm.name", "algorithm.round_time", "algorithm.clip", "loss.balance"}
-    assert wanted | {"data.standardize"} <= {*keys}
+    wanted = {"algorithm.name", "algorithm.round_time", "algorithm.clip", "personal"}
+    assert wanted <= {*keys}
     config = resolve_config(load_config(None, [*sets, *read_remedy(refusal.value)]))
     assert config.privacy.shares_noise
 

@@ -95,8 +95,7 @@ def test_a_wrong_number_of_needed_devices_is_refused(given: str, said: str) -> N
         load_config(None, [given])
 
 
-def test_devices_that_may_leave_are_not_drawn() -> None:
+def test_devices_that_may_leave_can_be_drawn() -> None:
     given = ["edges=[{name: e, devices: any}]", "algorithm.participation=0.5"]
-    with pytest.raises(ConfigError, match=r"participation: should be 1\.0 with least"):
-        load_config(None, given)
+    assert load_config(None, given).algorithm.samples_devices
     assert load_config(None, ["cloud.least=1", given[1]]).algorithm.participation == 0.5

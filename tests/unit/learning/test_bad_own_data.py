@@ -427,13 +427,13 @@ def test_a_built_in_set_may_be_each_devices_own() -> None:
     assert perform_dry_run(make_config({"model": "linear", "data": data, "edges": edges})).model
 
 
-def test_with_privacy_no_device_can_compare_models(tmp_path: Path) -> None:
+def test_without_a_budget_for_metrics_no_device_can_compare_models(tmp_path: Path) -> None:
     for name in "ab":
         put(tmp_path / name, GOOD, "rows.csv")
     config = config_of(tmp_path, {"csv": {"target": "y"}}, evaluate={"keep_best": True})
     data = config.data.model_copy(update={"validation": 0.25, "standardize": "none"})
     privacy = Privacy(epsilon=4, delta=0.001, noise_multiplier=5)
-    words = "privacy does not let devices send metrics (Put data into the cloud's data.root.)"
+    words = "models must be compared, but this run has no metric"
     assert words in said(config.model_copy(update={"data": data, "privacy": privacy}))[0]
 
 

@@ -298,7 +298,7 @@ def test_a_forecast_is_compared_with_the_last_value(tmp_path, capsys):
     assert "mse is no better than that of the last value" in "".join(capsys.readouterr())
 
 
-def test_with_privacy_the_report_says_that_devices_send_no_counts(tmp_path):
+def test_with_secure_sums_the_report_has_the_counts_of_classes(tmp_path):
     run = run_on_tables(
         tmp_path,
         lambda path: path.write_text("x,y\n" + "1,on\n2,off\n3,on\n" * 4),
@@ -307,5 +307,5 @@ def test_with_privacy_the_report_says_that_devices_send_no_counts(tmp_path):
         weights="equal",
         edges=[{"name": "east", "devices": DEVICES}],
     )
-    assert not (run.folder / "baseline.json").exists()
-    assert "With privacy, devices send neither" in (run.folder / "report.html").read_text()
+    assert (run.folder / "baseline.json").exists()
+    assert "confusion matrix" in (run.folder / "report.html").read_text()

@@ -142,7 +142,7 @@ def test_with_secure_sums_only_the_device_learns_of_its_unit(project: None) -> N
     config = load_config(Path("t.yaml"))
     facts = {name: load_node_data(config, name).facts for name in "abc"}
     sent = {name: strip_statistics(one) for name, one in facts.items()}
-    assert all(one.profile == DataProfile({}, ((60, 1),)) for one in sent.values())
+    assert all(one.profile == DataProfile() for one in sent.values())
     assert not describe_mismatched_nodes(config, sent)
     merged = merge_as_secure_sum(facts)
     assert not describe_own_mismatch(config, "a", facts["a"], merged)

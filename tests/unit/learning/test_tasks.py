@@ -482,6 +482,6 @@ def test_balanced_classes_weigh_the_same(tmp_path):
     weights = torch.tensor([1 / 2, 1 / 17, 1.0])
     found = task.loss(torch.nn.Identity(), (outputs, labels))
     assert torch.isclose(found, (each * weights).mean() * 20 / 3)
-    for wrong in ("task=regression", "privacy={epsilon: 1, delta: 1e-5}"):
+    for wrong in ("task=regression", "task=reconstruction"):
         with pytest.raises(ConfigError, match=r"loss\.balance"):
             load_config(None, ["loss.balance=true", wrong])

@@ -26,8 +26,8 @@ def config(*sets: str) -> Config:
     return resolve_config(load_config(None, ["privacy.epsilon=4", "privacy.delta=1e-5", *sets]))
 
 
-def by_hand(rate: float, noise: float, steps: int, delta: float) -> float:
-    """Epsilon by the closed form for integer orders.
+def by_hand(rate: float, noise: float, steps: int, delta: float, *whole: float) -> float:
+    """Epsilon by the closed form for integer orders; `whole` are mechanisms without sampling.
 
     Mironov, Talwar and Zhang 2019 (arXiv 1908.10530), section 3.3; from Renyi to (epsilon, delta)
     by Balle et al. 2020 (arXiv 1905.09982), theorem 21.
@@ -47,6 +47,7 @@ def by_hand(rate: float, noise: float, steps: int, delta: float) -> float:
         total = highest + math.log(math.fsum(math.exp(term - highest) for term in terms))
         epsilon = (
             steps * total / (order - 1)
+            + sum(order / (2 * one * one) for one in whole)
             + math.log1p(-1 / order)
             - (math.log(delta) + math.log(order)) / (order - 1)
         )
@@ -94,6 +95,23 @@ def test_the_budget_is_spent_at_the_last_round() -> None:
     assert not resolved.report_loss
 
 
+def test_statistics_and_metrics_are_paid_from_the_same_budget() -> None:
+    resolved = config("data.partition={kind: own}", "data.validation=0.1", "algorithm.rounds=3")
+    privacy = resolved.privacy
+    multipliers = (privacy.statistics_noise, privacy.metrics_noise)
+    steps = resolved.steps_after(3)
+    expected = by_hand(privacy.sample_rate, privacy.noise_multiplier, steps, 1e-5, *multipliers)
+    assert 3.9 < expected <= 4
+    assert PrivacyAccountant(resolved).compute_epsilon_after(3) == pytest.approx(expected, rel=1e-3)
+    assert resolve_config(resolved) == resolved
+
+
+def test_a_stated_multiplier_leaves_nothing_for_metrics() -> None:
+    own = ["data.partition={kind: own}", "data.validation=0.1", "data.standardize=none"]
+    privacy = config(*own, "privacy.noise_multiplier=2").privacy
+    assert (privacy.statistics_noise, privacy.metrics_noise) == (None, None)
+
+
 @pytest.mark.parametrize("name", BUILT_IN_ALGORITHMS)
 def test_an_algorithm_that_sends_more_than_signs_is_refused_by_name(name: str) -> None:
     if BUILT_IN_ALGORITHMS[name].sign_votes:
@@ -115,13 +133,9 @@ def test_less_noise_than_the_budget_takes_is_refused() -> None:
     [
         (["privacy.epsilon=0"], "privacy.epsilon"),
         (["privacy.delta=1"], "privacy.delta"),
-        (["data.partition={kind: own}", "data.standardize=federation"], "data.standardize"),
-        (["data.partition={kind: own}"], "data.standardize"),
-        (["data.partition={kind: own}", "data.standardize=device"], "data.standardize"),
-        (
-            ["data.partition={kind: own}", "data.standardize=none", "evaluate.at=devices"],
-            "evaluate.at",
-        ),
+        (["privacy.delta=0"], "privacy.delta"),
+        (["privacy.ranges={a: [1, 1]}"], "ranges.a"),
+        (["task=segmentation", "evaluate.at=devices"], "evaluate.at"),
     ],
 )
 def test_settings_that_leak_despite_the_noise_are_refused(sets: list[str], said: str) -> None:
