@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import math
 import re
 import sys
 from collections.abc import Mapping
@@ -27,6 +28,7 @@ data_sets = typer.Typer(help="Download data sets.", no_args_is_help=True)
 DATA_CHOICES = ("own", "digits", "fashion-mnist", "mnist", "cifar10")
 TASK_CHOICES = ("classification", "regression", "reconstruction", "segmentation", "next-token")
 MACHINE_CHOICES = ("one", "hosts")
+PRIVACY_CHOICES = ("secure-sum", "sign-dp")
 
 NO_TARGET = "nothing"
 """The answer to the question for the target that chooses `reconstruction`."""
@@ -86,6 +88,22 @@ def init(
             help="How far ahead --forecast looks, such as 3 or 6h. Default: one row.",
         ),
     ] = None,
+    privacy: Annotated[
+        str | None,
+        typer.Option(
+            click_type=click.Choice(PRIVACY_CHOICES),
+            help="With secure-sum, edges get only sums of three or more devices; sign-dp needs "
+            "--epsilon.",
+        ),
+    ] = None,
+    epsilon: Annotated[
+        float | None,
+        typer.Option(
+            min=0.01,
+            max=1000,
+            help="With --privacy, the budget of differential privacy, such as 4.",
+        ),
+    ] = None,
 ) -> None:
     """Create a new federation's folder, with a topology that fits your data and a README.
 
@@ -103,10 +121,13 @@ def init(
     Example: hierfl init garden --data /data/sensors --forecast soil --horizon 6h
 
     Example: hierfl init garden --data digits --edges 2 --devices 3
+
+    Example: hierfl init garden --data /data/sensors --privacy secure-sum --epsilon 4
     """
     from hierfl.scaffold.detect import DataChoices
     from hierfl.scaffold.write import ProjectSettings, create_project, find_project_data
 
+    _check_privacy_options(privacy, epsilon)
     name = str(data)
     source = None if name == DATA_CHOICES[0] else data
     choices = _add_forecast_options(DataChoices(reader, task, target), forecast, horizon)
@@ -133,12 +154,16 @@ def init(
         found = find_project_data(folder, source, replace(choices, task=task))
     chosen = found or (None if name == DATA_CHOICES[0] else name)
     device_count = len(found.devices) if found else 0
+    min_for_two_edges = 6 if privacy == "secure-sum" else 4
     project = ProjectSettings(
         folder,
         chosen,
         task,
         _ask_if_missing(
-            "How many edges?", edges, 1 if 0 < device_count < 4 else 2, click.IntRange(1, 200)
+            "How many edges?",
+            edges,
+            1 if 0 < device_count < min_for_two_edges else 2,
+            click.IntRange(1, 200),
         ),
         1
         if device_count
@@ -147,8 +172,17 @@ def init(
             "On one machine, or on several hosts?", machines, "one", click.Choice(MACHINE_CHOICES)
         )
         == "hosts",
+        privacy,
+        epsilon,
     )
     create_project(project)
+
+
+def _check_privacy_options(privacy: str | None, epsilon: float | None) -> None:
+    if epsilon is not None and not (privacy and math.isfinite(epsilon)):
+        raise ConfigError("--epsilon", "should be a number, with --privacy secure-sum or sign-dp")
+    if epsilon is None and privacy == "sign-dp":
+        raise ConfigError("--privacy", "sign-dp needs a budget, such as --epsilon 4")
 
 
 def _add_forecast_options(

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+import numpy as np
+
 from hierfl.errors import DataError
+from hierfl.learning.data.column_values import read_column_values
 from hierfl.learning.data.readers.base import ReadRequest
 from hierfl.learning.data.samples import as_samples
 from hierfl.learning.data.statistics import split_inputs_and_targets
@@ -27,14 +30,18 @@ class DataSurvey:
         samples: about how many samples there are; 0 if that is unknown.
         sample_values: the number of values in one input; 0 with an encoder.
         errors: what keeps devices from reading their data.
+        most_samples: the samples of the device with the most; 0 if that is unknown.
+        ranges: if asked for, the usual lowest and highest value of each numeric input and target.
     """
 
     samples: int = 0
     sample_values: int = 0
     errors: list[DataError] = field(default_factory=list)
+    most_samples: int = 0
+    ranges: dict[str, tuple[float, float]] = field(default_factory=dict)
 
 
-def survey_data(data: DetectedData, task: str) -> DataSurvey:
+def survey_data(data: DetectedData, task: str, with_ranges: bool = False) -> DataSurvey:
     """Read tables, arrays and texts; only count pictures and sound, which take long to decode."""
     has_encoder = choose_encoder(data, []) is not None
     if data.columns is None and data.format not in ("npz", "text"):
@@ -59,9 +66,21 @@ def survey_data(data: DetectedData, task: str) -> DataSurvey:
             loaded = reader.read(replace(request, root=data.root / device, device=device))
             samples = as_samples(loaded.train)
             survey.samples += len(samples)
+            survey.most_samples = max(survey.most_samples, len(samples))
             if len(samples) and not has_encoder:
                 inputs, _ = split_inputs_and_targets(samples.get_batch(slice(0, 1)))
                 survey.sample_values = 0 if inputs is None else inputs.numel()
+                if with_ranges:
+                    target = options.get("target") if data.columns is not None else None
+                    _widen_ranges(survey.ranges, read_column_values(loaded, samples, task, target))
         except DataError as error:
             survey.errors.append(error)
     return survey
+
+
+def _widen_ranges(ranges: dict[str, tuple[float, float]], columns: dict[str, np.ndarray]) -> None:
+    for name, values in columns.items():
+        if len(values := values[np.isfinite(values)]):
+            low, high = np.quantile(values, [0.01, 0.99]).tolist()
+            known_low, known_high = ranges.get(name, (low, high))
+            ranges[name] = (min(low, known_low), max(high, known_high))

@@ -16,6 +16,7 @@ import yaml
 from hierfl.config.yaml_dialect import TopologyDumper, TopologyLoader
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.readers.images import ImageReader
+from hierfl.limits import MIN_MASKED_BALLOTS
 from hierfl.quoting import (
     escape_markdown,
     escape_unprintable,
@@ -28,6 +29,12 @@ from hierfl.scaffold.data_settings import (
 )
 from hierfl.scaffold.decisions import print_decisions
 from hierfl.scaffold.detect import DataChoices, DetectedData, detect_data, sanitize_node_name
+from hierfl.scaffold.privacy_settings import (
+    PRIVACY_COMMENTS,
+    RANGES_WARNING,
+    adjust_training_to_noise,
+    choose_noise_settings,
+)
 from hierfl.scaffold.samples import generate_sample_files
 from hierfl.scaffold.survey import DataSurvey, survey_data
 from hierfl.scaffold.training_settings import MIN_ROUNDS, choose_rounds, choose_training_sections
@@ -59,6 +66,8 @@ class ProjectSettings:
         edges: the number of edges, > 0.
         devices: the number of devices per edge, > 0; ignored if the data have a folder per device.
         hosts: whether each node runs on its own machine; otherwise all run on one.
+        privacy: `privacy.kind`; None: no privacy.
+        epsilon: the budget of differential privacy; None: no noise.
     """
 
     folder: Path
@@ -67,6 +76,8 @@ class ProjectSettings:
     edges: int
     devices: int
     hosts: bool
+    privacy: str | None = None
+    epsilon: float | None = None
 
     @property
     def name(self) -> str:
@@ -125,6 +136,7 @@ def create_project(project: ProjectSettings) -> None:
     folder = project.folder
     data = project.data
     _check_task_fits_data(data, project.task)
+    _check_clusters_hide_votes(project)
     written = ["topology.yaml", "README.md"]
     written += ["hosts.yaml"] * project.hosts + ["task.py"] * (project.task == "segmentation")
     if existing := [name for name in written if (folder / name).exists()]:
@@ -145,7 +157,8 @@ def create_project(project: ProjectSettings) -> None:
                     write(folder / "data" / device / name, content)
             data = detect_data(folder / "data", "", DataChoices(task=project.task))
             assert data is not None
-        texts = _render_files(project, data, rounds)
+        privacy = _choose_privacy(project, data)
+        texts = _render_files(project, data, rounds, privacy)
         for name in written:
             write(folder / name, texts[name].encode())
     except (OSError, HierflError) as error:
@@ -158,10 +171,34 @@ def create_project(project: ProjectSettings) -> None:
     print(escape_unprintable(f"{folder}: {', '.join(written)}"))
     if isinstance(data, DetectedData):
         print_decisions(data, project.task, survey.errors)
+    if "ranges" in privacy:
+        print(f"warning: {RANGES_WARNING}")
     print("next:")
     first_run = texts["README.md"].partition("\n## Use")[0]
     for line in (f"cd {quote_shell_path(folder)}", *re.findall("^hierfl .*", first_run, re.M)):
         print(f"  {line}")
+
+
+def _check_clusters_hide_votes(project: ProjectSettings) -> None:
+    """With `secure-sum`, raise a ConfigError if an edge has fewer than three devices."""
+    sizes = [len(devices) for devices in project.assign_devices().values()]
+    if project.privacy == "secure-sum" and min(sizes) < MIN_MASKED_BALLOTS:
+        edges = sum(sizes) // MIN_MASKED_BALLOTS
+        raise ConfigError(
+            "--privacy",
+            f"secure-sum needs three devices at each edge, and one would have {min(sizes)}",
+            f"Give --edges {edges}." if edges else "Add devices, or choose --privacy sign-dp.",
+        )
+
+
+def _choose_privacy(project: ProjectSettings, data: DetectedData | str) -> dict[str, Any]:
+    """Return the section `privacy`; empty if there is none."""
+    if project.epsilon is None:
+        return {"kind": project.privacy} if project.privacy else {}
+    survey = DataSurvey()
+    if isinstance(data, DetectedData):
+        survey = survey_data(data, project.task, with_ranges=bool(data.devices))
+    return {"kind": project.privacy, **choose_noise_settings(project.epsilon, survey)}
 
 
 def _check_task_fits_data(data: DetectedData | str | None, task: str) -> None:
@@ -185,7 +222,10 @@ def _check_task_fits_data(data: DetectedData | str | None, task: str) -> None:
 
 
 def _render_files(
-    project: ProjectSettings, data: DetectedData | str, rounds: int = MIN_ROUNDS
+    project: ProjectSettings,
+    data: DetectedData | str,
+    rounds: int = MIN_ROUNDS,
+    privacy: YamlValues | None = None,
 ) -> dict[str, str]:
     """Return the content of each project file, by file name."""
     tree = project.assign_devices()
@@ -214,13 +254,15 @@ def _render_files(
             "failover": {"after": 10},
             "cloud": {"address": f"{_make_example_address(0)}:4700"},
         }
+    comments = {"data": notes, "adapt": [ADAPT_COMMENT], **SECURITY_COMMENTS}
+    if privacy:
+        values |= adjust_training_to_noise(values) if "epsilon" in privacy else {}
+        values["privacy"] = privacy
+        comments["privacy"] = [PRIVACY_COMMENTS[privacy["kind"]]]
+        comments["privacy"] += [f"Warning: {RANGES_WARNING}."] * ("ranges" in privacy)
     hosts = [*_iter_host_entries(tree, isinstance(data, DetectedData))]
     return {
-        "topology.yaml": fill_yaml_template(
-            _read_template("topology.yaml"),
-            values,
-            {"data": notes, "adapt": [ADAPT_COMMENT], **SECURITY_COMMENTS},
-        ),
+        "topology.yaml": fill_yaml_template(_read_template("topology.yaml"), values, comments),
         "hosts.yaml": fill_yaml_template(_read_template("hosts.yaml"), {"hosts": hosts}),
         "task.py": _read_template("task.py"),
         "README.md": _render_readme(project, data),

@@ -1,0 +1,85 @@
+"""Chooses what `hierfl init --privacy` and `--epsilon` change in a new topology."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from hierfl.config.sections import DEFAULT_DELTA, Privacy
+from hierfl.datastats.noisy_moments import count_needed_samples
+from hierfl.learning.data.noisy_facts import OTHER_COLUMNS
+from hierfl.planning.privacy import SCALING_SHARE, compute_share_noise
+from hierfl.scaffold.survey import DataSurvey
+from hierfl.scaffold.training_settings import EDGE_STEPS, MIN_ROUNDS
+
+MAX_SAMPLE_RATE = 0.1
+MAX_STEP_SAMPLES = 2000
+"""All devices together use a tenth of their samples in a step, but at most about so many."""
+
+NOISY_LR = 0.01
+EVALUATIONS = 2
+"""Each further evaluation makes all of them noisier."""
+
+SAMPLES_MARGIN = 2.0
+"""Real columns need more samples than normal ones, and a part of the samples is held out."""
+
+MAX_LISTED_RANGES = 64
+
+PRIVACY_COMMENTS = {
+    "secure-sum": "An edge gets only sums of the votes, statistics and metrics of its devices.",
+    "sign-dp": "Each device adds all the noise to its votes, statistics and metrics.",
+}
+RANGES_WARNING = (
+    "the devices have too few samples to find the scale of their columns under the noise, so "
+    "privacy.ranges was rounded from the data. No noise protects these numbers: replace them by "
+    "what you know of the sensors"
+)
+
+
+def choose_noise_settings(epsilon: float, survey: DataSurvey) -> dict[str, Any]:
+    """Return the keys of `privacy` for a budget; with `ranges` if the data are too few without.
+
+    Raises:
+        ConfigError: if dp-accounting is not installed.
+    """
+    samples = max(survey.samples, 1)
+    delta = min(DEFAULT_DELTA, 10.0 ** -math.ceil(math.log10(10 * max(survey.most_samples, 1))))
+    rate = float(f"{min(MAX_SAMPLE_RATE, MAX_STEP_SAMPLES / samples):.1g}")
+    keys: dict[str, Any] = {"epsilon": epsilon, "delta": delta, "sample_rate": rate}
+    noise = compute_share_noise(Privacy(epsilon=epsilon, delta=delta), SCALING_SHARE)
+    if survey.most_samples < SAMPLES_MARGIN * count_needed_samples(noise, len(survey.ranges)):
+        keys["ranges"] = _round_ranges(survey.ranges)
+    return keys
+
+
+def adjust_training_to_noise(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the sections of a topology that differential privacy needs otherwise."""
+    algorithm = {"name": "hier-signsgd", "lr": NOISY_LR, "edge_steps": EDGE_STEPS}
+    changes = {
+        "algorithm": algorithm | {"rounds": MIN_ROUNDS},
+        "evaluate": {**values["evaluate"], "every": MIN_ROUNDS // EVALUATIONS},
+    }
+    # The noise grows with the number of parameters.
+    if values["model"] == "wide-deep" and "window" not in values["data"]:
+        return changes | {"model": {"mlp": {"hidden": [32]}}}
+    return changes
+
+
+def _round_ranges(ranges: Mapping[str, tuple[float, float]]) -> dict[str, list[float]]:
+    if len(ranges) > MAX_LISTED_RANGES:
+        lows, highs = zip(*ranges.values(), strict=True)
+        ranges = {OTHER_COLUMNS: (min(lows), max(highs))}
+    return {name: _round_outwards(*limits) for name, limits in ranges.items()}
+
+
+def _round_outwards(low: float, high: float) -> list[float]:
+    """Return a range whose ends are multiples of a power of ten near a tenth of its width.
+
+    >>> _round_outwards(987.3, 1031.9), _round_outwards(0.0027, 0.0064), _round_outwards(5, 5)
+    ([980, 1040], [0.002, 0.007], [5, 6])
+    """
+    exponent = math.floor(math.log10((high - low) / 2)) if high > low else 0
+    first = math.floor(low / 10.0**exponent)
+    last = max(math.ceil(high / 10.0**exponent), first + 1)
+    return [end * 10**exponent if exponent >= 0 else end / 10**-exponent for end in (first, last)]
