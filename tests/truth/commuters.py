@@ -11,3 +11,8 @@ def rest_one_device(*, devices, round, **others):
     """In the second round, leave out the device with the most samples, unless it is alone."""
     ranked = sorted(devices, key=lambda device: device.examples or 0)
     return [device.name for device in (ranked[:-1] if round == 2 and ranked[1:] else ranked)]
+
+
+def swap_two_devices(*, device, round, edges, **others):
+    """In each other round, the first two devices change places, so that no cluster shrinks."""
+    return edges[round % 2] if device in ("pi-1", "pi-2") else edges[0]

@@ -54,11 +54,10 @@ def make_choice(key: str, *values: str) -> Feature:
     return Feature({value: {} if value == "unset" else {key: value} for value in values})
 
 
-NOISE = {"epsilon": 1000, "delta": 1e-4, "sample_rate": 0.15, "clip": 0.3}
-"""Batches as large as those of other cases, and little noise, so that their tolerances apply.
+NOISE = {"epsilon": 8, "delta": 1e-4, "sample_rate": 0.25, "clip": 0.3}
+"""A budget that users would choose; `problems.py` has more samples for it; its noise is seeded.
 
-The noise grows with `clip`, which is therefore near the small gradients of a reconstruction. It has
-no seed, so the quality of these cases varies a little.
+The noise grows with `clip`, which is therefore near the small gradients of a reconstruction.
 """
 
 FAILOVER = {"failover": {"after": 2}, "quorum.heartbeat": 120}
@@ -141,12 +140,21 @@ FEATURES = {
     "failover": make_switch({"runtime": "process", **FAILOVER}, needs_processes=True),
     "mobility": make_switch({"mobility": "commuters:choose_edge", **FAILOVER}),
     "selection": make_switch({"algorithm.selection": "commuters:rest_one_device"}),
+    # `build_edges` makes the tree for these two.
+    "regions": make_switch({}),
+    "minimums": make_switch({"cloud.min_edges": 1}),
+    "quorum": make_switch({"quorum.devices": 0.6, "quorum.edges": 0.5}),
+    "participation": make_switch({"algorithm.participation": 0.7}),
+    # In one process, the speeds make a round's steps the same on any machine.
+    "round_time": make_switch({"algorithm.round_time": "0.2s", "speeds": {"pi-*": "18ms"}}),
+    "overlap": make_switch({"overlap.rounds": 1}),
     "channel": make_switch({"channel": {"kind": "errors", "ballot_loss": 0.1}}),
     "privacy": Feature(
         {
             "off": {},
             "sign-dp": {"privacy": {"kind": "sign-dp", **NOISE}},
-            "secure-sum": {"privacy": {"kind": "secure-sum"}, "weights": "equal"},
+            "secure-sum": {"privacy": {"kind": "secure-sum"}},
+            "shared-noise": {"privacy": {"kind": "secure-sum", **NOISE}},
         }
     ),
     "algorithm": make_choice("algorithm.name", "hier-signsgd", "ef-lion", "hier-sgd", "ef-fedavg"),
@@ -193,6 +201,38 @@ _UNFIT_DATA = {
 """Pairs that no key excludes: the data lack classes or values, or the reader has no such key."""
 
 
+def is_masked(case: Case) -> bool:
+    """Return whether a case has secure sums."""
+    return case["privacy"] in ("secure-sum", "shared-noise")
+
+
+def is_noisy(case: Case) -> bool:
+    """Return whether a case has differential privacy."""
+    return case["privacy"] in ("sign-dp", "shared-noise")
+
+
+def list_clusters(case: Case) -> dict[str, list[str]]:
+    """Return the devices of each edge. With `joining`, the last device of all is late."""
+    fewest = 3 if is_masked(case) else 1
+    away = fewest if "on" in (case["failover"], case["mobility"]) else 0
+    at_home = max(3 - away, fewest + (case["joining"] == "on"), 4 * (case["participation"] == "on"))
+    names = [f"pi-{number + 1}" for number in range(at_home + away)]
+    clusters = {"house": [names[0], *names[1 + away :]], "shed": names[1 : 1 + away]}
+    return {edge: devices for edge, devices in clusters.items() if devices}
+
+
+def build_edges(case: Case) -> list[dict[str, Any]]:
+    """Return the value of the key `edges`; the first edge is the first in its list."""
+    edges: list[dict[str, Any]] = [
+        {"name": edge, "devices": devices} for edge, devices in list_clusters(case).items()
+    ]
+    if case["joining"] == "on":
+        edges[0]["least"] = len(edges[0]["devices"]) - 1
+    if case["minimums"] == "on":
+        edges[0]["min_devices"] = 3 if is_masked(case) else 1
+    return [{"name": "farm", "edges": edges}] if case["regions"] == "on" else edges
+
+
 def nest_keys(dotted: dict[str, Any], reader: str) -> dict[str, Any]:
     """Return the keys of a topology, given by dotted paths."""
     keys: dict[str, Any] = {}
@@ -208,13 +248,10 @@ def nest_keys(dotted: dict[str, Any], reader: str) -> dict[str, Any]:
 def _make_setup(name: str, value: str) -> RunSetup:
     """Return a plain topology with one choice, whatever conflicts it has."""
     reader = value if name == "reader" else "csv"
-    edge = {
-        "name": "house",
-        "devices": 4,
-        "least": 3 if (name, value) == ("joining", "on") else None,
-    }
+    case = {key: feature.plain_value for key, feature in FEATURES.items()} | {name: value}
+    edges = build_edges(case | {"privacy": "secure-sum"})  # with enough devices for any feature
     plain = {"runtime": "memory", "data.partition.kind": "own", "data.dataset.{reader}": {}}
-    keys = nest_keys(plain | FEATURES[name].values[value] | {"edges": [edge]}, reader)
+    keys = nest_keys(plain | FEATURES[name].values[value] | {"edges": edges}, reader)
     config = Config.model_validate(keys, context={CHECKS_CONFLICTS: False})
     return RunSetup(config, get_built_in_traits(config.algorithm.name))
 

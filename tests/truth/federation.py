@@ -28,8 +28,8 @@ from hierfl.runs.folder import claim_run_folder
 from hierfl.runs.repeated import NextRun
 from tests.system.harness import nodes, wait_until
 from tests.truth import commuters, dealer, toy_encoder
-from tests.truth.features import FEATURES, nest_keys
-from tests.truth.problems import ROWS, SHARED, Problem
+from tests.truth.features import FEATURES, build_edges, is_masked, nest_keys
+from tests.truth.problems import SHARED, Problem
 
 BASE_KEYS = {
     "model": {"mlp": {"hidden": [32]}},
@@ -43,6 +43,9 @@ BASE_KEYS = {
 
 LEARNING_RATES = {"hier-signsgd": 0.01, "ef-lion": 0.01, "hier-sgd": 0.1, "ef-fedavg": 0.1}
 """Higher than the defaults, which are for runs of several hundred steps."""
+
+
+PARTIAL_VOTE_FEATURES = ("regions", "quorum", "participation", "selection")
 
 
 class Launchers:
@@ -90,12 +93,7 @@ class Trained:
 def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) -> hierfl.Topology:
     """Return the topology of a problem's case, with its data and modules in a folder."""
     case = problem.case
-    edge: dict[str, Any] = {"name": "house", "devices": [*problem.devices]}
-    edges = [edge]
-    if "on" in (case["failover"], case["mobility"]):
-        edges.append({"name": "shed", "devices": [edge["devices"].pop(1)]})
-    if case["joining"] == "on":
-        edge["least"] = len(edge["devices"]) - 1
+    edges = build_edges(case)
     dotted = BASE_KEYS | {
         "folder": str(folder),
         "edges": edges,
@@ -109,12 +107,14 @@ def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) ->
         dotted["algorithm.lr"] *= 3 if case["algorithm"] in ("hier-sgd", "ef-fedavg") else 1
     for name, value in case.items():
         dotted |= FEATURES[name].values[value]
+    if is_masked(case) and "mobility" in dotted:
+        dotted["mobility"] = "commuters:swap_two_devices"
     if problem.window > 1:
         dotted["data.window"] = problem.window
     if problem.has_forecaster and "personal" in dotted:
         dotted["personal"] = ["head.output.*"]
     if boards:
-        edge["gateway"] = {"devices": [*boards]}
+        edges[0].get("edges", edges)[0]["gateway"] = {"devices": [*boards]}
         dotted["runtime"] = "process"
     return hierfl.Topology(nest_keys(dotted, case["reader"]))
 
@@ -123,13 +123,14 @@ def train(
     problem: Problem,
     folder: Path,
     launchers: Launchers,
-    earlier_rows: int = ROWS * 4 // 5,
+    earlier_rows: int | None = None,
     boards: Sequence[str] = (),
 ) -> Trained:
     """Train a problem's case.
 
-    The run in `start_from` sees the first `earlier_rows` of each log, and the first run of `repeat`
-    some more. The devices in `boards` are boards, except in the run in `start_from`.
+    The run in `start_from` sees the first `earlier_rows` of each log, by default four fifths, and
+    the first run of `repeat` some more. The devices in `boards` are boards, except in the run in
+    `start_from`.
     """
     case = problem.case
     folder.mkdir()
@@ -155,19 +156,22 @@ def train(
 
     if case["start_from"] == "on":
         earlier = topology.replace(
-            "algorithm.rounds=3", repeat=None, runtime="memory", edges=_without_least(topology)
+            "algorithm.rounds=3",
+            repeat=None,
+            runtime="memory",
+            edges=_without_least(build_edges(case)),
         )
-        run_on_rows(earlier.config, folder / "earlier", earlier_rows)
+        run_on_rows(earlier.config, folder / "earlier", earlier_rows or problem.rows * 4 // 5)
         topology = topology.replace(start_from=str(folder / "earlier"))
     config = topology.config
     out = runs
     if case["repeat"] == "on":
         first = NextRun.from_config(config, runs)
-        run_on_rows(first.config, first.folder, ROWS * 7 // 8)
+        run_on_rows(first.config, first.folder, problem.rows * 7 // 8)
         second = NextRun.from_config(config, runs)
         config = second.config
         out = second.folder
-    held_out = run_on_rows(config, out, ROWS)
+    held_out = run_on_rows(config, out, problem.rows)
     run = hierfl.load_run(out)
     cloud = load_node_data(run.config, "cloud")
     cloud_rows = _identify_rows(problem, "cloud", cloud.test, cloud.data.columns)
@@ -179,8 +183,9 @@ def train(
     return Trained(problem, folder, run, runs, held_out, trained_on, cloud_rows, shares)
 
 
-def _without_least(topology: hierfl.Topology) -> list[dict[str, Any]]:
-    return [{"name": edge.name, "devices": edge.devices} for edge in topology.config.edges]
+def _without_least(edges: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    edges[0].get("edges", edges)[0].pop("least", None)
+    return edges
 
 
 def _identify_rows(problem: Problem, name: str, samples: Any, columns: Any) -> set[int]:
@@ -257,13 +262,18 @@ def _run_processes(config: Config, out: Path, problem: Problem, launchers: Launc
         with claim_run_folder(config, out, resume=resume, nodes=config.tree.roles):
             run_local(config, out=out, processes=manager, view=_OnRound(action), quiet=True)
 
+    def count_voters() -> list[int]:
+        return [sum(line["quorum"].values()) for line in hierfl.load_run(out).metrics]
+
     resumes = problem.case["resume"] == "on"
+    # Otherwise, the number of voters in the cloud's metrics is not that of the devices present.
+    all_vote = all(problem.case[key] == "off" for key in PARTIAL_VOTE_FEATURES)
     if resumes:
         with pytest.raises(RunFailed, match="cloud"):
             launch(False, kill_cloud)
     if late_manager is None:
         launch(resumes, kill_second_edge)
-        if problem.case["failover"] == "on":
+        if problem.case["failover"] == "on" and all_vote:
             assert hierfl.load_run(out).metrics[-1]["quorum"] == {"house": len(problem.devices)}
         return
     try:
@@ -272,5 +282,6 @@ def _run_processes(config: Config, out: Path, problem: Problem, launchers: Launc
         late_manager.wait_for_next_exit()  # it writes its model first
     finally:
         late_manager.stop(late_manager.running)
-    voters = [sum(line["quorum"].values()) for line in hierfl.load_run(out).metrics]
-    assert (voters[0], voters[-1]) == (len(problem.devices) - 1, len(problem.devices))
+    if all_vote:
+        voters = count_voters()
+        assert (voters[0], voters[-1]) == (len(problem.devices) - 1, len(problem.devices))

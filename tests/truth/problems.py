@@ -12,7 +12,7 @@ from PIL import Image
 from scipy.signal import lfilter
 
 from tests.truth import containers, tones
-from tests.truth.features import FEATURES, FORECAST_WINDOW, Case
+from tests.truth.features import FEATURES, FORECAST_WINDOW, Case, is_noisy, list_clusters
 from tests.truth.toy_encoder import ANCHOR
 
 NEW = "new"
@@ -26,6 +26,9 @@ TEXT_COLUMNS = 3
 """With an encoder, a table has its last three values in one text, the column `note`."""
 
 ROWS = 150
+NOISY_ROWS = 600
+"""The rows of a log with differential privacy; a log that all devices share has twice as many."""
+
 CLASS_SHARES = (0.55, 0.3, 0.15)
 MISSING_SHARE = 0.06
 
@@ -124,28 +127,25 @@ class Problem:
             and self.task != "reconstruction"
             and not (self.has_recordings or self.is_padded)
         )
-        self.cloud_has_data = case["evaluate_at"] == "cloud" or (
-            case["evaluate_at"] == "unset" and case["privacy"] != "off"
-        )
+        self.cloud_has_data = case["evaluate_at"] == "cloud" or case["overlap"] == "on"
         self.is_shared = case["partition"] != "own"
         if self.is_shared:
             self.cloud_has_data = case["evaluate_at"] != "devices" and case["personal"] == "off"
-        self.devices = ["pi-1", "pi-2", "pi-3"]
-        if case["joining"] == "on" and case["privacy"] == "secure-sum":
-            self.devices.append("pi-4")  # a secure sum needs three devices from the start
-        names = ("pi-1", "pi-2", "pi-3", "cloud", NEW, "pi-4")
+        self.rows = NOISY_ROWS * (1 + self.is_shared) if is_noisy(case) else ROWS
+        self.devices = sorted(name for names in list_clusters(case).values() for name in names)
+        names = dict.fromkeys(("pi-1", "pi-2", "pi-3", "cloud", NEW, *self.devices))
         self.logs = {name: self._draw_log(name, seed) for seed, name in enumerate(names)}
         if self.is_shared:
             self.logs |= {name: self.logs[SHARED] for name in names if name != NEW}
 
     def _draw_log(self, name: str, seed: int) -> Log:
         rng = np.random.default_rng(seed)
-        classes = rng.choice(len(CLASS_SHARES), ROWS, p=CLASS_SHARES)
+        classes = rng.choice(len(CLASS_SHARES), self.rows, p=CLASS_SHARES)
         if self.has_recordings:
             classes = classes[::RUN_ROWS].repeat(RUN_ROWS)
-        causes = _CLASS_CENTERS[classes] + rng.normal(0, 0.35, (ROWS, 2))
-        values = causes @ _MIXING + rng.normal(0, 0.1, (ROWS, len(COLUMNS)))
-        amounts = causes @ [0.7, -0.5] + rng.normal(0, 0.1, ROWS)
+        causes = _CLASS_CENTERS[classes] + rng.normal(0, 0.35, (self.rows, 2))
+        values = causes @ _MIXING + rng.normal(0, 0.1, (self.rows, len(COLUMNS)))
+        amounts = causes @ [0.7, -0.5] + rng.normal(0, 0.1, self.rows)
         targets = np.roll(classes if self.task == "classification" else amounts, self.horizon)
         if self.has_forecaster and self.horizon and self.task == "regression" and not self.is_noise:
             targets = lfilter([1], [1, -TARGET_MEMORY], targets)
@@ -153,9 +153,12 @@ class Problem:
             values = rng.normal(size=values.shape)
         # Pictures hold bytes; other files hold five digits.
         values = np.round(values * 20) / 20 if self.has_pictures else np.round(values, 5)
+        while not self.has_pictures and len(set(values[:, 0])) < self.rows:  # it identifies a row
+            _, firsts = np.unique(values[:, 0], return_index=True)
+            values[:, 0] = np.round(values[:, 0] + 1e-5 * ~np.isin(range(self.rows), firsts), 5)
         is_missing = np.zeros(values.shape, bool)
         if self.case["missing"] != "unset" and name != NEW:
-            is_missing[:, 1] = rng.random(ROWS) < MISSING_SHARE
+            is_missing[:, 1] = rng.random(self.rows) < MISSING_SHARE
         return Log(values, targets, is_missing)
 
     def get_reader_keys(self) -> dict[str, Any]:
@@ -203,7 +206,9 @@ class Problem:
         """
         written = self.get_written_values(name)
         if self.has_sounds or (self.has_pictures and not self.has_encoder):
-            return {str(i): column for i, column in enumerate(written.reshape(ROWS, -1).T * 1.0)}
+            return {
+                str(i): column for i, column in enumerate(written.reshape(self.rows, -1).T * 1.0)
+            }
         features = {} if self.has_pictures else dict(zip(COLUMNS, written.T, strict=True))
         if self.has_encoder:
             vectors = self.get_encoder_inputs(name)
@@ -217,31 +222,32 @@ class Problem:
     def get_encoder_inputs(self, name: str) -> np.ndarray:
         """Return what the encoder's function prepares for each row, [n, 4] or [n, 7]."""
         encoded = len(COLUMNS) if self.has_pictures else TEXT_COLUMNS
-        return np.c_[self.logs[name].values[:, -encoded:], np.full(ROWS, ANCHOR)]
+        return np.c_[self.logs[name].values[:, -encoded:], np.full(self.rows, ANCHOR)]
 
     def list_sample_rows(self) -> np.ndarray:
         """Return the rows at which the input of a sample ends, if no reading is missing."""
-        rows = np.arange(0 if self.is_padded else self.window - 1, ROWS - self.horizon)
+        rows = np.arange(0 if self.is_padded else self.window - 1, self.rows - self.horizon)
         return rows[rows % RUN_ROWS >= self.window - 1] if self.has_recordings else rows
 
     def stack_windows(self, table: np.ndarray) -> np.ndarray:
         """Return the inputs [k, window, f] that end at `list_sample_rows`, of a table [n, f]."""
         return table[(self.list_sample_rows()[:, None] + np.arange(1 - self.window, 1)).clip(0)]
 
-    def write_node_files(self, folder: Path, rows: int = ROWS) -> None:
+    def write_node_files(self, folder: Path, rows: int | None = None) -> None:
         """Write the first rows of each node's log into a folder with the node's name."""
         names = (*self.devices, "cloud") if self.cloud_has_data else self.devices
         for name in [SHARED] if self.is_shared else names:
             self.write_files(name, folder / name, rows)
 
-    def write_files(self, name: str, folder: Path, rows: int = ROWS) -> list[Path]:
+    def write_files(self, name: str, folder: Path, rows: int | None = None) -> list[Path]:
         """Replace a folder by one with a log's first rows; return the files in the rows' order."""
+        rows = rows or self.rows
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         if self.case["reader"] == "images" or self.has_sounds:
             return self._write_class_folders(name, folder, rows)
         write = self._write_table if self.case["reader"] == "csv" else self._write_arrays
-        parts = np.array_split(np.arange(ROWS), self.notation.files)
+        parts = np.array_split(np.arange(self.rows), self.notation.files)
         return [
             write(name, folder / f"day-{number}", part[part < rows])
             for number, part in enumerate(parts, 1)
@@ -263,7 +269,7 @@ class Problem:
         table["y"] = self.get_written_targets(name).tolist()
         columns = self._list_table_columns() + ["y"] * (self.task != "reconstruction")
         if self.window > 1 or self.case["container"] == "long":
-            times = np.datetime64("2025-01-01T00:00:00") + np.arange(ROWS) * 3600
+            times = np.datetime64("2025-01-01T00:00:00") + np.arange(self.rows) * 3600
             table["time"] = [str(time) for time in times]
             columns.append("time")
         if self.notation.shuffles_columns:
@@ -284,7 +290,7 @@ class Problem:
 
     def _write_class_folders(self, name: str, folder: Path, rows: int) -> list[Path]:
         classes = (
-            self.get_written_targets(name) if self.task == "classification" else ["all"] * ROWS
+            self.get_written_targets(name) if self.task == "classification" else ["all"] * self.rows
         )
         files = []
         samples = self.logs[name].values if self.has_sounds else self.get_written_values(name)

@@ -23,7 +23,7 @@ from tests.truth.answers import (
     predict_with_command,
     predict_with_python,
 )
-from tests.truth.features import FALSE_ALARMS
+from tests.truth.features import FALSE_ALARMS, is_noisy
 from tests.truth.federation import Trained
 from tests.truth.problems import CLASS_SHARES, NEW, Problem
 
@@ -32,6 +32,12 @@ MAX_QUALITY_GAP = 0.1
 
 MAX_NOTATION_GAP = 0.05
 """How much the quality may differ between notations, in which other samples are held out."""
+
+MAX_NOISY_QUALITY_GAP = 0.2
+"""`MAX_QUALITY_GAP` with differential privacy, which scikit-learn's model does not have."""
+
+MAX_NOISE_STDS = 4
+"""How far a noisy metric may be from the exact one, in the deviations that hierfl states for it."""
 
 RowsByNode = dict[str, np.ndarray]
 """The last rows of some samples of each node."""
@@ -51,9 +57,33 @@ def _check_chance(noise: Trained, reported: dict[str, float], rows: RowsByNode) 
         count = sum(map(len, rows.values()))
         if noise.problem.is_shared:  # several devices may evaluate a sample
             count = len(noise.cloud_rows)
-        assert reported["accuracy"] < max(CLASS_SHARES) + 3 * np.sqrt(0.25 / count)
+        chance = max(CLASS_SHARES) + 3 * np.sqrt(0.25 / count)
+        assert reported["accuracy"] < chance + _get_noise_margin(reported, "accuracy")
     else:
-        assert reported["mse"] > 0.9 * _get_targets(noise, rows).var()
+        targets = _get_targets(noise, rows)
+        errors = _limit_errors(noise, reported, targets - targets.mean())
+        assert reported["mse"] > 0.9 * np.square(errors).mean() - _get_noise_margin(reported, "mse")
+
+
+def _get_noise_margin(reported: dict[str, float], name: str) -> float:
+    return MAX_NOISE_STDS * reported.get(f"{name}_noise_std", 0.0)
+
+
+def _limit_errors(trained: Trained, reported: dict[str, float], errors: np.ndarray) -> np.ndarray:
+    """Return a regression's errors as a noisy metric counts them: up to two deviations."""
+    if "mse_noise_std" not in reported:
+        return errors
+    targets = _read_facts(trained).get("targets")
+    deviation = np.sqrt(targets["m2"][0] / _count_known(targets)[0]) if targets else 1.0
+    return errors.clip(-2 * deviation, 2 * deviation)
+
+
+def _read_facts(trained: Trained) -> dict:
+    return json.loads((trained.run.folder / "facts.json").read_text())
+
+
+def _count_known(moments: dict) -> np.ndarray:
+    return moments["count"] - np.array(moments.get("missing") or [0] * len(moments["mean"]))
 
 
 def check_held_out_samples_are_unseen(trained: Trained) -> None:
@@ -91,7 +121,7 @@ def check_adaptation(trained: Trained) -> None:
         return
     record = trained.run.summary["adaptation"]
     rows = _get_device_rows(trained)
-    if problem.case["privacy"] == "off":
+    if not is_noisy(problem.case):
         assert sum(record["uses"].values()) == len(problem.devices)
         _check_metrics(trained, record["metrics"]["common"], rows)
     else:
@@ -119,17 +149,21 @@ def _check_metrics(trained: Trained, reported: dict[str, float], evaluated: Rows
     if problem.task == "classification":
         expected = {"accuracy": metrics.accuracy_score(targets, answers)}
     elif problem.task == "regression":
+        answers = targets + _limit_errors(trained, reported, np.array(answers) - targets)
         expected = {
             "mse": metrics.mean_squared_error(targets, answers),
             "mae": metrics.mean_absolute_error(targets, answers),
             "r2": metrics.r2_score(targets, answers),
         }
     else:
-        expected = {"mse": np.mean(answers)}
+        expected = {
+            "mse": np.mean(np.minimum(answers, 4 if "mse_noise_std" in reported else np.inf))
+        }
     names = expected.keys() & reported.keys()
     assert trained.run.config.evaluate.metric in names
     for name in names:
-        assert reported[name] == pytest.approx(expected[name], rel=1e-3, abs=1e-5), (
+        margin = 1e-5 + _get_noise_margin(reported, name)
+        assert reported[name] == pytest.approx(expected[name], rel=1e-3, abs=margin), (
             f"{name} is reported as {reported[name]}, but is {expected[name]}"
         )
 
@@ -183,7 +217,9 @@ def check_alarms(trained: Trained) -> None:
 def check_notation_does_not_matter(plain: Trained, other: Trained) -> None:
     """Column order, units, offsets, class names and files do not change the quality."""
     # A shared data set has a third of the samples, and the notation also changes the shares.
-    max_gap = _choose_quality_gap(plain.problem) if plain.problem.is_shared else MAX_NOTATION_GAP
+    # Other values also draw other noise.
+    varies = plain.problem.is_shared or is_noisy(plain.problem.case)
+    max_gap = _choose_quality_gap(plain.problem) if varies else MAX_NOTATION_GAP
     qualities = (measure_quality(plain), measure_quality(other))
     assert qualities[1] == pytest.approx(qualities[0], abs=max_gap), qualities
 
@@ -197,9 +233,7 @@ def check_easy_problem_is_learnt(trained: Trained) -> None:
 
 
 def _choose_quality_gap(problem: Problem) -> float:
-    # Where devices have different classes their votes are close, so unseeded noise flips more.
-    is_noisy = problem.case["partition"] == "classes" and problem.case["privacy"] == "sign-dp"
-    return 2 * MAX_QUALITY_GAP if is_noisy else MAX_QUALITY_GAP
+    return MAX_NOISY_QUALITY_GAP if is_noisy(problem.case) else MAX_QUALITY_GAP
 
 
 def measure_quality(trained: Trained) -> float:
@@ -213,7 +247,26 @@ def measure_quality(trained: Trained) -> float:
             own_answers = predict_with_command(trained, get_model_for(trained, name), NEW)
             is_known = np.isin(targets, _list_share_classes(trained, name))
             answers = np.where(is_known, own_answers, answers)
-    return _score_answers(problem, answers[problem.list_sample_rows()])
+    answers = answers[problem.list_sample_rows()]
+    if problem.task == "reconstruction" and is_noisy(problem.case) and not problem.is_shared:
+        return 1 - answers.mean() / _compute_scaled_variance(trained)
+    return _score_answers(problem, answers)
+
+
+def _compute_scaled_variance(trained: Trained) -> float:
+    """Like `_compute_input_variance`, for inputs that were scaled by estimates with noise."""
+    facts = _read_facts(trained)
+    if "inputs" not in facts:
+        return _compute_input_variance(trained.problem)
+    features = trained.problem.get_row_features(NEW)
+    columns = facts.get("columns") or ()
+    if not features.keys() >= {*columns}:  # the numbers of a vector are named by their position
+        columns = ()
+    variances = np.array([features[name].var() for name in columns or features])
+    used = np.array(facts["inputs"]["m2"]) / np.maximum(_count_known(facts["inputs"]), 1)
+    return float(
+        np.mean(variances / np.repeat(np.where(used, used, 1), len(variances) // len(used)))
+    )
 
 
 def _get_evaluated_rows(trained: Trained) -> RowsByNode:
@@ -250,8 +303,12 @@ def _get_reported_metrics(trained: Trained) -> dict[str, float]:
     """Return the metrics that the run reports for the model that `predict` uses."""
     summary = trained.run.summary
     if worse := summary.get("worse_than_former"):
-        return {worse["metric"]: worse["former"]}
-    return summary["best"] if trained.run.config.evaluate.keep_best else summary
+        former = json.loads((trained.run.folder / "former.json").read_text())
+        return former | {worse["metric"]: worse["former"]}
+    if not trained.run.config.evaluate.keep_best:
+        return summary
+    (line,) = (line for line in trained.run.metrics if line["round"] == summary["best"]["round"])
+    return line["metrics"] | summary["best"]
 
 
 def _score_answers(problem: Problem, answers: np.ndarray) -> float:

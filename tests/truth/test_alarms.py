@@ -18,6 +18,7 @@ from hierfl.errors import ConfigError
 from hierfl.learning.inference.alarms import choose_threshold, compute_alarm_metrics
 from hierfl.learning.inference.anomaly_scorer import RECONSTRUCTION_WEIGHT, AnomalyScorer
 from tests.truth.answers import run_command
+from tests.truth.seeded_noise import seed_noise
 
 LEVELS = {"pump-1": 0, "pump-2": 40, "pump-3": 80}
 ROWS = 1000
@@ -102,7 +103,7 @@ def slow(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
-NOISE = "privacy={kind: sign-dp, epsilon: 1000, delta: 1.0e-4, sample_rate: 0.1, clip: 0.3}"
+NOISE = "privacy={kind: sign-dp, epsilon: 8, delta: 1.0e-4, sample_rate: 0.1, clip: 0.3}"
 
 
 @pytest.mark.parametrize(
@@ -119,20 +120,14 @@ NOISE = "privacy={kind: sign-dp, epsilon: 1000, delta: 1.0e-4, sample_rate: 0.1,
         slow(4, ["adapt=true"]),
         slow(4, ["start_from=first"]),
         slow(4, ["runtime=process"]),
-        slow(4, ["privacy={kind: secure-sum}", "weights=equal", "evaluate={false_alarms: 0.05}"]),
-        slow(
-            4,
-            [
-                NOISE,
-                "algorithm.name=hier-signsgd",
-                "data.standardize=none",
-                "data.dataset.csv.missing=drop",
-                "evaluate={false_alarms: 0.05}",
-            ],
-        ),
+        slow(4, ["privacy={kind: secure-sum}"]),
+        slow(4, [NOISE, "algorithm.name=hier-signsgd"]),
     ],
 )
-def test_each_device_finds_its_faults_with_the_chosen_false_alarms(columns, settings, caplog):
+def test_each_device_finds_its_faults_with_the_chosen_false_alarms(
+    columns, settings, caplog, monkeypatch
+):
+    seed_noise(monkeypatch)
     plant = Plant(columns)
     plant.init()
     if "start_from=first" in settings:

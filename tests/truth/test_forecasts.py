@@ -13,6 +13,7 @@ import yaml
 import hierfl
 from hierfl.learning.inference.predict_files import score_paths
 from tests.truth.answers import run_command
+from tests.truth.seeded_noise import seed_noise
 
 START = datetime(2025, 4, 28)
 HOUR = timedelta(hours=1)
@@ -117,7 +118,7 @@ VARIANTS = {
     "random-walk": lambda log: log | {"y": log["other"] / 10, "other": log["y"]},
     "dead-sensor": lambda log: log | {"other": np.full(len(log["y"]), 0.3)},
 }
-NOISE = {"kind": "sign-dp", "epsilon": 30, "delta": 1e-4, "sample_rate": 0.008, "clip": 0.3}
+NOISE = {"kind": "sign-dp", "epsilon": 8, "delta": 1e-4, "sample_rate": 0.1, "clip": 0.3}
 
 
 @pytest.mark.timeout(600)  # with noise, each sample has a gradient of its own
@@ -128,15 +129,14 @@ NOISE = {"kind": "sign-dp", "epsilon": 30, "delta": 1e-4, "sample_rate": 0.008, 
         for name in (*VARIANTS, "secure-sum", "sign-dp")
     ],
 )
-def test_later_rows_are_forecast_nearly_as_well_as_is_possible(name):
+def test_later_rows_are_forecast_nearly_as_well_as_is_possible(name, monkeypatch):
+    seed_noise(monkeypatch)
     logs = [VARIANTS.get(name, dict)(make_log(seed)) for seed in range(3)]
     keys = init_forecast(logs)
     if name == "secure-sum":
-        keys |= {"privacy": {"kind": name}, "weights": "equal", "evaluate": {}}
-        keys["data"]["validation"] = 0
+        keys["privacy"] = {"kind": name}
     if name == "sign-dp":
-        keys |= {"privacy": NOISE, "evaluate": {}, "adapt": None}
-        keys["data"] |= {"standardize": "none", "validation": 0}
+        keys |= {"privacy": NOISE, "adapt": None}
         keys["algorithm"]["name"] = "hier-signsgd"
     train(keys, rounds=25)
     model = hierfl.load_model("run")

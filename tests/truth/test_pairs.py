@@ -18,22 +18,26 @@ from tests.truth.features import (
     REFUSED,
     describe_case,
     make_plain_case,
-    needs_processes,
     parse_choices,
 )
 from tests.truth.federation import Launchers, train
 from tests.truth.problems import Problem, make_other_notation
+from tests.truth.seeded_noise import PROCESS_FOLDER, seed_noise
 
 CASES = build_covering_array()
 
-SLOW_CHOICES = parse_choices("reader=images reader=sound encoder=on start_from=on privacy=sign-dp")
-
-QUICK_CASES = {
-    case["task"]: case
-    for case in CASES
-    if not needs_processes(case) and SLOW_CHOICES.isdisjoint(case.items())
-}
-"""The part that `make test` runs: a case for each task."""
+QUICK_CHOICES = (
+    "container=gzip missing=linear balance=on personal=on keep_best=on adapt=on minimums=on "
+    "participation=on privacy=secure-sum algorithm=ef-lion",
+    "task=regression window=on forecast=on standardize=device repeat=on regions=on quorum=on "
+    "round_time=on",
+    "task=reconstruction alarms=on partition=unbalanced evaluate_at=cloud overlap=on channel=on",
+    "reader=npz encoder=on start_from=on mobility=on selection=on",
+    "privacy=shared-noise balance=on",
+    "resume=on joining=on failover=on",
+)
+QUICK_CASES = [make_plain_case(parse_choices(text)) for text in QUICK_CHOICES]
+"""The cases that `make test` runs, in which each feature appears."""
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +48,9 @@ def launchers():
 
 @pytest.fixture(autouse=True)
 def isolate_runs(tmp_path, monkeypatch):
-    """Keep an encoder's vectors out of the user's cache, and do not wait for the disk."""
+    """Keep an encoder's vectors out of the user's cache, seed noise, do not wait for the disk."""
+    seed_noise(monkeypatch)
+    monkeypatch.setenv("PYTHONPATH", str(PROCESS_FOLDER), prepend=os.pathsep)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
 
@@ -76,9 +82,23 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
         properties.check_reported_metrics(noise)
 
 
-@pytest.mark.parametrize("case", QUICK_CASES.values(), ids=describe_case)
-def test_a_quick_case_has_all_properties(case, tmp_path, launchers):
-    check_properties(case, tmp_path, launchers, with_onnx=False)  # an export takes seconds
+@pytest.mark.parametrize("case", QUICK_CASES, ids=describe_case)
+def test_a_quick_case_has_the_properties_of_one_run(case, tmp_path, launchers):
+    trained = train(Problem(case, make_other_notation(case)), tmp_path / "runs", launchers)
+    if case["alarms"] == "on":
+        properties.check_alarms(trained)
+        return
+    properties.check_easy_problem_is_learnt(trained)
+    properties.check_reported_metrics(trained)
+    properties.check_adaptation(trained)
+    if case["personal"] == "on" or case["forecast"] == "on":
+        properties.check_all_forms_agree(trained, with_onnx=False)  # an export takes seconds
+    properties.check_held_out_samples_are_unseen(trained)
+
+
+def test_each_feature_is_in_a_quick_case():
+    for name, feature in FEATURES.items():
+        assert any(case[name] != feature.plain_value for case in QUICK_CASES), name
 
 
 @pytest.mark.slow
