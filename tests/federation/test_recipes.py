@@ -93,7 +93,7 @@ def test_patterns_mean_parameters() -> None:
     ("key", "words"),
     [
         ("algorithm.warmup=500", "a number of rounds, not of steps"),
-        ("privacy={epsilon: 1, delta: 0.1}", "which has privacy.clip"),
+        ("privacy={epsilon: 1, delta: 0.1}", "privacy.clip takes its place"),
     ],
 )
 def test_mistaken_recipe_settings_are_refused(key: str, words: str) -> None:
