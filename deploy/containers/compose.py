@@ -11,13 +11,17 @@ from typing import Any
 
 from hierfl.config import CLOUD, Link, Security, load_config
 from hierfl.config.addresses import is_address, split_address
-from hierfl.config.boards import refuse_boards
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.compose_yaml import FlowStyleList, dump_compose_yaml
 from hierfl.deploy.containers.mounts import format_mount_source
-from hierfl.deploy.containers.node_service import build_node_service
-from hierfl.deploy.containers.project import DATA_VOLUME, MAX_LATER_CONTAINERS, ComposeProject
+from hierfl.deploy.containers.node_service import BOARD_NETWORK, build_node_service
+from hierfl.deploy.containers.project import (
+    DATA_VOLUME,
+    MAX_LATER_CONTAINERS,
+    ComposeProject,
+    list_real_boards,
+)
 from hierfl.deploy.containers.setup_service import DOWNLOAD_NETWORK, build_setup_service
 from hierfl.deploy.flower_app.app import read_topology_app
 from hierfl.errors import ConfigError
@@ -71,7 +75,6 @@ def render_compose_file(
         ConfigError: if the topology, the address or the folder is wrong.
     """
     config = load_config(topology, overrides)
-    refuse_boards(config.tree, "hierfl compose")
     # Validated without TLS: the certificates need not exist until they are mounted.
     resolve_config(replace_config_values(config, {"security": Security(insecure=True)}))
     if config.app is not None:
@@ -172,7 +175,7 @@ def _add_image_build(services: dict[str, dict[str, Any]], repository: Path) -> N
 def _list_networks(services: dict[str, dict[str, Any]]) -> dict[str, dict[str, bool]]:
     """Return the networks that the services use; those of nodes have no way out."""
     names = [name for service in services.values() for name in service.get("networks", ())]
-    external = (PAGE_NETWORK, DOWNLOAD_NETWORK, *INTERNET_NETWORKS.values())
+    external = (PAGE_NETWORK, BOARD_NETWORK, DOWNLOAD_NETWORK, *INTERNET_NETWORKS.values())
     return {name: {} if name in external else {"internal": True} for name in names}
 
 
@@ -201,6 +204,8 @@ def _iter_remarks(project: ComposeProject) -> Iterator[str]:
         )
     if others := project.left_out[MAX_LATER_CONTAINERS:]:
         yield f"There are no containers for {join_names(others)}; raise `least` to get them."
+    if boards := list_real_boards(project.config):
+        yield f"The boards {join_names(boards)} get their files from `hierfl micro`."
     for host in project.config.hosts:
         links = project.list_links(host)
         if len(links) > 1 and any(link != Link() for link in links):

@@ -7,10 +7,13 @@ network connects one parent with its children only, so a device cannot reach the
 from __future__ import annotations
 
 import os
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 from hierfl.config import CLOUD, Link
+from hierfl.config.addresses import is_loopback, split_address
+from hierfl.config.boards import list_boards
 from hierfl.config.hosts import list_process_nodes
 from hierfl.config.paths import find_model_description
 from hierfl.config.yaml_dialect import format_inline_value
@@ -26,7 +29,11 @@ from hierfl.learning.models.network_files import list_network_files
 from hierfl.quoting import escape_compose_value
 from hierfl.tls.revocation import REVOCATION_FILE_NAME
 
+BOARD_NETWORK = "_boards"
+"""The network through which real boards reach their gateways; no node can have this name."""
+
 LINK_PORT = 9400
+GATEWAY_PORT = 9401
 MAX_RESTARTS = 10
 """The limit of restarts per container, since a misconfigured node would fail forever."""
 
@@ -54,11 +61,13 @@ class _NodeServiceBuilder:
         self._environment: dict[str, str] = {}
         self._start_options: list[str] = []
         self._capabilities: list[str] = []
+        self._gateway_keys: dict[str, Any] = {}
 
     def build(self) -> dict[str, Any]:
         """Return the service."""
         networks = self._project.list_parents(self._name)
         self._set_addresses(networks)
+        self._add_gateway()
         self._add_certificates()
         self._add_initial_model()
         self._add_data()
@@ -68,11 +77,14 @@ class _NodeServiceBuilder:
         self._add_link()
         if self._role != "device":
             networks.append(self._name)
+        if "ports" in self._gateway_keys:
+            networks.append(BOARD_NETWORK)
         service: dict[str, Any] = {
             "command": self._build_command(),
             "restart": f"on-failure:{MAX_RESTARTS}",
             "networks": FlowStyleList(networks),
             "volumes": [*self._mounts, f"{self._name}-state:/state"],
+            **self._gateway_keys,
         }
         if self._environment:
             service["environment"] = self._environment
@@ -106,6 +118,37 @@ class _NodeServiceBuilder:
             hosts[self._name] = "0.0.0.0"
         for name, host in hosts.items():
             self._settings[f"{tree.key_of(name)}.address"] = f"{host}:{LINK_PORT}"
+
+    def _add_gateway(self) -> None:
+        """Connect a board's container to its gateway, or a gateway to its real boards."""
+        tree = self._config.tree
+        if self._name in list_boards(tree):
+            edge = tree.parent_of(self._name)
+            self._settings[f"{tree.key_of(edge)}.gateway.address"] = f"{edge}:{GATEWAY_PORT}"
+        if self._role != "edge" or (gateway := tree.find(self._name).node.gateway) is None:
+            return
+        key = f"{tree.key_of(self._name)}.gateway"
+        self._settings[f"{key}.address"] = f"0.0.0.0:{GATEWAY_PORT}"
+        if gateway.serial:
+            if any(":" in path for path in gateway.serial.values()):
+                hint = "Name the port by its link in /dev/serial/by-id."
+                raise ConfigError(f"{key}.serial", "Compose takes no path with a colon", hint)
+            paths = map(escape_compose_value, gateway.serial.values())
+            self._gateway_keys["devices"] = FlowStyleList([f"{path}:{path}" for path in paths])
+            self._gateway_keys["group_add"] = FlowStyleList(["dialout"])
+        if (
+            is_loopback(split_address(gateway.address)[0])
+            or {*gateway.devices} <= gateway.serial.keys()
+        ):
+            return
+        if self._project.creates_certs:
+            raise ConfigError(
+                "security.certs",
+                f"the boards of {self._name} need certificates outside the containers",
+                "Run `hierfl certs TOPOLOGY --out certs`, and set `security: {certs: certs}`.",
+            )
+        published = _format_published_port(f"{key}.address", gateway.address)
+        self._gateway_keys["ports"] = FlowStyleList([f"{published}:{GATEWAY_PORT}"])
 
     def _add_certificates(self) -> None:
         security = self._config.security
@@ -209,6 +252,18 @@ class _NodeServiceBuilder:
 
     def _mount(self, source: Path, target: str) -> None:
         self._mounts.append(format_read_only_mount(self._config, source, target))
+
+
+def _format_published_port(key: str, address: str) -> str:
+    """Return the host's side of an entry of `ports`; engines take IP addresses, but no names."""
+    host, port = split_address(address)
+    if not port:
+        raise ConfigError(key, f"port 0 of {address} means any free port", "Choose a port.")
+    try:
+        ip_address(host)
+    except ValueError:
+        return str(port)
+    return address
 
 
 def _move_revocation_list_into_folder(location: Path) -> Path:

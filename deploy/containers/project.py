@@ -10,6 +10,8 @@ from functools import cached_property
 from pathlib import Path
 
 from hierfl.config import CLOUD, Config, Link, Role
+from hierfl.config.addresses import is_loopback, split_address
+from hierfl.config.boards import list_gateways
 from hierfl.config.hosts import list_process_nodes, list_process_roles
 from hierfl.config.reach import EdgeReach
 from hierfl.config.requirements import TopologyRequirements, find_requirements
@@ -31,12 +33,24 @@ DATA_VOLUME = "hierfl-data"
 DATA_VOLUME_SOURCE = f"${{HIERFL_DATA:-{DATA_VOLUME}}}"
 
 
+def list_real_boards(config: Config) -> list[str]:
+    """Return the boards that get no container: their gateway has a port or an address for them."""
+    return [
+        name
+        for gateway in list_gateways(config.tree).values()
+        for name in gateway.devices
+        if name in gateway.serial or not is_loopback(split_address(gateway.address)[0])
+    ]
+
+
 def list_container_roles(config: Config) -> dict[str, Role]:
     """Return container name (also its host name) -> role, with parents before children.
 
     These are the containers that `docker compose up` starts.
     """
     roles = list_process_roles(config)
+    for name in list_real_boards(config):
+        roles.pop(name, None)
     return {name: roles[name] for name in (*config.tree.names, *config.hosts) if name in roles}
 
 
@@ -58,7 +72,7 @@ class ComposeProject:
     def left_out(self) -> list[str]:
         """The nodes that `least` leaves out of the start, with parents before children."""
         tree = self.config.tree
-        left_out = tree.later.difference(*self.config.hosts.values())
+        left_out = tree.later.difference(*self.config.hosts.values(), list_real_boards(self.config))
         return [name for name in tree.names if name in left_out]
 
     @cached_property

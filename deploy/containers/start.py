@@ -36,7 +36,7 @@ def start_node(arguments: Sequence[str], certs: Path | None) -> NoReturn:
         raise ConfigError("", "this command is for the containers of `hierfl compose`")
     files = {} if certs is None else read_mounted_keys(certs)
     if os.getuid() == 0:
-        os.setgroups([])
+        os.setgroups([group for group in os.getgroups() if group])  # `group_add`, for serial ports
         os.setgid(NODE_USER_ID)
         os.setuid(NODE_USER_ID)
         os.environ["HOME"] = NODE_HOME

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import is_loopback, split_address
+from hierfl.config.boards import list_boards, list_gateways
 from hierfl.config.hosts import list_process_nodes
 from hierfl.config.reach import EdgeReach
 from hierfl.config.requirements import find_requirements, format_hierfl_requirement
@@ -68,6 +69,7 @@ class HostFleet:
         }
         _refuse_unreachable_addresses(config, machines)
         _refuse_free_ports(config)
+        _refuse_unreachable_gateways(config, machines)
         if config.app is not None:
             read_topology_app(config, runs_here=False)  # raises if Flower would refuse the app
         self._config = config
@@ -256,8 +258,11 @@ class HostFleet:
                 print(f"  {remote} {sudo}tar -cf - -C {host.paths.work} {CLOUD} | tar -xf -")
 
     def _print_unplaced_nodes(self) -> None:
-        if self._unplaced_nodes:
-            print(f"No host runs {', '.join(self._unplaced_nodes)}.")
+        boards = list_boards(self._config.tree)
+        if others := [name for name in self._unplaced_nodes if name not in boards]:
+            print(f"No host runs {', '.join(others)}.")
+        if unplaced := [name for name in self._unplaced_nodes if name in boards]:
+            print(f"`hierfl micro` writes the files for the boards {', '.join(unplaced)}.")
 
 
 def _print_versions(package: InstallPackage | None) -> None:
@@ -335,6 +340,28 @@ def _refuse_unreachable_addresses(config: Config, machines: Mapping[str, str]) -
                     f"{child} runs on {machines[child]} and can never connect to {parent} on "
                     f"{parent_machine} at {address}, which leads each machine to itself",
                     f"Give the address of {parent_machine} in your network, as in 192.0.2.1:4700.",
+                )
+
+
+def _refuse_unreachable_gateways(config: Config, machines: Mapping[str, str]) -> None:
+    """Refuse a gateway that one of its boards could not reach, on a host or on its own."""
+    for key, gateway in list_gateways(config.tree).items():
+        host, port = split_address(gateway.address)
+        for board in gateway.devices:
+            if board in gateway.serial:
+                if board in machines:
+                    problem = f"{board} is at a serial port, but is a node of {machines[board]}"
+                    raise ConfigError(f"{key}.serial", problem, "Remove it from that host's nodes.")
+                continue
+            is_beside = board in machines and machines[board] == machines.get(
+                config.tree.parent_of(board)
+            )
+            is_local = is_loopback(host) or (host in WILDCARD_HOSTS and board in machines)
+            if not port or (is_local and not is_beside):
+                raise ConfigError(
+                    f"{key}.address",
+                    f"{board} cannot find its gateway at {gateway.address}",
+                    "Give the address of the edge's machine and a port, as in 192.0.2.1:4702.",
                 )
 
 

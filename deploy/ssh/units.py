@@ -18,6 +18,9 @@ PI_FIRMWARE_DEVICES = ("/dev/vcio_gencmd", "/dev/vcio")
 PI_FIRMWARE_GROUP = "video"
 """The group that may open `PI_FIRMWARE_DEVICES`."""
 
+SERIAL_PORT_KINDS = ("ttyACM", "ttyUSB", "ttyAMA", "ttyS")
+"""The serial ports of boards, as /proc/devices names them; a path may appear only later."""
+
 
 @dataclass(frozen=True)
 class SystemdUnit:
@@ -96,12 +99,16 @@ def render_unit_file(role: str, config: Config, host: InventoryHost, python: str
     )
     if config.app is not None:  # an app chooses its compute device itself
         is_cpu_only = role == "edge"
+    gateways = [config.tree.find(unit.node).node.gateway for unit in units if role == "edge"]
+    has_ports = any(gateway and gateway.serial for gateway in gateways)
+    # systemd can allow a kind of device only if its driver is loaded.
+    drivers = " modprobe@cdc_acm.service modprobe@usbserial.service" * has_ports
     return f"""\
 # Written by `hierfl deploy`, which overwrites changes.
 [Unit]
 Description=hierfl {description}
-Wants=network-online.target
-After=network-online.target time-sync.target
+Wants=network-online.target{drivers}
+After=network-online.target time-sync.target{drivers}
 StartLimitIntervalSec=0
 
 [Service]
@@ -124,7 +131,7 @@ ProtectSystem=strict
 ReadWritePaths={paths.state}
 ProtectHome=read-only
 PrivateTmp=yes
-{_format_device_settings(is_cpu_only)}
+{_format_device_settings(is_cpu_only)}{_format_serial_settings() * has_ports}
 ProtectHostname=yes
 ProtectKernelLogs=yes
 ProtectKernelModules=yes
@@ -166,6 +173,12 @@ def _format_folder_settings(role: str, config: Config, host: InventoryHost) -> s
         *(f"ExecStartPre=-/bin/ln -sfT {target} ./{name}" for name, target in links.items()),
     ]
     return "\n".join(lines)
+
+
+def _format_serial_settings() -> str:
+    """Return the lines, each after a line break, with which a gateway can open serial ports."""
+    allowed = [f"DeviceAllow=char-{kind} rw" for kind in SERIAL_PORT_KINDS]
+    return "\n".join(["", "SupplementaryGroups=dialout", *allowed])
 
 
 def _format_device_settings(is_cpu_only: bool) -> str:

@@ -218,11 +218,9 @@ def deploy(
     if do is not None:
         warn_of_former_name(f"hierfl deploy --do {do}", f"hierfl deploy {do}")
         verb.append(do)
-    from hierfl.config.boards import refuse_boards
     from hierfl.deploy.ssh.fleet import HostFleet
 
     config = load_resolved_config(Path(topology), sets)
-    refuse_boards(config.tree, "hierfl deploy")
     contacts_hosts = apply or verb
     if units and contacts_hosts:
         raise ConfigError("--units", "only applies to the preview without --apply")

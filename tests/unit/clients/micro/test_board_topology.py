@@ -107,8 +107,6 @@ def test_a_gateway_for_other_machines_needs_certificates(topology: Path) -> None
 @pytest.mark.parametrize(
     "command",
     [
-        ["compose", "{topology}"],
-        ["deploy", "{topology}", "--hosts", "{topology}"],
         ["replay", "{folder}"],
         ["flower", "up", "local", "{topology}"],
     ],
