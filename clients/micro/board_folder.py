@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import runpy
@@ -26,9 +27,10 @@ from hierfl.tls.policy import load_identity
 
 DEFAULT_LOG_ROWS = 2000
 
-MAIN_PROGRAM = '''"""Runs when the board starts. `hierfl micro` does not overwrite this file."""
+MAIN_PROGRAM = '''"""Runs when the board starts. `hierfl micro` keeps your changes to this file."""
 
 import sys
+import time
 
 sys.path.append(".")
 import hierfl_micro
@@ -41,27 +43,42 @@ def read_sensors():
     return None
 
 
-def use_model(model, row):
-    """Act on a reading. A model with `window` takes a list of the latest rows instead."""
+def use_model(model, rows):
+    """Act on the latest reading; a model with `window` gets the latest few."""
+    values = rows if model.window else rows[-1]
     try:
-        print(model.predict(row))
-    except ValueError as error:
+        print(model.predict(values), "ALARM" if model.alarm and model.is_alarm(values) else "")
+    except ValueError as error:  # a reading has failed, or the first window is not full yet
         print(error)
 
 
 client = hierfl_micro.Client()
-has_sensors = False
-while has_sensors or not client.is_done:
+rows = []
+while rows or not client.is_done:
     row = read_sensors()
+    client.record(row)
     if row is not None:
-        has_sensors = True
-        client.record(row)
-        if client.model:
-            use_model(client.model, row)
-    client.serve(PERIOD_S)  # takes part in a run if there is one, and otherwise sleeps
+        model = client.model
+        rows = (rows + [row])[-(model and model.window or 1) :]
+        if model:
+            use_model(model, rows)
+    if client.pause_s > PERIOD_S:  # no run is due
+        client.flush()
+        time.sleep(PERIOD_S)  # machine.lightsleep saves more, if the sensors allow it
+    else:
+        client.serve(PERIOD_S)  # takes part in a run, if there is one
 if client.model:
     print("the model is ready: model.predict takes", client.model.columns)
 '''
+
+FORMER_MAIN_HASHES = (
+    "2371a0e7f41f07372c2c68eca8553281b8bfbfee2aaeca4d8dfa81dbb56b3fbc",
+    "dda8e72085b74fc32512b9f49e301aba0322ef4f2703f6664a3ba0905812207f",
+)
+"""The SHA-256 of each main.py of release 0.3.0, which is replaced unless the user has changed it.
+
+After a refusal, these programs reboot the board or connect again without backing off.
+"""
 
 
 @dataclass(frozen=True)
@@ -108,14 +125,21 @@ def write_board_folder(config: Config, name: str, folder: Path, options: BoardOp
         replace_file(folder / "settings.json", text.encode(), mode=0o600)
         if identity is not None:
             _write_certificates(folder, identity)
-        if not (folder / "main.py").exists():
-            (folder / "main.py").write_text(MAIN_PROGRAM, encoding="utf-8")
+        _write_main_program(folder / "main.py")
         (folder / "data").mkdir(exist_ok=True)
         for file in data_files:
             shutil.copyfile(file, folder / "data" / file.name)
     except OSError as error:
         raise ConfigError("--out", f"{error.filename or folder}: {error.strerror}") from None
     return len(data_files)
+
+
+def _write_main_program(file: Path) -> None:
+    if file.exists():
+        content = file.read_bytes().replace(b"\r\n", b"\n")
+        if hashlib.sha256(content).hexdigest() not in FORMER_MAIN_HASHES:
+            return
+    file.write_text(MAIN_PROGRAM, encoding="utf-8")
 
 
 def _make_settings(config: Config, name: str, options: BoardOptions) -> dict[str, object]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import operator
 import os
 import struct
 import subprocess
@@ -15,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from unittest.mock import Mock, create_autospec
+from zlib import crc32
 
 import pytest
 
@@ -29,6 +31,7 @@ from hierfl.clients.micro.listener import GREETING
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.config import Config, make_config
 from tests.boards import BEST_COMMAND, hierfl_micro, make_topology, write_rows
+from tests.manual.pages import ROOT
 
 hierfl_client = import_client_module("hierfl_client")
 hierfl_tcp = import_client_module("hierfl_tcp")
@@ -210,6 +213,49 @@ def test_a_wifi_that_only_says_that_it_is_connected_is_joined_again(
     gateway.error = error
     hierfl_micro.Client().serve(400)
     assert network.WLAN().connect.call_args_list == [(("garden", "word"),)] * joins
+
+
+class PowerCut(BaseException):
+    """Ends a program that would run for ever."""
+
+
+@pytest.mark.parametrize("is_example", [False, True])
+def test_the_sensor_nodes_record_predict_and_sleep(
+    gateway: ScriptedGateway, monkeypatch: pytest.MonkeyPatch, is_example: bool
+) -> None:
+    columns = {"columns": ["soil"], "labels": ["fine", "thirsty"], "positions": [], "classes": []}
+    setup = json.dumps({"task": "classification", "sizes": [1, 2], **columns}).encode()
+    weights = struct.pack("<4f", 1, -1, 0, 0)
+    gateway.ask(MessageKind.SETUP, setup + b"\n" + struct.pack("<2f", 30, 1))
+    gateway.ask(MessageKind.WEIGHTS, bytes(4) + weights)
+    gateway.ask(MessageKind.FINISH, struct.pack("<I", crc32(weights)))
+    gateway.ask(MessageKind.PAUSE, struct.pack("<I", 3600))
+    naps = []
+
+    def nap(seconds: float) -> None:
+        naps.append(seconds)
+        gateway.sleep(seconds)
+        if gateway.now > (1900 if is_example else 35):
+            raise PowerCut
+
+    firmware = Mock(ticks_ms=lambda: 1000 * gateway.now, ticks_diff=operator.sub, sleep=nap)
+    firmware.lightsleep = lambda milliseconds: nap(milliseconds / 1000)
+    firmware.ADC().read_u16.return_value = 6553
+    firmware.DHT22().temperature.return_value = firmware.DHT22().humidity.return_value = 20
+    program = Path("main.py").read_text().replace("return None", 'return {"soil": 10}')
+    if is_example:
+        program = (ROOT / "examples/pico/main.py").read_text()
+    with monkeypatch.context() as patch, suppress(PowerCut):
+        for name in ("time", "machine", "dht"):
+            patch.setitem(sys.modules, name, firmware)
+        exec(program, {"print": firmware.print})
+    assert sum(naps) > 0.7 * gateway.now and len(gateway.connected_at) == 2
+    assert len(next(Path("log").iterdir()).read_text().splitlines()) >= 1 + 4
+    if is_example:
+        firmware.Pin().value.assert_called_with(True)
+        assert firmware.WDT().feed.call_count >= gateway.now / 8
+    else:
+        firmware.print.assert_called_with("thirsty", "")
 
 
 @pytest.fixture

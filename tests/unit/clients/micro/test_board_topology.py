@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,12 @@ from hierfl.cli.main import app
 from hierfl.config import Config, load_config, read_config
 from hierfl.config.boards import KEYS_WITH_BOARDS
 from hierfl.config.digest import compute_config_digest
+from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
+from hierfl.planning.boards import describe_boards, estimate_step_s
 from hierfl.planning.plan import resolve_config
 from tests.boards import make_topology, write_rows
+from tests.manual.pages import ROOT
 
 
 @pytest.fixture
@@ -129,6 +133,33 @@ def test_validate_shows_the_memory_and_refuses_a_model_that_is_too_large(topolog
         )
 
 
+def test_the_time_of_a_step_is_that_of_the_emulated_pico() -> None:
+    assert estimate_step_s([64, 16, 10], 16) == pytest.approx(1.1, abs=0.01)
+
+
+MIXED_EDGE = ["edges.0.devices=[b-1, b-2, p-1, p-2]"]
+TWO_EDGES = ["edges=[{name: a, devices: [b-1], gateway: {devices: [b-1]}}, {name: p, devices: 1}]"]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "warning"),
+    [
+        (MIXED_EDGE, ""),
+        (["quorum.devices=0.5"], ""),
+        ([*MIXED_EDGE, "quorum.devices=0.6"], ""),
+        ([*MIXED_EDGE, "quorum.devices=0.5"], "shed has its quorum without b-1, b-2"),
+        ([*TWO_EDGES, "quorum.edges=0.5"], "cloud has its quorum without a"),
+        ([*TWO_EDGES, "quorum.edges=0.5", "algorithm.round_time=5s"], ""),
+        (["algorithm.edge_steps=2000"], "longer than quorum.round_timeout"),
+    ],
+)
+def test_deadlines_that_boards_would_miss(topology: Path, overrides: list, warning: str) -> None:
+    facts = Facts(100, columns=("a", "b", "c", "d"), labels=("x", "y", "z"))
+    _, time, *warnings = describe_boards(load_config(topology, overrides), facts)
+    assert "on a Pico W, a step takes about 0.31 s" in time  # 63 parameters, batches of 64
+    assert [warning in line for line in warnings] == [True] * bool(warning)
+
+
 def test_the_folder_of_a_board(topology: Path) -> None:
     certs = topology.parent / "certs"
     call("certs", topology, "--out", certs)
@@ -144,6 +175,9 @@ def test_the_folder_of_a_board(topology: Path) -> None:
     Path("board/main.py").write_text("# mine\n")
     call(*command, "b-1")
     assert Path("board/main.py").read_text() == "# mine\n"
+    shutil.copyfile(ROOT / "tests/released/01ac878/10-stored-board/board/main.py", "board/main.py")
+    call(*command, "b-1")
+    assert "sys.exit" not in Path("board/main.py").read_text()
     with pytest.raises(ConfigError, match="has the files of b-1"):
         call(*command, "b-2")
     with pytest.raises(ConfigError, match="no board named 'b-3'"):
