@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -11,7 +13,7 @@ import sys
 import time
 import tty
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +32,38 @@ from tests.boards import BEST_COMMAND, CPYTHON_COMMAND, hierfl_micro, make_topol
 from tests.system.harness import ENVIRONMENT, ROOT, hierfl, metrics, summary, wait_until
 
 LIMIT_S = 400
+
+SENSOR_PROGRAM = """
+import random, sys, time
+sys.path.append(".")
+import hierfl_micro
+
+def classify(x):
+    return "far" if abs(x) > 1 else "near"
+
+client = hierfl_micro.Client()
+random.seed(1)
+recorded = runs = 0
+quick_rows = 200
+recorded_at = time.time()
+while runs < 3:
+    if quick_rows or time.time() - recorded_at > 0.2:
+        x = random.uniform(-2 if runs else 0, 2)  # the first run sees only half of the range
+        client.record({"n": recorded, "x": x, "place": classify(x)})
+        recorded += 1
+        recorded_at = time.time()
+        quick_rows = max(0, quick_rows - 1)
+        client.poll()
+    else:
+        client.serve(0.05)
+    if client.runs > runs:
+        runs += 1
+        quick_rows = 300
+        grid = [i / 25 - 1.98 for i in range(100)]
+        print("accuracy", sum([client.model.predict([x]) == classify(x) for x in grid]))
+client.close()
+print("recorded", recorded, "lost", client.log.lost_rows)
+"""
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
@@ -273,6 +307,96 @@ def test_repeated_runs_read_the_new_rows(site: Site) -> None:
     site.wait(lambda: site.has_model("b-1", site.out / "2/model.safetensors"))
     facts = [json.loads((site.out / run / "model.json").read_text()) for run in "12"]
     assert facts[1]["learnt_from"]["examples"] > facts[0]["learnt_from"]["examples"] + 90
+
+
+@pytest.mark.slow
+def test_a_board_records_through_three_runs_and_a_killed_gateway(site: Site) -> None:
+    keys = make_keys(site, name="ef-lion", rounds=16, batch_size=16)
+    keys["data"]["dataset"] = {"csv": {"target": "place", "features": ["x"]}}
+    keys["edges"] = [{"name": "shed", "devices": ["b-1"], "gateway": {"devices": ["b-1"]}}]
+    keys["repeat"] = {"every": "1s", "accept_worse": True}
+    site.configure("sensor", keys)
+    flash = site.home / "b-1"
+    write_board_folder(site.config, "b-1", flash, BoardOptions(log_rows=100_000))
+    shutil.rmtree(flash / "data")
+    (flash / "main.py").write_text(SENSOR_PROGRAM)
+    board = site.start_board("b-1")
+    site.start("cloud", "cloud")
+    site.start("edge", "shed")
+    site.out /= "2"
+    site.hold_after_round(2, board)
+    find_gateway(site).kill()
+    board.send_signal(signal.SIGCONT)
+    site.finish(board)
+
+    printed = site.read_log("b-1")
+    numbers = [
+        int(row["n"]) for row in csv.DictReader(next(flash.glob("log/*")).read_text().split())
+    ]
+    assert f"recorded {len(numbers)} lost 0" in printed and numbers == [*range(len(numbers))]
+    first, _, third = map(int, re.findall(r"accuracy (\d+)", printed))
+    assert first < 80 and third > 90
+    last_run = site.out.with_name("3") / "model.safetensors"
+    site.wait(last_run.exists)
+    assert site.has_model("b-1", last_run)
+
+
+@pytest.mark.slow
+def test_devices_beside_a_board_fail_over_with_balanced_classes_and_gaps(site: Site) -> None:
+    keys = make_keys(site, name="ef-lion", rounds=20)
+    keys |= {"failover": {"after": 3}, "loss": {"balance": True}}
+    keys["data"]["dataset"] = {"csv": {**keys["data"]["dataset"]["csv"], "missing": "mean"}}
+    keys["edges"] = [
+        {"name": "shed", "devices": ["b-1"], "gateway": {"devices": ["b-1"]}},
+        {"name": "barn", "devices": ["pi"]},
+    ]
+    site.configure("failover", keys)
+    for file in (site.home / "b-1/data/rows.csv", site.folder / "data/pi/rows.csv"):
+        file.write_text(file.read_text() + "300,fine,0,,0.3,1000\n" * 3)
+    board = site.start_board("b-1")
+    nodes = [site.start("cloud", "cloud"), site.start("edge", "shed", "--launched")]
+    nodes.append(site.start("device", "pi"))
+    barn = site.start("edge", "barn", "--launched")
+    site.hold_after_round(2, board)
+    barn.handle.kill()
+    board.send_signal(signal.SIGCONT)
+    site.finish(board, *nodes)
+    assert site.has_model("b-1") and "pi" in site.read_log("shed").split()
+    assert metrics(site.out)[-1]["accuracy"] > 0.7  # the most frequent class has 0.38
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", ["classification", "reconstruction"])
+def test_windows_and_alarms_beside_pytorch(site: Site, task: str) -> None:
+    keys = make_keys(site, task, name="ef-lion", lr=0.02)
+    keys["data"]["dataset"] = {"csv": {"target": "state", "features": ["x", "y"]}}
+    keys["edges"] = [{"name": "shed", "devices": ["pi", "b-1"], "gateway": {"devices": ["b-1"]}}]
+    if task == "classification":
+        keys["model"] = "statistics"
+        keys["data"] |= {"window": 10, "stride": 5}
+    else:
+        keys["evaluate"] = {"false_alarms": 0.05}
+    site.configure(task, keys)
+    generator = np.random.default_rng(0)
+    strengths = np.tile(np.repeat([1, 3 if task == "classification" else 1], 40), 12)
+    for folder in (site.home / "b-1/data", site.folder / "data/pi"):
+        xs = strengths * generator.normal(size=len(strengths))
+        rows = np.column_stack([xs, xs + generator.normal(0, 0.1, len(xs)), strengths])
+        np.savetxt(folder / "rows.csv", rows, "%.4g", ",", header="x,y,state", comments="")
+    nodes = [site.start("cloud", "cloud"), site.start("edge", "shed", "--launched")]
+    site.finish(site.start("device", "pi"), site.start_board("b-1"), *nodes)
+    assert site.has_model("b-1")
+    with chdir(site.home / "b-1"):
+        model = hierfl_micro.load_model()
+    later = generator.normal(size=(400, 10, 1)) + generator.normal(0, [0, 0.1], (400, 10, 2))
+    if task == "classification":
+        assert metrics(site.out)[-1]["accuracy"] > 0.9
+        for strength in (1, 3):
+            answers = [model.predict(window) for window in (strength * later).tolist()]
+            assert answers.count(str(strength)) > 0.85 * len(answers)
+    else:
+        assert 0.01 < np.mean([*map(model.is_alarm, later.reshape(-1, 2).tolist())]) < 0.1
+        assert model.is_alarm([1, -1])  # each value is usual, but not their pair
 
 
 @pytest.mark.slow

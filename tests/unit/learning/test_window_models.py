@@ -1,4 +1,4 @@
-"""The models `signal` and `trend`: what they tell apart, their conversion and their export."""
+"""The models for windows: what they tell apart, their conversion and their export."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from hierfl.learning.models.window_models import compute_moments
 from hierfl.learning.models.zoo import BUILTIN_MODELS
 
 both_models = pytest.mark.parametrize("name", ["signal", "trend"])
+all_models = pytest.mark.parametrize("name", ["signal", "trend", "statistics"])
 
 
 def build(name, *shape, is_random=False):
@@ -62,7 +63,7 @@ def test_short_and_constant_windows_have_finite_gradients(name, shape):
     assert all(parameter.grad.isfinite().all() for parameter in model.parameters())
 
 
-@both_models
+@all_models
 def test_columns_can_be_moved_scaled_added_and_dropped(name):
     former = build(name, 20, 3, is_random=True).eval()
     new = build(name, 20, 4).eval()
@@ -80,7 +81,7 @@ def test_columns_can_be_moved_scaled_added_and_dropped(name):
 
 
 @pytest.mark.slow
-@both_models
+@all_models
 def test_onnx_computes_the_same(name, tmp_path):
     runtime = pytest.importorskip("onnxruntime")
     pytest.importorskip("onnxscript")
