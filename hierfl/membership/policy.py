@@ -13,7 +13,7 @@ from hierfl.config.nodes import ANY_DEVICE_COUNT
 from hierfl.config.reach import EdgeReach
 from hierfl.config.tree import Tree
 from hierfl.limits import MIN_MASKED_BALLOTS
-from hierfl.membership.deadlines import ParentDeadlines
+from hierfl.membership.deadlines import DEVICE_STARTUP_S, ParentDeadlines
 
 MAX_MISSED = 5
 """Consecutive steps or rounds that a child may miss before the parent stops waiting for it."""
@@ -145,6 +145,10 @@ class StartPolicy:
         elif config.failover is not None:
             target = needed
             grace = deadlines.arrival
+        elif config.repeat is not None and _has_minimum_above(tree, parent):
+            # With `repeat` this node counts as working, so the tiers above would wait along.
+            target = needed
+            grace = DEVICE_STARTUP_S
         elif parent in tree.clusters:
             target = compute_quorum_size(quorum.devices, len(children))
             grace = quorum.step_timeout
@@ -271,6 +275,14 @@ def _find_optional_children(tree: Tree, parent: str, is_launched: bool) -> froze
     # Any of these names may be the first to come.
     is_open = len(children) == ANY_DEVICE_COUNT and not tree.spare_names.isdisjoint(children)
     return frozenset(children if is_open else ())
+
+
+def _has_minimum_above(tree: Tree, name: str) -> bool:
+    """Return whether the topology says for a tier above a node how many children suffice."""
+    if name == CLOUD:
+        return False
+    parent = tree.parent_of(name)
+    return parent in tree.min_children or _has_minimum_above(tree, parent)
 
 
 def _has_device(tree: Tree, name: str, nodes: Collection[str]) -> bool:

@@ -137,6 +137,11 @@ def _draw_fault(draw: random.Random, topology: dict[str, Any], delay_s: float) -
 
 _TWO_EDGES = [make_edge("east", 2), make_edge("west", 2)]
 _FAILOVER = {"edges": _TWO_EDGES, "failover": {"after": 10}}
+_REPEAT_WITH_ONE_EDGE = {
+    "cloud": {"min_edges": 1},
+    "repeat": {"every": f"{REPEAT_PERIOD_S}s", "accept_worse": True},
+    "data": {"partition": {"kind": "iid"}},
+}
 _REGION = {**_FAILOVER, "edges": [{"name": "region", "edges": _TWO_EDGES}]}
 # The cloud's outage lasts until the nodes that have missed round 2 are back.
 _REGION_LOSES_DISK = [
@@ -154,6 +159,16 @@ NAMED_SCHEDULES = {
         {**_FAILOVER, "repeat": {"every": f"{REPEAT_PERIOD_S}s", "accept_worse": True}},
         [Fault("cut", "east", peer="cloud")],
         must_finish=("e1", "e2"),
+    ),
+    "first-of-repeated-runs-lacks-a-device": Schedule(
+        {**_REPEAT_WITH_ONE_EDGE, "edges": _TWO_EDGES}, [Fault("late start", "w2")]
+    ),
+    "first-of-repeated-runs-lacks-an-edge": Schedule(
+        {
+            **_REPEAT_WITH_ONE_EDGE,
+            "edges": [{"name": "region", "edges": _TWO_EDGES}, make_edge("south", 1)],
+        },
+        [Fault("late start", "west")],
     ),
     "new-run": Schedule(
         {"edges": _TWO_EDGES},
