@@ -130,6 +130,27 @@ def _escape_as_octal(letter: str) -> str:
     return "".join(f"\\{byte:03o}" for byte in encoded)
 
 
+# -- C ---------------------------------------------------------------------------------------------
+
+
+def format_c_string(text: str) -> str:
+    r"""Return a literal of C and C++ with the text's bytes in UTF-8, whatever the file's encoding.
+
+    A question mark is escaped, since two of them can begin a trigraph.
+
+    >>> print(format_c_string('5" in °C??/\n'))
+    "5\" in \302\260C\?\?/\n"
+    """
+    escapes = (
+        _C_ESCAPES.get(chr(byte), chr(byte) if 32 <= byte < 127 else f"\\{byte:03o}")
+        for byte in text.encode(errors="surrogateescape")
+    )
+    return f'"{"".join(escapes)}"'
+
+
+_C_ESCAPES = {"\\": "\\\\", '"': '\\"', "?": "\\?", "\n": "\\n"}
+
+
 # -- spreadsheets ----------------------------------------------------------------------------------
 
 

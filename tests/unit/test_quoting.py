@@ -42,7 +42,7 @@ from hierfl.errors import ConfigError
 from hierfl.experiments.table import ExperimentTable
 from hierfl.experiments.table_formats import CodeCell
 from hierfl.learning.inference.scores_file import open_scores_file
-from hierfl.quoting import escape_unprintable, quote_shell_path
+from hierfl.quoting import escape_unprintable, format_c_string, quote_shell_path
 from hierfl.report.sections import render_table as html_table
 from hierfl.scaffold.detect import ColumnRoles, DetectedData
 from hierfl.scaffold.write import ProjectSettings, _render_files
@@ -275,6 +275,15 @@ WRITERS = [
 def test_any_text_is_read_back_as_that_text(check, text):
     with TemporaryDirectory() as folder, chdir(folder):
         check(text)
+
+
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a compiler for C")
+def test_a_compiler_reads_a_string_of_c_back(tmp_path):
+    text = "".join(SPECIAL) + "??/ \x017 gr\xfcn */ \\"
+    source = f"#include <stdio.h>\nint main(void) {{ fputs({format_c_string(text)}, stdout); }}"
+    command = ["cc", "-std=c99", "-xc", "-", "-o", tmp_path / "print"]
+    subprocess.run(command, input=source.encode(), check=True)
+    assert subprocess.check_output(tmp_path / "print") == text.encode()
 
 
 def test_a_printed_command_names_a_folder_whose_name_is_not_utf_8():
