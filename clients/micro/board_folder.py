@@ -11,7 +11,9 @@ import ssl
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Literal
 
+from hierfl.clients.micro.c_folder import read_c_board_name, write_c_library
 from hierfl.clients.micro.client_modules import import_client_module, write_client
 from hierfl.clients.micro.file_check import list_board_files
 from hierfl.clients.micro.listener import compute_silence_limit_s
@@ -92,6 +94,7 @@ class BoardOptions:
         token: the secret of `hierfl run`; "": there is none.
         is_local: whether the board is a process on this machine, which reads `data.root` itself.
         log_rows: the number of recorded rows that the board keeps.
+        language: that of its client.
     """
 
     wifi: tuple[str, str] | None = None
@@ -99,6 +102,7 @@ class BoardOptions:
     token: str = ""
     is_local: bool = False
     log_rows: int = DEFAULT_LOG_ROWS
+    language: Literal["python", "c"] = "python"
 
 
 def write_board_folder(config: Config, name: str, folder: Path, options: BoardOptions) -> int:
@@ -120,18 +124,27 @@ def write_board_folder(config: Config, name: str, folder: Path, options: BoardOp
         data_files = [] if options.is_local else list_board_files(config, name)
         _check_owner(folder, name)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_client(folder)
-        text = json.dumps(settings, indent=1, ensure_ascii=False)
-        replace_file(folder / "settings.json", text.encode(), mode=0o600)
-        if identity is not None:
-            _write_certificates(folder, identity)
-        _write_main_program(folder / "main.py")
+        if options.language == "c":
+            write_c_library(config, folder, settings, identity)
+        else:
+            _write_python_client(folder, settings, identity)
         (folder / "data").mkdir(exist_ok=True)
         for file in data_files:
             shutil.copyfile(file, folder / "data" / file.name)
     except OSError as error:
         raise ConfigError("--out", f"{error.filename or folder}: {error.strerror}") from None
     return len(data_files)
+
+
+def _write_python_client(
+    folder: Path, settings: dict[str, object], identity: NodeIdentity | None
+) -> None:
+    write_client(folder)
+    text = json.dumps(settings, indent=1, ensure_ascii=False)
+    replace_file(folder / "settings.json", text.encode(), mode=0o600)
+    if identity is not None:
+        _write_certificates(folder, identity)
+    _write_main_program(folder / "main.py")
 
 
 def _write_main_program(file: Path) -> None:
@@ -183,7 +196,7 @@ def _check_owner(folder: Path, name: str) -> None:
     try:
         owner = json.loads((folder / "settings.json").read_bytes())["name"]
     except FileNotFoundError:
-        return
+        owner = read_c_board_name(folder) or name
     except (ValueError, KeyError, TypeError):
         owner = "another program"
     if owner != name:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import io
 import tempfile
 from contextlib import chdir, redirect_stdout
+from dataclasses import replace
 from pathlib import Path
 
-from hierfl.clients.micro.board_data import summarize_board_data
+from hierfl.clients.micro.board_data import BoardData, summarize_board_data
 from hierfl.clients.micro.client_modules import import_client_module
 from hierfl.clients.micro.frames import MessageKind
 from hierfl.config import Config
@@ -27,7 +28,13 @@ def list_board_files(config: Config, name: str) -> list[Path]:
 
 
 def check_board_files(config: Config, name: str) -> list[str]:
-    """Return the warnings about a board's files; none if they are not on this machine.
+    """Return the warnings about a board's files; `summarize_board_files` has the errors."""
+    data = summarize_board_files(config, name)
+    return [f"{name}: {line}" for line in data.warnings] if data else []
+
+
+def summarize_board_files(config: Config, name: str) -> BoardData | None:
+    """Return what a gateway would learn of a board's files; None if they are not on this machine.
 
     Meanwhile the current folder and `sys.stdout` are changed, since the client writes to both.
 
@@ -36,7 +43,7 @@ def check_board_files(config: Config, name: str) -> list[str]:
     """
     files = list_board_files(config, name)
     if not files:
-        return []
+        return None
     settings = {"data": str(files[0].parent.absolute())}
     printed = io.StringIO()
     with tempfile.TemporaryDirectory() as scratch, chdir(scratch), redirect_stdout(printed):
@@ -53,4 +60,4 @@ def check_board_files(config: Config, name: str) -> list[str]:
         except (DataError, PayloadError) as error:
             message = f"the board {name} cannot use its files: {error.message}"
             raise DataError(message, error.hint or _FORMAT_HINT) from None
-    return [f"{name}: {line}" for line in (*printed.getvalue().splitlines(), *data.warnings)]
+    return replace(data, warnings=(*printed.getvalue().splitlines(), *data.warnings))

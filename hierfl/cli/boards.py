@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import click
 import typer
@@ -47,6 +47,10 @@ def micro(
     log_rows: Annotated[
         int, typer.Option(min=16, max=10**8, help="How many recorded rows the board keeps.")
     ] = 2000,
+    language: Annotated[
+        Literal["python", "c"],
+        typer.Option(help="That of the client; c is a library for Arduino and CMake."),
+    ] = "python",
 ) -> None:
     """Write the files of a microcontroller or a small Pi: client, settings, certificates, data.
 
@@ -54,6 +58,8 @@ def micro(
     """
     from hierfl.clients.micro.board_folder import BoardOptions, write_board_folder
 
+    if language == "c" and ntp is not None:
+        raise ConfigError("--ntp", "the C library leaves the time to your program", "Leave it out.")
     config = load_resolved_config(topology, sets)
     credentials = None
     if wifi is not None:
@@ -62,17 +68,22 @@ def micro(
             password = typer.prompt(f"Password of {wifi}", "", hide_input=True, err=True)
         credentials = (wifi, password)
         _check_wifi(wifi, password)
-    options = BoardOptions(credentials, ntp, log_rows=log_rows)
+    options = BoardOptions(credentials, ntp, log_rows=log_rows, language=language)
     data_files = write_board_folder(config, name, out, options)
     print(f"wrote the files of {name} to {quote_shell_path(out)}")
     if not data_files:
-        print("its data are not on this machine: let main.py record rows, or add CSV files to data")
+        program = "the sketch" if language == "c" else "main.py"
+        print(f"its data are not on this machine: let {program} record rows, or add data/*.csv")
     try:
         check_data_files(config, [name])
     except DataError as error:  # the board may still collect rows, or read them with a function
         print(f"warning: {error.message}", file=sys.stderr)
-    print("for MicroPython:", format_shell_command("mpremote", "cp", "-r", f"{out}/.", ":"))
-    print("for CPython: copy the folder, and run `python3 main.py` in it")
+    if language == "c":
+        print("for Arduino: move the folder among your libraries, and open its example sensor_node")
+        print("for this machine, in it: cmake -B build && cmake --build build && build/board")
+    else:
+        print("for MicroPython:", format_shell_command("mpremote", "cp", "-r", f"{out}/.", ":"))
+        print("for CPython: copy the folder, and run `python3 main.py` in it")
 
 
 def _check_wifi(name: str, password: str) -> None:
