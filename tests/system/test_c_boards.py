@@ -1,0 +1,232 @@
+"""Federations with the C library: its POSIX program, bare-metal Arm code and the Arduino sketch."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import tty
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from safetensors.numpy import load_file
+from sklearn.datasets import load_digits
+
+from hierfl import load_model
+from tests.c_boards import (
+    TEST_SOURCES,
+    WARNINGS,
+    build_with_cmake,
+    require_programs,
+    run_build,
+    write_c_folder,
+)
+from tests.system.harness import hierfl, metrics, summary
+from tests.system.test_boards import Site, find_gateway, make_keys
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+
+C_MODEL_FILE = "flash/model-0.bin"
+ARDUINO_HARDWARE = Path("/usr/share/arduino/hardware")
+
+SENSOR = """
+  static uint8_t count;
+  if (count == HIERFL_LOG_ROWS && !hierfl_count_input_rows(board)) {
+    return false;
+  }
+  values[0] = count < HIERFL_LOG_ROWS ? count++ * 7 % 10 : 4;
+  values[1] = 3 * values[0] + 5;
+  return true;
+"""
+"""Fills the log with points of a line, and reads the value 4 once there is a model."""
+
+
+class FirmwareSite(Site):
+    def start_firmware(
+        self, name: str, command: Sequence[str | Path], port: int = subprocess.DEVNULL
+    ) -> subprocess.Popen[bytes]:
+        """Start a program in a board's folder; `port` is the descriptor of its serial port."""
+        log = self._stack.enter_context((self.home / f"{name}.log").open("ab"))
+        board = subprocess.Popen(command, cwd=self.home / name, stdin=port, stdout=port, stderr=log)
+        self._stack.callback(board.wait)
+        self._stack.callback(board.kill)
+        return board
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[FirmwareSite]:
+    with ExitStack() as stack:
+        yield FirmwareSite(tmp_path, stack)
+    for log in sorted(tmp_path.glob("*/*.log")):  # shown if the test has failed
+        print(f"--- {log}\n{log.read_text()[-3000:]}")
+
+
+@pytest.fixture
+def terminal() -> Iterator[tuple[int, str]]:
+    """A serial cable: the descriptor of the board's end, and the path of the gateway's."""
+    board, gateway = os.openpty()
+    tty.setraw(gateway)
+    yield board, os.ttyname(gateway)
+    os.close(board)
+    os.close(gateway)
+
+
+def read_weights(file: Path) -> bytes:
+    tensors = load_file(file)
+    names = sorted(tensors, key=lambda name: (name[0], "bias" in name))
+    return np.concatenate([tensors[name].ravel() for name in names]).tobytes()
+
+
+def build_program(site: FirmwareSite, name: str) -> Path:
+    """Replace a board's folder by that of the C library, as the manual says."""
+    folder = site.home / name
+    folder.rename(site.home / f"{name}-python")
+    done = hierfl("micro", site.topology, "--name", name, "--language", "c", "--out", folder)
+    assert done.returncode == 0, done.stderr
+    return build_with_cmake(folder)
+
+
+def test_c_micropython_and_pytorch_end_with_the_same_weights_also_after_kills(
+    site: FirmwareSite,
+) -> None:
+    models = []
+    for has_faults in (False, True):
+        keys = make_keys(site, name="ef-lion", rounds=16, batch_size=32)
+        keys["edges"][0]["devices"] = ["pi", "b-1", "b-2"]
+        site.configure(f"faults-{has_faults}", keys, tls=True)
+        program = build_program(site, "b-1")
+        nodes = [site.start("cloud", "cloud"), site.start("edge", "shed", "--launched")]
+        nodes.append(site.start("device", "pi"))
+        in_c = site.start_firmware("b-1", [program])
+        in_python = site.start_board("b-2")
+        if has_faults:
+            site.hold_after_round(2, in_python)
+            in_c.kill()
+            in_c.wait()
+            in_c = site.start_firmware("b-1", [program])
+            site.hold_after_round(9, in_python)
+            find_gateway(site).kill()
+            in_python.send_signal(signal.SIGCONT)
+        site.finish(in_c, in_python, *nodes)
+
+        weights = read_weights(site.out / "model.safetensors")
+        assert weights in (site.home / "b-1" / C_MODEL_FILE).read_bytes()
+        assert site.has_model("b-2")
+        (of_pytorch,) = site.home.glob("state/**/pi*/model.safetensors")
+        assert read_weights(of_pytorch) == weights
+        models.append(summary(site.out)["model_sha256"])
+    assert models[0] == models[1]
+    assert metrics(site.out)[-1]["accuracy"] > 0.6  # the most frequent class has 0.38
+    printed = subprocess.check_output([program, "predict"], cwd=site.home / "b-1", text=True)
+    rows = pd.read_csv(site.home / "b-1/data/rows.csv")
+    assert printed.split() == [*load_model(site.out).predict(rows)]
+
+
+def test_the_program_refuses_a_gateway_with_another_node_s_certificate(site: FirmwareSite) -> None:
+    site.configure("impostor", make_keys(site), tls=True)
+    program = build_program(site, "b-1")
+    header = site.home / "b-1/src/hierfl_settings.h"
+    header.write_text(header.read_text().replace('EDGE "shed"', 'EDGE "barn"'))
+    build_with_cmake(site.home / "b-1")
+    site.start("edge", "shed", "--launched")
+    site.start_firmware("b-1", [program])
+    site.wait(lambda: "does not match with the expected CN" in site.read_log("b-1"))
+    assert not (site.home / "b-1/flash").exists()
+
+
+def configure_one_board(site: FirmwareSite, keys: dict, port: str) -> None:
+    keys["edges"][0] |= {
+        "devices": ["mcu"],
+        "gateway": {"devices": ["mcu"], "serial": {"mcu": port}},
+    }
+    site.configure("serial", keys)
+
+
+def test_bare_metal_code_for_a_cortex_m0_learns_digits(
+    site: FirmwareSite, terminal: tuple[int, str]
+) -> None:
+    """`pytest -s` prints the firmware's sizes."""
+    require_programs("arm-none-eabi-gcc", "qemu-system-arm")
+    keys = make_keys(site, name="ef-lion", lr=0.01, batch_size=16, rounds=8)
+    keys["model"] = {"mlp": {"hidden": [16]}}
+    keys["data"]["dataset"] = {"csv": {"target": "digit"}}
+    configure_one_board(site, keys, terminal[1])
+    pixels, digits = (part[:400] for part in load_digits(return_X_y=True))
+    table = pd.DataFrame(pixels, columns=[f"p{i:02}" for i in range(64)]).assign(digit=digits)
+    table.to_csv(site.folder / "data/mcu/rows.csv", index=False)
+    folder = write_c_folder(site.config, site.home / "mcu", "mcu")
+    rows = ",\n".join(f"{{{', '.join(map(str, row))}}}" for row in table.to_numpy())
+    (folder / "src/rows.h").write_text(f"static const float ROWS[][65] = {{{rows}}};\n")
+
+    options = "-std=c99 -mcpu=cortex-m0plus -mthumb -Os -ffunction-sections -fdata-sections"
+    options += " -nostartfiles --specs=nano.specs -Wl,--gc-sections -Isrc -o firmware.elf"
+    sources = [TEST_SOURCES / "bare_metal.c", *folder.glob("src/*.c"), "-lm"]
+    script = ["-T", TEST_SOURCES / "bare_metal.ld"]
+    run_build("arm-none-eabi-gcc", *WARNINGS, *options.split(), *script, *sources, cwd=folder)
+    emulator = "qemu-system-arm -M mps2-an385 -display none -no-reboot -kernel firmware.elf"
+    emulator += " -serial stdio -serial file:report"
+    nodes = [site.start("cloud", "cloud"), site.start("edge", "shed", "--launched")]
+    site.finish(site.start_firmware("mcu", emulator.split(), terminal[0]), *nodes)
+
+    stack, *predicted, stored = (folder / "report").read_bytes().split(b"\n", 1 + len(table))
+    weights = read_weights(site.out / "model.safetensors")
+    assert weights in stored
+    assert [*map(int, predicted)] == [*map(int, load_model(site.out).predict(table))]
+    assert metrics(site.out)[-1]["accuracy"] > 0.8
+
+    sections = run_build("arm-none-eabi-size", "-A", folder / "firmware.elf")
+    sizes = {name: int(size) for name, size in re.findall(r"^\.(\w+) +(\d+)", sections, re.M)}
+    flash = sizes["text"] + sizes["rodata"] + sizes["data"]
+    ram = sizes["data"] + sizes["bss"] + int(stack)
+    print(f"{flash} bytes of flash; {ram} of RAM, {int(stack)} of them on the stack")
+    assert flash <= 25_000
+    assert ram <= 30_000
+
+
+def test_the_sketch_learns_a_line_on_an_arduino_mega(
+    site: FirmwareSite, terminal: tuple[int, str]
+) -> None:
+    """The Mega has 8 kB of RAM, and an `int` of 16 bits."""
+    require_programs("arduino-builder", "qemu-system-avr")
+    if not (ARDUINO_HARDWARE / "arduino/avr").exists():
+        pytest.skip("the sketch is not tested without Debian's arduino-core-avr")
+    keys = make_keys(site, "regression", lr=0.03, rounds=10)
+    keys["model"] = "linear"
+    keys["data"]["dataset"] = {"csv": {"target": "y", "features": ["x"]}}
+    configure_one_board(site, keys, terminal[1])
+    (site.folder / "data/mcu/rows.csv").unlink()
+    folder = write_c_folder(site.config, site.home / "mcu", "mcu", log_rows=32)
+    sketch = folder / "examples/sensor_node/sensor_node.ino"
+    text = sketch.read_text().replace("  (void)values;\n  return false;\n", SENSOR)
+    text = text.replace("PERIOD_MS = 10000", "PERIOD_MS = 0")  # QEMU lacks the timer of `millis`
+    sketch.write_text(f"#define HIERFL_BUFFER_BYTES 2800\n{text}")
+
+    (site.home / "libraries").mkdir()
+    (site.home / "libraries/hierfl").symlink_to(folder)
+    (folder / "build").mkdir()
+    places = {
+        "hardware": ARDUINO_HARDWARE,
+        "tools": "/usr/bin",
+        "libraries": site.home / "libraries",
+        "build-path": folder / "build",
+    }
+    options = [f"-{name}={place}" for name, place in places.items()]
+    options.append("-hardware=/usr/share/arduino-builder")  # has the recipe of ctags
+    # Debian's core needs this macro, which its compiler defines only for C.
+    options.append("-prefs=compiler.cpp.extra_flags=-DDECIMAL_DIG=9")
+    run_build("arduino-builder", "-fqbn=arduino:avr:mega:cpu=atmega2560", *options, sketch)
+    emulator = "qemu-system-avr -M mega2560 -display none -serial stdio"
+    emulator += " -bios build/sensor_node.ino.elf"
+    site.start_firmware("mcu", emulator.split(), terminal[0])
+    site.finish(site.start("cloud", "cloud"), site.start("edge", "shed", "--launched"))
+
+    (expected,) = np.ravel(load_model(site.out).predict(pd.DataFrame({"x": [4]})))
+    assert expected == pytest.approx(3 * 4 + 5, abs=1)
+    with open(terminal[1], "rb") as port:
+        answer = next(line for line in port if re.fullmatch(rb"\d\d\.\d\d\r\n", line))
+    assert float(answer) == pytest.approx(expected, abs=0.01)
