@@ -4,8 +4,10 @@
     python -m benchmarks.boards heap [MICROPYTHON]
     python -m benchmarks.boards accuracy
 
-It needs Linux and the extra `digits`. Times are the client's CPU time. `heap` needs `mpy-cross`
-beside MicroPython. A build with 32 bits and single precision, as on boards, is made in `ports/unix`
+It needs Linux and the extra `digits`. Times are the client's CPU time; with cmake, `speed` also
+builds the C library, which needs mbedTLS. `heap` needs `mpy-cross` beside MicroPython.
+
+A build with 32 bits and single precision, as on boards, is made in `ports/unix`
 of MicroPython's source, with Debian's gcc-multilib:
 
     make CFLAGS_EXTRA="-m32 -msse2 -mfpmath=sse -DMICROPY_FLOAT_IMPL=MICROPY_FLOAT_IMPL_FLOAT" \\
@@ -45,6 +47,7 @@ from hierfl.tls.authority import make_certificates
 
 DEVICES = [f"b-{i}" for i in range(5)]
 ALGORITHMS = ("hier-signsgd", "ef-lion")
+C_COMMAND = ["build/board"]
 
 
 def write_digits(root: Path, devices: Sequence[str], rows: int | None = None) -> None:
@@ -89,14 +92,21 @@ def start_board(
         config = make_config(keys | {"security": {"certs": f"{root}/certs" if tls else None}})
         make_certificates(config, root / "certs")
         folder = root / "board"
-        write_board_folder(config, DEVICES[0], folder, BoardOptions())
+        is_c = command == C_COMMAND
+        options = BoardOptions(language="c" if is_c else "python")
+        write_board_folder(config, DEVICES[0], folder, options)
+        if is_c:
+            for arguments in (["-B", "build"], ["--build", "build"]):
+                subprocess.run(["cmake", *arguments], cwd=folder, check=True, capture_output=True)
+        else:
+            command = [*command, "main.py"]
         if compiler := next((word for word in command if word.endswith("mpy-cross")), None):
             command = [word for word in command if word != compiler]
             for file in folder.glob("hierfl_*.py"):
                 subprocess.run([compiler, file.name], cwd=folder, check=True)
                 file.unlink()
         quiet = subprocess.DEVNULL
-        with subprocess.Popen([*command, "main.py"], cwd=folder, stdout=quiet, stderr=quiet) as one:
+        with subprocess.Popen(command, cwd=folder, stdout=quiet, stderr=quiet) as one:
             try:
                 connected = accept_board(server, one)
                 if tls:
@@ -165,9 +175,11 @@ def find_min_heap_kib(root: Path, command: Sequence[str], hidden: int) -> int:
 def measure_speed(root: Path, micropython: str, cpython: str) -> None:
     write_digits(root, DEVICES[:1], 100)
     commands = {
-        "MicroPython": [micropython, "-X", "heapsize=96K"],
+        "MicroPython": [micropython, "-X", "heapsize=128K"],
         "CPython": [cpython, "-S", "-I"],
     }
+    if shutil.which("cmake"):
+        commands["C"] = C_COMMAND
     for name, command in commands.items():
         for algorithm in ALGORITHMS:
             with start_board(root, command, algorithm, 16, tls=True) as (pid, trainer):
@@ -176,7 +188,7 @@ def measure_speed(root: Path, micropython: str, cpython: str) -> None:
                 milliseconds = 1000 * (read_cpu_s(pid) - before) / 30
                 peak = Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]
             print(
-                f"{name}, {algorithm}: {milliseconds:.1f} ms a step, {peak} KiB with TLS",
+                f"{name}, {algorithm}: {milliseconds:.2f} ms a step, {peak} KiB with TLS",
                 flush=True,
             )
 
