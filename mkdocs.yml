@@ -47,6 +47,7 @@ nav:
       - Containers: containers.md
       - Raspberry Pi: raspberry-pi.md
       - Microcontrollers: micro.md
+      - The C library: micro-c.md
       - Protocol of boards: micro-protocol.md
   - Flower:
       - Flower's engine: flower.md
