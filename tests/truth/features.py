@@ -291,7 +291,7 @@ def make_plain_case(choices: Pair = frozenset()) -> Case:
 
     If the choices exclude all values of a feature between them, it has the plain one.
     """
-    case = dict(choices)
+    case = dict(sorted(choices))  # the order of a set differs between processes
     for name, feature in FEATURES.items():
         if name not in case:
             fitting = (value for value in feature.values if fits_case(name, value, case))
