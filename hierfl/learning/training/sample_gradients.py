@@ -22,7 +22,10 @@ def is_linear_chain(task: Task, model: FlatModel) -> bool:
     The loss must be a mean over the samples, and no layer may mix them. So only these very classes
     count, and no subclass of them.
     """
-    if type(task) not in (Classification, Regression, Reconstruction) or task.config.loss.normalize:
+    if type(task) not in (Classification, Regression, Reconstruction):
+        return False
+    # A program can use the task by itself, without a configuration.
+    if hasattr(task, "config") and task.config.loss.normalize:
         return False
     layers = [*model.module] if type(model.module) is nn.Sequential else []
     names = [
