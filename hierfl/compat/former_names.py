@@ -2026,10 +2026,13 @@ hierfl.protocol.summaries:keep_facts hierfl.rounds.enrolment:save_global_facts
 hierfl.protocol.summaries:kept_facts hierfl.rounds.enrolment:load_global_facts
 hierfl.protocol.summaries:publish hierfl.rounds.enrolment:publish_facts
 hierfl.protocol.summaries:sum_figures hierfl.rounds.enrolment:sum_masked_statistics
+hierfl.datastats.summed_facts:LIMBS_PER_NUMBER hierfl.numerics.wide_integers:LIMBS_PER_NUMBER
+hierfl.datastats.summed_facts:LIMB_BITS hierfl.numerics.wide_integers:LIMB_BITS
+hierfl.datastats.summed_facts:SIGN_OFFSET hierfl.numerics.wide_integers:SIGN_OFFSET
 hierfl.protocol.summed_facts hierfl.datastats.summed_facts
 hierfl.protocol.summed_facts:FRACTION hierfl.datastats.summed_facts:FRACTION_BITS
-hierfl.protocol.summed_facts:LIMBS hierfl.datastats.summed_facts:LIMBS_PER_NUMBER
-hierfl.protocol.summed_facts:OFFSET hierfl.datastats.summed_facts:SIGN_OFFSET
+hierfl.protocol.summed_facts:LIMBS hierfl.numerics.wide_integers:LIMBS_PER_NUMBER
+hierfl.protocol.summed_facts:OFFSET hierfl.numerics.wide_integers:SIGN_OFFSET
 hierfl.protocol.summed_facts:Words hierfl.datastats.summed_facts:LimbArray
 hierfl.protocol.summed_facts:figures hierfl.datastats.summed_facts:encode_statistics
 hierfl.protocol.summed_facts:summed hierfl.datastats.summed_facts:merge_as_secure_sum
