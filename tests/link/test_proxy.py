@@ -110,7 +110,8 @@ def test_doctor_reaches_a_parent_with_tls_whose_name_only_the_proxy_resolves(
     identity = NodeIdentity.from_folder(tmp_path / "certs", "e")
     with LinkGrid("127.0.0.1:0", ["a"], credentials=identity) as grid:
         proxy.target = grid.open()
-        found = {finding.subject: finding.severity for finding in _check_node(config, "a", "")}
+        findings = _check_node(config, "a", model="", common="")
+        found = {finding.subject: finding.severity for finding in findings}
         tunnel = parse_proxy_url(config.proxy)
         assert check_connectivity("e", "", "edge.test:9701", tunnel).severity == "ok"
     assert found["to e"] == "ok" and "name edge.test" not in found

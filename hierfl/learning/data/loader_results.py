@@ -240,7 +240,7 @@ def _list_sampled_indices(loader: torch_data.DataLoader[Any], count: int) -> tor
             "a DataLoader with batch_size=None has batches instead of samples",
             "Return a Dataset whose items are single samples.",
         )
-    sampler = batches.sampler if type(batches) is torch_data.BatchSampler else None
+    sampler: Any = batches.sampler if type(batches) is torch_data.BatchSampler else None
     drawn: Iterable[Any]
     if type(sampler) is torch_data.RandomSampler:  # it may draw only some in each pass
         drawn = range(len(sampler.data_source))

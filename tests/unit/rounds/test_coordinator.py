@@ -217,15 +217,20 @@ def test_a_child_that_cannot_be_there_fails_a_full_quorum_alone(answer: Answer, 
 
 @pytest.mark.parametrize("was_verified", [False, True])
 def test_below_a_region_only_a_child_that_was_away_may_have_other_bits(was_verified: bool) -> None:
-    earlier = sync_of({"a": Node(BaseAck(HASH, 10), BaseAck("1e" * 32, 10), BaseAck(HASH, 10))})
+    node = Node(BaseAck(HASH, 10))
+    earlier = sync_of({"a": node})
     sync_on(earlier.grid, round_=2 if was_verified else 1).distribute_base(1.0)
     children = sync_on(earlier.grid)
     children.is_region_model = True
+    node.answers = [BaseAck("1e" * 32, 10)]
     if was_verified:
         with pytest.raises(RunFailed, match="differs"):
             children.distribute_base(1.0)
+        assert (3, WHOLE) not in node.told
     else:
+        node.answers.append(BaseAck(HASH, 10))
         children.distribute_base(1.0)
+        assert node.told[-2:] == [(3, CHANGE), (3, WHOLE)]
         assert children.acks and children.grid.faults().lost == 1
 
 
