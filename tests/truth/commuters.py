@@ -7,10 +7,12 @@ def choose_edge(*, edges, last, rng, **others):
     return next(edge for edge in edges if edge != last)
 
 
-def rest_one_device(*, devices, round, **others):
+def rest_one_device(*, devices, count, round, **others):
     """In the second round, leave out the device with the most samples, unless it is alone."""
     ranked = sorted(devices, key=lambda device: device.examples or 0)
-    return [device.name for device in (ranked[:-1] if round == 2 and ranked[1:] else ranked)]
+    names = [device.name for device in (ranked[:-1] if round == 2 and ranked[1:] else ranked)]
+    first = round % len(names)  # with `participation`, the devices take turns
+    return (names[first:] + names[:first])[:count]
 
 
 def swap_two_devices(*, device, round, edges, **others):
