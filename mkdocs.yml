@@ -28,37 +28,38 @@ markdown_extensions: [admonition, attr_list, tables, toc, pymdownx.highlight, py
 # Pages link to files of the repository, too; tests/unit/test_documents.py checks those links.
 validation: {links: {not_found: info, anchors: warn, unrecognized_links: info}}
 nav:
-  - Start: index.md
-  - Use:
-      - Topology file: topology.md
+  - First steps: index.md
+  - Getting started:
+      - Installing: installing.md
+  - Guides:
       - Your data: data.md
       - Forecasts: forecasts.md
-      - Your task: tasks.md
-      - Algorithms: algorithms.md
-      - Results: results.md
-      - Experiments and testbed: experiments.md
-      - Selection, mobility, channels and attacks: hooks.md
-      - Watching a run: watching.md
-      - Using the trained model: predict.md
       - Alarms: alarms.md
-      - Scale: scale.md
-  - Machines:
-      - Deploy over ssh: deploy.md
+      - Your model and task: tasks.md
+      - Using the model: predict.md
+      - Watching a run: watching.md
+      - Experiments: experiments.md
+      - Hooks: hooks.md
+      - Your machines: deploy.md
       - Containers: containers.md
       - Raspberry Pi: raspberry-pi.md
       - Microcontrollers: micro.md
       - The C library: micro-c.md
-      - Protocol of boards: micro-protocol.md
-  - Flower:
-      - Flower's engine: flower.md
       - Flower apps: flower-apps.md
-  - Run it well:
+      - Flower's engine: flower.md
       - Errors and reliability: reliability.md
-      - Security and privacy: security.md
+      - Security: security.md
       - Performance: performance.md
+      - Scale: scale.md
       - Upgrading: upgrading.md
+  - Concepts:
+      - Algorithms: algorithms.md
+      - Architecture: architecture.md
   - Reference:
+      - Commands: commands.md
+      - Topology file: topology.md
+      - Python API: api.md
       - What works together: conflicts.md
       - Limits of inputs: limits.md
-      - Python API: api.md
-      - Architecture: architecture.md
+      - Protocol of boards: micro-protocol.md
+      - Results: results.md

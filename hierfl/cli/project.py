@@ -315,9 +315,7 @@ def docs(
         for file in sorted((SOURCE_DIR / "docs").glob("*.md"))
     }
     if page is None:
-        width = max(map(len, pages))
-        for name, text in pages.items():
-            print(f"{name:<{width}}  {text.splitlines()[0].lstrip('# ')}")
+        print(_format_contents(pages))
     elif (page := FORMER_PAGES.get(page, page)) in pages:
         from hierfl.cli.api_reference import expand_reference
 
@@ -325,6 +323,19 @@ def docs(
         typer.echo_via_pager(expand_reference(text))
     else:
         raise ConfigError(page, "no such page", f"The pages are {', '.join(pages)}.")
+
+
+def _format_contents(pages: Mapping[str, str]) -> str:
+    """Return the name and the title of each page, in the parts that the page `index` lists."""
+    width = max(map(len, pages))
+
+    def format_row(name: str) -> str:
+        return f"{name:<{width}}  {pages[name].splitlines()[0].lstrip('# ')}"
+
+    lines = [format_row("index")]
+    for part, name in re.findall(r"(?m)^### (.+)$|^- \[.+?\]\(([\w-]+)\.md\)", pages["index"]):
+        lines.append(f"\n{part}:" if part else format_row(name))
+    return "\n".join(lines)
 
 
 def _get_built_ins(kind: BuiltInKind) -> Mapping[str, object]:

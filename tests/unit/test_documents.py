@@ -7,6 +7,7 @@ import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import fields
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -36,9 +37,20 @@ each_document = pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: 
 # -- links ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda path: path.name)
-def test_the_readme_links_every_page(page: Path) -> None:
-    assert f"](docs/{page.name})" in README.read_text()
+def test_the_site_the_index_and_the_readme_have_every_page_in_the_same_part() -> None:
+    _, *navigation = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
+    parts = {
+        part: [file for entry in entries for file in entry.values()]
+        for group in navigation
+        for part, entries in group.items()
+    }
+    assert [*parts] == ["Getting started", "Guides", "Concepts", "Reference"]
+    assert sorted(chain(["index.md"], *parts.values())) == sorted(page.name for page in PAGES)
+    for part, files in parts.items():
+        in_index = (ROOT / "docs/index.md").read_text().partition(f"### {part}\n")[2]
+        assert re.findall(r"\]\((.+?)\)", in_index.partition("\n#")[0]) == files
+        in_readme = README.read_text().partition(f"\n| {part} |")[2]
+        assert re.findall(r"\]\(docs/(.+?)\)", in_readme.partition("\n")[0]) == files
 
 
 @each_document
@@ -93,11 +105,6 @@ def test_the_documented_error_messages_are_those_of_the_code() -> None:
 
 OTHERS = ("ended with signal SIGKILL", "externally-managed-environment")
 """What an f-string makes, and what pip says."""
-
-
-def test_the_site_shows_every_page() -> None:
-    shown = re.findall(r"[\w-]+\.md", (ROOT / "mkdocs.yml").read_text())
-    assert sorted(shown) == [page.name for page in PAGES]
 
 
 def test_every_algorithm_has_its_description_and_formula_and_every_codec_a_row() -> None:

@@ -12,6 +12,7 @@ import typer.main
 import yaml
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
+from hierfl.cli.commands_page import build_commands_page
 from hierfl.cli.main import app
 from hierfl.config import load_config
 from hierfl.config.reference import render_reference_page
@@ -62,8 +63,10 @@ def test_the_schema_accepts_every_example_and_rejects_invalid_files(hierfl: Run)
 
 
 def test_the_pages_can_be_read_without_a_clone(hierfl: Run) -> None:
-    names = [line.split()[0] for line in hierfl("docs").out.splitlines()]
-    assert names == [page.stem for page in sorted((ROOT / "docs").glob("*.md"))]
+    listed = hierfl("docs").out
+    names = re.findall(r"^(\S+)  ", listed, re.MULTILINE)
+    assert sorted(names) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
+    assert "\n\nGetting started:\ninstalling " in listed
     assert hierfl("docs", "topology").out.startswith("# The topology file\n")
     assert hierfl("docs", "accuracy").out.startswith("# Results\n")  # its former name
     assert "<!--" not in hierfl("docs", "data").out
@@ -74,6 +77,15 @@ def test_the_pages_can_be_read_without_a_clone(hierfl: Run) -> None:
 def test_the_reference_is_that_of_the_configuration() -> None:
     again = "python -m hierfl.config.reference > docs/topology.md"
     assert (ROOT / "docs" / "topology.md").read_text() == render_reference_page(), again
+
+
+def test_the_page_of_commands_is_that_of_their_help() -> None:
+    again = "python -m hierfl.cli.commands_page > docs/commands.md"
+    page = (ROOT / "docs" / "commands.md").read_text()
+    assert page == build_commands_page(), again
+    assert "\n### hierfl flower up edge\n" in page
+    assert "\n- `--days INTEGER`: Days for which the nodes' certificates are valid. Default" in page
+    assert "--launched" not in page  # a hidden option
 
 
 def test_every_key_of_the_topology_is_described() -> None:
