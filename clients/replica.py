@@ -112,12 +112,13 @@ class ModelReplica:
         self._has_initial_weights = False
         if base.first:
             pass
-        elif base.model:
+        elif base.is_whole:
             weights[:] = view_finite_vector(base.model, weights.size)
         else:
             # Free the gradient first, so that it is not in memory together with the change.
             self._model.release_gradient()
             change = self._downlink.decode(base.change)
+            exact = view_finite_vector(base.model, weights.size) if base.model else None
             for block, last in self.base.read_blocks():
                 # To save memory, `weights` holds the cluster's own change until `learn` has seen
                 # it.
@@ -125,6 +126,8 @@ class ModelReplica:
             self._algorithm.learn(self.state, weights, change, at)
             for block, last in self.base.read_blocks():
                 np.add(last, change[block], out=weights[block])
+            if exact is not None:
+                weights[:] = exact
         self._model.set_buffers(buffers)
         self.hash = base.first or hash_model(weights)
 

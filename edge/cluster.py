@@ -44,7 +44,13 @@ from hierfl.protocol.messages import Base, BaseAck, OutOfSync, Redo, Report
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.sample_weights import SampleWeights
-from hierfl.protocol.vectors import FLOAT32_LE, hash_model, vector_from_bytes, vector_to_bytes
+from hierfl.protocol.vectors import (
+    FLOAT32_LE,
+    hash_model,
+    vector_from_bytes,
+    vector_to_bytes,
+    view_finite_vector,
+)
 from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory
@@ -118,6 +124,7 @@ class EdgeCluster(InnerNodeFollower):
             config.weights == "equal", config.data.max_examples, grid.names
         )
         self._base = Base(0)  # the parent's message, without the model and the edges' payload
+        self._sends_model = False  # whether the parent's change came with the exact model
         self._parent_opening = b""  # the parent's result of the last round's opening
         self._opening = b""  # the edge's contribution to this round's opening
         self._own_devices = config.tree.clusters[name]
@@ -208,7 +215,7 @@ class EdgeCluster(InnerNodeFollower):
         placement = self._parse_placement(base)
         # Only validates the buffers, before any state is changed.
         vector_from_bytes(base.buffers, len(base.buffers) // FLOAT32_LE.itemsize)
-        if base.model:
+        if base.is_whole:
             layout, model = decode_whole_model(base)
             # If the run starts over, the state of a later round must be discarded.
             is_first = start.round == 1
@@ -222,10 +229,11 @@ class EdgeCluster(InnerNodeFollower):
             self._parent_opening = b""
         else:
             change = self.plan.downlink.decode(base.change)
+            exact = view_finite_vector(base.model, change.size).copy() if base.model else None
             if base.edges:
                 self.plan.algorithm.receive(self.state, base.edges)
             self.plan.algorithm.observe(self.state, change)
-            self.model = add_decoded(self.model, change)
+            self.model = add_decoded(self.model, change) if exact is None else exact
             del change  # its memory is needed for the checkpoint
         if start.node in placement.skipped:
             self.plan.algorithm.renew_edge_state(self.state)
@@ -235,6 +243,7 @@ class EdgeCluster(InnerNodeFollower):
         if self._ack is not None and self._report is None:
             self._record_round(self.run_id, self._skipped_round_record)
         self._base = replace(base, model=b"", layout="", edges=b"")
+        self._sends_model = bool(base.change and base.model)
         self._enter_round(replace(start, zeros=self.plan.algorithm.settings.zeros))
         self._save_decisions()
         self._write_checkpoint(self._to_checkpoint())
@@ -283,6 +292,7 @@ class EdgeCluster(InnerNodeFollower):
                 "layout": self.plan.algorithm.layout.to_json(),
                 "traffic": [*traffic.to_list()],
                 "faults": [*faults.to_list()],
+                **({"sends_model": True} if self._sends_model else {}),
                 **({"placement": base.placement} if base.placement else {}),
                 **({"selection": self._selector.to_text()} if self._selector else {}),
             },
@@ -307,6 +317,7 @@ class EdgeCluster(InnerNodeFollower):
         self._parent_opening = parent_opening
         placement = str(checkpoint.values.get("placement", ""))
         self._base = Base(lr, change, buffers=buffers, placement=placement)
+        self._sends_model = bool(checkpoint.values.get("sends_model"))
         zeros = self.plan.algorithm.settings.zeros
         return self._enter_round(replace(start, round=checkpoint.round, zeros=zeros), restored=True)
 
@@ -386,6 +397,8 @@ class EdgeCluster(InnerNodeFollower):
         config = self._config
         model = self.model
         base = replace(self._base, evaluate=evaluate, references=[])
+        if self._sends_model:
+            base = replace(base, model=vector_to_bytes(model))
         names = self._grid.names
         placed = [*names]
         if config.moves_devices:

@@ -5,8 +5,10 @@ base w, and reports the change of its model through its uplink's codec Q:
 
     r <- r + (m - w),   report Q(r),   r <- r - Q(r)        m: the region's model after the R rounds
 
-The parent's next base w' becomes the region's model. The children receive the change through the
-downlink's codec; the part that the codec loses is added to the next change.
+The parent's next base w' becomes the region's model. With R = 1 the children still have w, so they
+get the parent's change as it is. Otherwise they receive the change from their last base through the
+downlink's codec, and the part that the codec loses is added to the next change; if w' can become
+the run's model, they get w' itself as well.
 """
 
 from __future__ import annotations
@@ -27,15 +29,22 @@ from hierfl.config import Config
 from hierfl.edge.trained_model import TrainedWeights
 from hierfl.errors import PayloadError
 from hierfl.link.base_grid import BaseGrid
+from hierfl.link.frames import REVISION_LINKS_REGIONS
 from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.layout import Layout
-from hierfl.planning.plan import make_plan
+from hierfl.planning.plan import count_exact_bases, make_plan
 from hierfl.protocol.messages import Base, BaseAck, Report
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.quantities import encode_quantities
 from hierfl.protocol.sample_weights import SampleWeights
-from hierfl.protocol.vectors import FLOAT32_LE, hash_model, vector_from_bytes, vector_to_bytes
+from hierfl.protocol.vectors import (
+    FLOAT32_LE,
+    hash_model,
+    vector_from_bytes,
+    vector_to_bytes,
+    view_finite_vector,
+)
 from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.follower import InnerNodeFollower, decode_whole_model
 from hierfl.rounds.placer import make_placer
@@ -143,7 +152,7 @@ class RegionNode(InnerNodeFollower):
     def _load_base(self, start: Step, base: Base) -> bool:
         first = self._to_checkpoint_round(start.round)
         rounds = self._child_rounds
-        if base.model:
+        if base.is_whole:
             layout, model = decode_whole_model(base)
             if rounds is None or start.round == 1:  # a run that starts over discards the state
                 rounds = self._make_round_runner(
@@ -156,18 +165,22 @@ class RegionNode(InnerNodeFollower):
             if layout != rounds.plan.algorithm.layout:
                 raise PayloadError("a model whose layout differs from this run's")
             buffers = vector_from_bytes(base.buffers, rounds.state.buffers.size)
+            self._receive_correction(rounds, start, base)
+            rounds.encode_correction()
             state = rounds.state  # without a change, the children get the whole model, too
             state.base = model
             state.residual = np.zeros_like(model)
             state.change = b""
+            state.sends_model = False
         else:
             assert rounds is not None, "a change of the model follows an earlier base model"
             state = rounds.state
             buffers = vector_from_bytes(base.buffers, state.buffers.size)
             model = add_decoded(self._base, rounds.plan.downlink.decode(base.change))
-            # The children's base differs from the parent's; send them the difference as a change.
-            state.residual = model - state.base
-            rounds.advance_base(replace(start, round=first - 1))
+            if base.model:
+                model = view_finite_vector(base.model, model.size).copy()
+            self._receive_correction(rounds, start, base)
+            self._move_children_base(rounds, start, base, model)
         self._child_rounds = rounds
         self._base = model
         self._round_totals = RegionRoundTotals()
@@ -176,15 +189,50 @@ class RegionNode(InnerNodeFollower):
         self._enter_round(start)
         return True
 
+    def _receive_correction(self, rounds: RoundRunner, start: Step, base: Base) -> None:
+        """Take the parent's drift correction, if the algorithm has one between regions."""
+        if (drift := rounds.plan.region_drift) is not None:
+            # The payload of an earlier release covers only the edges among the parent's children.
+            payload = base.edges if self.parent_revision >= REVISION_LINKS_REGIONS else b""
+            count = self._rounds_per_parent_round
+            drift.receive(rounds.state.algorithm, payload, base.is_whole, count, start.lr)
+
+    def _move_children_base(
+        self, rounds: RoundRunner, start: Step, base: Base, model: np.ndarray
+    ) -> None:
+        """Prepare the change that takes the children to the parent's next base, `model`."""
+        state = rounds.state
+        if self._rounds_per_parent_round == 1 and self._config.algorithm.region_rule is None:
+            state.change = base.change
+            state.sends_model = bool(base.model)
+            rounds.encode_correction()
+        else:
+            state.residual = model - state.base
+            rounds.advance_base(replace(start, round=self._to_checkpoint_round(start.round) - 1))
+            state.sends_model = self._must_be_exact(start.round)
+            if not state.sends_model:
+                return
+        state.base = model
+        state.residual = np.zeros_like(model)
+
+    def _must_be_exact(self, round_: int) -> bool:
+        """Return whether the parent's base of a round can become the run's model."""
+        config = self._config
+        done, rest = divmod(round_ - 1, config.tree.find(self.start.node).rounds)
+        return not rest and done > config.algorithm.rounds - count_exact_bases(config)
+
     def _make_round_runner(self, layout: Layout, buffers: int, base: np.ndarray) -> RoundRunner:
         """Return a runner for the children's rounds, in its initial state."""
         plan = make_plan(self._config, layout, buffers)
         if self.placer is not None and self.notes_path is not None:
             self.placer.record_folder = self.notes_path.parent
+        state = ParentState.from_initial_model(plan.algorithm, base, np.zeros(buffers, np.float32))
+        if plan.region_drift is not None:
+            state.algorithm |= plan.region_drift.make_region_state()
         return RoundRunner(
             plan,
             self._grid,
-            ParentState.from_initial_model(plan.algorithm, base, np.zeros(buffers, np.float32)),
+            state,
             SampleWeights.from_config(self._config, self._grid.names),
             self._config.round_timeout(self.start.node),
             node=self.start.node,
@@ -233,6 +281,7 @@ class RegionNode(InnerNodeFollower):
             layout, checkpoint.get_array("buffers", np.float32).size, base
         )
         state = ParentState.from_checkpoint(checkpoint, rounds.plan.algorithm)
+        state.algorithm = checkpoint.get_algorithm_state(rounds.state.algorithm)
         before = self._child_rounds
         if before is not None:  # the grid keeps its counts, which must not be added twice
             state.traffic = before.state.traffic
@@ -305,8 +354,13 @@ class RegionNode(InnerNodeFollower):
             self._report_residual,
             rounds.round_start.draw("report"),
         )
+        drift = rounds.plan.region_drift
+        control = b""
+        if drift is not None and self.parent_revision >= REVISION_LINKS_REGIONS:
+            control = drift.encode_for_parent(rounds.state.algorithm, sums.rounds)
         return Report(
             report=payload,
+            control=control,
             examples=max(1, sums.examples // sums.rounds),
             loss=sums.loss / sums.rounds,
             voters=sums.voters,

@@ -88,7 +88,7 @@ class BoardDevice(TrainingDevice):
         self._change = b""
 
     def _load_base(self, start: Step, base: Base) -> bool:
-        self._change = base.change
+        self._change = b"" if base.model else base.change
         try:
             return super()._load_base(start, base)
         finally:

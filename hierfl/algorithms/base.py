@@ -67,6 +67,7 @@ class Settings:
         largest_only: whether sparse algorithms take the largest coordinates of the whole model, so
             that some tensors may have none.
         sums_decay: whether `algorithm.decay_rule` is `summed`.
+        corrects_regions: whether drift is corrected between regions; see `region_drift`.
     """
 
     seed: int = 1
@@ -83,6 +84,7 @@ class Settings:
     summed: int = 0
     largest_only: bool = False
     sums_decay: bool = False
+    corrects_regions: bool = False
 
 
 @dataclass(frozen=True)

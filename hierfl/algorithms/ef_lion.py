@@ -17,7 +17,8 @@ all its samples, not by those that took part. If the weights change, because dev
 nodes are missing, the edges send Q4 of their whole new C_q, and the cloud forms the mean anew.
 
 The scales S are sent once per round. The Lion step is from Chen et al. 2023 (arXiv 2302.06675). The
-correction is that of SCAFFOLD (arXiv 1910.06378) between edges, with quantized messages.
+correction is that of SCAFFOLD (arXiv 1910.06378) between edges, with quantized messages;
+`region_drift` extends it to regions.
 """
 
 from __future__ import annotations
@@ -51,6 +52,11 @@ from hierfl.numerics.layout import Layout
 BETA_1 = np.float32(0.9)
 BETA_2 = np.float32(0.95)
 DRIFT_CORRECTION_DAMPING = np.float32(20)
+
+
+def compute_correction_gain(steps: int, lr: np.float32) -> np.float32:
+    """Return G, the factor of a drift correction that is renewed after so many steps."""
+    return 1 / (1 + DRIFT_CORRECTION_DAMPING * np.float32(steps) * lr)
 
 
 class EFLion(Algorithm):
@@ -147,7 +153,11 @@ class EFLion(Algorithm):
 
     def cloud_state(self) -> State:
         """Return zeros for the global control variate: as the edges have it, and exact."""
-        return {"common": np.zeros(self.layout.d, np.float32), "mean": np.zeros(self.layout.d)}
+        d = self.layout.d
+        state = {"common": np.zeros(d, np.float32), "mean": np.zeros(d)}
+        if self.settings.corrects_regions:
+            state["level"] = np.zeros(d, np.float32)  # M of `region_drift`
+        return state
 
     def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
         """Return -lr times the weighted mean of the edges' tallies (sums of sign decisions).
@@ -167,10 +177,16 @@ class EFLion(Algorithm):
         if at.regrouped:
             state["mean"][:] = 0
         state["mean"] += mean_delta
-        difference = (state["mean"] - state["common"]).astype(np.float32)
+        if self.settings.corrects_regions:  # the target depends on other tiers, too
+            return Change(model)
+        return Change(model, self.move_common(state, state["mean"]))
+
+    def move_common(self, state: State, target: np.ndarray) -> bytes:
+        """Move the global control variate towards `target`, [d]; return the payload for edges."""
+        difference = (target - state["common"]).astype(np.float32)
         payload = self.control_variate_codec.encode(difference)
         state["common"] += self.control_variate_codec.decode(payload)
-        return Change(model, payload)
+        return payload
 
     def all_for_edges(self, state: State) -> bytes:
         """Return the global control variate C as float32 bytes; empty while it is all zeros."""
@@ -233,8 +249,7 @@ class EFLionRound(TallyRound):
         mean = self.combine(at)
         self._sum_of_means += mean
         steps = max(self._algorithm.settings.steps, at.step)  # with `round_time` there may be more
-        gain = 1 / (1 + DRIFT_CORRECTION_DAMPING * np.float32(steps) * at.lr)
-        mean += gain * (state["common"] - state["own"])
+        mean += compute_correction_gain(steps, at.lr) * (state["common"] - state["own"])
         momentum = state["momentum"]
         bits = at.signs(BETA_1 * momentum + (1 - BETA_1) * mean)
         momentum *= BETA_2

@@ -113,7 +113,11 @@ _GROUP_SPLIT_MARK = "split_by_groups"
 
 
 def _upgrade_from_format_3(tree: RawConfig) -> None:
-    """Keep the ways in which 0.3.0 read and split data."""
+    """Keep the ways in which 0.3.0 read and split data, and ran regions."""
+    edges = tree.get("edges")
+    has_regions = isinstance(edges, list) and any(get_dotted_value(one, "edges") for one in edges)
+    if has_regions and isinstance(algorithm := tree.get("algorithm"), dict):
+        algorithm.setdefault("region_rule", "separate")
     for key in (_CSV_KEY, _SOUND_KEY):
         if isinstance(reader := get_dotted_value(tree, key), dict):
             reader.setdefault("rules", "0.3.0")
@@ -145,7 +149,12 @@ INHERITED_READER_KEYS = (
 )
 """The keys that keep a former way to read or split data; null is the way of new runs."""
 
-RESUMED_RUN_KEYS = ("algorithm.decay_rule", "data.constant", "loss.normalize")
+RESUMED_RUN_KEYS = (
+    "algorithm.decay_rule",
+    "algorithm.region_rule",
+    "data.constant",
+    "loss.normalize",
+)
 """The keys that keep a former fault for the rest of a stored run, but not for runs after it."""
 
 READER_CHANGES_BY_FORMAT = {
@@ -282,7 +291,7 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
 
     The meaning is the same, since upgrade steps only add absent keys. Nodes of 0.2.0 ignore unknown
     keys that are null and refuse all other unknown keys, so the keys whose values
-    `_upgrade_from_format_2` restores are left out.
+    the upgrade steps restore are left out.
     """
     tree = deepcopy(tree)
     for path in RESUMED_RUN_KEYS:

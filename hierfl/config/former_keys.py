@@ -28,10 +28,14 @@ class FormerConfigKeys(ConfigSection):
 
 
 class FormerAlgorithmKeys(ConfigSection):
-    """In 0.1.0, a gradient of 0 voted +. Up to 0.2.0, weight decay ignored local steps."""
+    """In 0.1.0, a gradient of 0 voted +. Up to 0.2.0, weight decay ignored local steps.
+
+    Up to 0.3.0, each region had its own drift correction, and its own copy of the global model.
+    """
 
     zeros: Annotated[Literal["cancel", "plus"], _HIDDEN] = "cancel"
     decay_rule: Annotated[Literal["summed"] | None, _HIDDEN] = None
+    region_rule: Annotated[Literal["separate"] | None, _HIDDEN] = None
 
 
 class FormerLossKeys(ConfigSection):

@@ -71,9 +71,11 @@ def list_unset_settings(config: Config, node: str | None = None) -> dict[str, st
     if node in config.tree.clusters or node in list_boards(config.tree):
         keys = [*_VOTING_KEYS]
     elif node in config.tree.children:
-        keys = [*_VOTING_KEYS, "algorithm.decay_rule"]
-    elif not config.has_device_models:  # then a device continues no model of its own
-        keys.remove("start_matching")
+        keys = [*_VOTING_KEYS, "algorithm.decay_rule", "algorithm.region_rule"]
+    else:
+        keys.remove("algorithm.region_rule")
+        if not config.has_device_models:  # then a device continues no model of its own
+            keys.remove("start_matching")
     if not _may_select_coordinates(config):
         keys.remove("algorithm.largest_only")
     return {key: UNSET_OPTION for key in keys if is_key_unset(config, key)}

@@ -26,7 +26,8 @@ PROTOCOL_REVISION = 6
 4: a child sends the name of its federation, and its process id when it enrols.
 5: a parent accepts the devices' spent privacy budget in the reply to a base; edges and regions
    say which nodes were absent from a round, and which devices an evaluation covers.
-6: with `secure-sum`, devices mask their metrics and their time step.
+6: with `secure-sum`, devices mask their metrics and their time step; a region reports its control
+   variate, and can send the exact model together with a change.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -36,6 +37,7 @@ REVISION_ACCEPTS_PRIVACY = 5
 REVISION_COMPARES_EVALUATIONS = 5
 REVISION_ACCEPTS_ABSENT_NODES = 5
 REVISION_MASKS_SUMMARIES = 6
+REVISION_LINKS_REGIONS = 6
 
 ATTACH_METHOD = "/hierfl.link.v1.Link/Attach"
 ATTACH_ALL_METHOD = "/hierfl.link.v1.Link/AttachAll"

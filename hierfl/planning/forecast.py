@@ -14,7 +14,7 @@ from hierfl.config import Config
 from hierfl.config.quantities import parse_bit_rate
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.planning.ballot_sums import count_masked_ballot_bytes
-from hierfl.planning.plan import RunPlan
+from hierfl.planning.plan import RunPlan, count_exact_bases
 
 
 @dataclass(frozen=True)
@@ -125,6 +125,15 @@ def forecast_traffic(
     edge_parent_region_rounds = sum(
         node_rounds for entry, node_rounds in regions if entry.parent in parents
     )
+    corrected_region_rounds = region_rounds if plan.region_drift else edge_parent_region_rounds
+    control_bytes = plan.region_drift.size if plan.region_drift else 0
+    # Below a region with several rounds, a change does not lead exactly to the cloud's base.
+    rounded = [entry.node for entry in inner if entry.rounds > 1]
+    rounded_nodes = {
+        "device_down": sum(len({*node.devices} - late_joiners) for node in rounded),
+        "edge_down": sum(not node.edges for node in rounded),
+        "region_down": sum(bool(node.edges) for node in rounded),
+    }
     cluster_sizes_and_rounds = [
         (len({*entry.node.devices} - late_joiners), rounds * entry.rounds)
         for entry in inner
@@ -179,6 +188,12 @@ def forecast_traffic(
             PayloadForecast(link, what, per, size, full, count) for size, count in times.items()
         ]
 
+    def make_exact_model_item(link: str) -> PayloadForecast:
+        bases = count_exact_bases(config)
+        period = "run" if bases == 1 else "cloud round"
+        count = bases * rounded_nodes[link]
+        return PayloadForecast(link, "exact model", period, model_bytes, model_bytes, count)
+
     opening_lengths = sizes.opening
     items = (
         *make_items_by_size("device_up", "ballot", "step", model_bytes, votes),
@@ -212,6 +227,7 @@ def forecast_traffic(
             first_base_bytes,
             devices if first_base_bytes else 0,
         ),
+        make_exact_model_item("device_down"),
         *make_items_by_size("edge_up", "report", "round", model_bytes + buffer_bytes, reports),
         make_evaluation_item("edge_up", edges),
         make_round_item("edge_up", "opening", opening_lengths.edge, model_bytes, edge_rounds),
@@ -223,15 +239,17 @@ def forecast_traffic(
         PayloadForecast(
             "edge_down", "model", "run", sizes.whole_model, model_bytes + buffer_bytes, edges
         ),
+        make_exact_model_item("edge_down"),
         *make_items_by_size(
             "region_up", "report", "round", model_bytes + buffer_bytes, region_reports
         ),
+        make_round_item("region_up", "correction", control_bytes, model_bytes, region_rounds),
         make_evaluation_item("region_up", len(regions)),
         make_round_item(
             "region_down", "opening", opening_lengths.cloud, model_bytes, edge_parent_region_rounds
         ),
         make_round_item(
-            "region_down", "for edges", sizes.edges, model_bytes, edge_parent_region_rounds
+            "region_down", "for edges", sizes.edges, model_bytes, corrected_region_rounds
         ),
         PayloadForecast(
             "region_down",
@@ -249,6 +267,7 @@ def forecast_traffic(
             model_bytes + buffer_bytes,
             len(regions),
         ),
+        make_exact_model_item("region_down"),
     )
     is_paced = config.algorithm.round_time is not None
     return TrafficForecast(d, tuple(item for item in items if item.count), is_paced)

@@ -12,9 +12,11 @@ from typing import Any
 from hierfl.algorithms import BUILT_IN_ALGORITHMS, load_algorithm_class
 from hierfl.algorithms.base import Algorithm, Settings
 from hierfl.algorithms.common_scales import SECURE_SUM_VARIANTS
+from hierfl.algorithms.ef_lion import EFLion
 from hierfl.algorithms.noisy_sum import NoisySumSignSGD
 from hierfl.algorithms.opening import OpeningLengths, get_round_opening
 from hierfl.algorithms.rates import add_rate_factors, resolve_rate_factors
+from hierfl.algorithms.region_drift import RegionDriftCorrection
 from hierfl.algorithms.schedule import LearningRateSchedule, adapt_lr_to_steepness
 from hierfl.codecs import CODECS, AnyCodec, halve_zeros, make_codec, share_out, try_codec
 from hierfl.codecs.rounding import Rounding
@@ -98,6 +100,7 @@ class RunPlan:
         max_frame_bytes: the longest frame of a link, in bytes.
         digest: the digest of the configuration.
         report_steps: the numbers of steps that an edge's report may name; see `Report.steps`.
+        region_drift: corrects the drift between regions; None: there is no such correction.
     """
 
     algorithm: Algorithm
@@ -107,6 +110,7 @@ class RunPlan:
     max_frame_bytes: int
     digest: ConfigDigest
     report_steps: range = range(1)
+    region_drift: RegionDriftCorrection | None = None
 
 
 def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
@@ -139,6 +143,10 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
             halve_zeros(part)
         if not config.algorithm.largest_only:
             share_out(part, layout)
+    drift = None
+    if isinstance(algorithm, EFLion) and algorithm.settings.corrects_regions:
+        drift = RegionDriftCorrection(algorithm)
+    control_bytes = drift.size if drift else 0
     lengths = algorithm.sizes()
     buffer_bytes = 4 * buffers
     sizes = LinkPayloadSizes(
@@ -148,7 +156,8 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
         decision=algorithm.decision_size(ballots),
         report=algorithm.report_size(ballots) + buffer_bytes,
         region_report=max(
-            (codec.sizes().most + buffer_bytes for codec in uplinks.values()), default=0
+            (codec.sizes().most + control_bytes + buffer_bytes for codec in uplinks.values()),
+            default=0,
         ),
         downlink=downlink.sizes().most + buffer_bytes,
         whole_model=4 * algorithm.layout.d + buffer_bytes,
@@ -158,6 +167,9 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
         opening=OpeningLengths(*get_round_opening(algorithm).opening_sizes()),
     )
     max_payload_bytes = _compute_max_payload_bytes(algorithm, sizes, config.algorithm.most_steps)
+    if uplinks:  # a region can send the model together with a change
+        both = sizes.whole_model + sizes.downlink + sizes.edges
+        max_payload_bytes = max(max_payload_bytes, both)
     if config.devices_evaluate:
         max_payload_bytes = max(max_payload_bytes, MAX_METRICS_BYTES)
     if config.is_masked:
@@ -176,7 +188,18 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
         max_payload_bytes += MAX_PLACEMENT_BYTES_PER_DEVICE * max_devices
     limit = compute_frame_limit(max_payload_bytes)
     steps = range(1, config.algorithm.most_steps + 1) if config.algorithm.round_time else range(1)
-    return RunPlan(algorithm, downlink, uplinks, sizes, limit, compute_config_digest(config), steps)
+    digest = compute_config_digest(config)
+    return RunPlan(algorithm, downlink, uplinks, sizes, limit, digest, steps, drift)
+
+
+def count_exact_bases(config: Config) -> int:
+    """Return how many of the cloud's last bases must reach the nodes below regions exactly.
+
+    These are the bases that can become the run's model. Others may arrive rounded by the downlink.
+    """
+    if config.algorithm.region_rule == "separate":
+        return 0
+    return config.algorithm.rounds if config.evaluate.keep_best or config.evaluate.decides else 1
 
 
 def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:
@@ -202,6 +225,10 @@ def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:
         else None,
         weight_decay=config.algorithm.weight_decay,
         sums_decay=config.algorithm.decay_rule == "summed",
+        # A subclass with a `change` of its own decides itself what the edges get.
+        corrects_regions=config.tree.has_regions
+        and config.algorithm.region_rule is None
+        and algorithm_type.change is EFLion.change,
         factors=resolve_rate_factors(rates, layout),
         summed=ballots if config.is_masked else 0,
     )

@@ -31,13 +31,16 @@ class Base:
     Devices build the first base themselves, and are sent its hash. The base after the last round
     has the round number rounds + 1.
 
+    A region can set both `change` and `model`, for nodes of revision 6. They treat the message as a
+    change, which keeps their algorithm state in step, and then take `model` for the rounded result.
+
     Attributes:
         lr: the round's learning rate, as the bits of a float32.
-        change: the downlink's payload; empty if `model` or `first` is set.
-        model: the whole base, little-endian float32[d]; empty if `change` or `first` is set.
+        change: the downlink's payload; empty if the base is whole, or `first` is set.
+        model: the whole base, little-endian float32[d]; or empty.
         layout: the model's layout as JSON, if `model` is set.
         buffers: the model's buffers, little-endian float32[b].
-        edges: the algorithm's payload for edges only; with `model`, `Algorithm.all_for_edges`.
+        edges: the algorithm's payload for edges only; if `is_whole`, `Algorithm.all_for_edges`.
         rests: whether the device is not sampled for the round.
         evaluate: whether devices evaluate the base on their test data.
         first: the `hash_model` of the base, for a device that may have built this model. Only nodes
@@ -66,6 +69,11 @@ class Base:
     references: list[int] = field(default_factory=list)
     placement: str = ""
     selected: str = ""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether a node can load this base whatever its last round was."""
+        return bool(self.model) and not self.change
 
 
 @dataclass(frozen=True)
@@ -191,6 +199,8 @@ class Report:
         absent: `encode_absent_nodes` of the sender's `Tree.names_below`. Only nodes of revision 5
             know this field.
         quantities: `encode_quantities` of the numbers that the algorithm logs, as means over nodes.
+        control: from a region, its control variate; see `hierfl.algorithms.region_drift`. Only
+            nodes of revision 6 know this field.
     """
 
     report: bytes
@@ -205,6 +215,7 @@ class Report:
     away: str = ""
     absent: str = ""
     quantities: str = ""
+    control: bytes = b""
 
 
 @dataclass(frozen=True)

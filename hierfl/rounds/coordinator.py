@@ -28,6 +28,7 @@ from hierfl.link.frames import (
     REVISION_COMPARES_EVALUATIONS,
     REVISION_FIRST_BY_HASH,
     REVISION_KEEPS_BEST,
+    REVISION_LINKS_REGIONS,
     REVISION_MASKS_SUMMARIES,
 )
 from hierfl.link.traffic import FaultCounts
@@ -173,7 +174,8 @@ class RoundCoordinator:
         max_backlog = 0
         if pace is not None and self.base.change:
             # A late child gets the changes later, unless a whole model is smaller than they are.
-            max_backlog = min(MAX_QUEUED_BASES, self.recovery_bytes // len(self.base.change))
+            size = len(self.base.change) + len(self.base.model)
+            max_backlog = min(MAX_QUEUED_BASES, self.recovery_bytes // size)
         members = [child.node_id for child in self.grid.roster if child.member.in_round]
         self.exchange_messages(self.make_base_messages(members), timeout, pace, max_backlog)
         self.check_enough_members()
@@ -427,8 +429,9 @@ class RoundCoordinator:
     def _address_base(self, node_ids: Iterable[int], base: Base) -> Iterator[Message]:
         @cache  # children with equal contents share one
         def content(rests: bool, revision: int) -> Base:
+            has_both = base.change and base.model
             return replace(
-                base,
+                self.make_whole_base() if has_both and revision < REVISION_LINKS_REGIONS else base,
                 rests=rests,
                 best=base.best if revision >= REVISION_KEEPS_BEST else 0,
                 references=base.references if revision >= REVISION_COMPARES_EVALUATIONS else [],

@@ -197,7 +197,7 @@ class RoundFollower(ABC):
                 self._load_base(replace(self.start, lr=lr), base)
             if lr and not self.start.lr:  # a finished run is extended by more rounds
                 self._continue_finished_run(replace(self.start, lr=lr), base)
-        elif base.model or self._can_apply_change(round_, base):
+        elif base.is_whole or self._can_apply_change(round_, base):
             has_lost_state = self._warn_of_lost_state(base)
             if not self._load_base(replace(self.start, round=round_, lr=lr), base):
                 return OutOfSync(*self.position)
@@ -216,7 +216,7 @@ class RoundFollower(ABC):
         A region that has lost its disk begins the round again from its parent's model, which
         differs from the rounded copy that it has sent before.
         """
-        return bool(base.model) and self._hash_base() != hash_model(decode_whole_model(base)[1])
+        return base.is_whole and self._hash_base() != hash_model(decode_whole_model(base)[1])
 
     def _can_apply_change(self, round_: int, base: Base) -> bool:
         """Return whether the node has the previous base, and need not repeat that round."""
@@ -227,7 +227,7 @@ class RoundFollower(ABC):
 
         A round cannot be repeated once the devices of its cluster are at other edges.
         """
-        if base.model or not (base.change and base.placement and self._must_repeat):
+        if not (base.change and base.placement and self._must_repeat):
             return False
         placement = DevicePlacement.from_text(base.placement)
         if self.start.node in placement.behind or self.start.node in placement.skipped:

@@ -305,9 +305,24 @@ class RoundRunner:
             for node_id in reports.keys() - uplinks.keys():
                 if (steps := reports[node_id].steps) not in plan.report_steps:
                     raise PayloadError(f"a report of {steps} steps")
-            return merge_reports(
-                plan.algorithm, uplinks, algorithm, state.base, reports, self.round_start
+            merge_models = partial(
+                merge_reports, plan.algorithm, uplinks, algorithm, state.base, reports
             )
+            if (drift := plan.region_drift) is None:
+                return merge_models(self.round_start)
+            edges = sum(report.weight for child, report in reports.items() if child not in uplinks)
+            controls = [
+                (report.weight, control)
+                for child, report in reports.items()
+                # Regions of earlier releases send none.
+                if child in uplinks and (control := children.reports[child].control)
+            ]
+            total = edges + sum(weight for weight, _ in controls) or 1.0
+            # Decode first: a malformed report must leave the state unchanged.
+            regions = drift.sum_regions([(weight / total, one) for weight, one in controls])
+            change = merge_models(self.round_start)
+            drift.close_round(algorithm, edges / total, regions)
+            return change
 
         def merge_single_report(node_id: int) -> Change:
             # This only tests whether a report is malformed, so it must not change the state.
@@ -347,6 +362,16 @@ class RoundRunner:
             self.plan.downlink, state.residual, at.draw("downlink")
         )
         state.base = add_decoded(state.base, decoded)
+        state.sends_model = False
+        self.encode_correction()
+
+    def encode_correction(self) -> None:
+        """In a tree with regions, compute the payload for edges that goes with the next base.
+
+        This is not done in `collect_reports`, because a region first waits for its parent's.
+        """
+        if (drift := self.plan.region_drift) is not None:
+            self.state.edges = drift.encode_for_children(self.state.algorithm)
 
     def send_final_base(self, evaluate: bool = False) -> tuple[TierTraffic, FaultCounts]:
         """Send the final model to the children; return the traffic and faults of the whole run.

@@ -93,6 +93,7 @@ class ParentState:
         residual: the accumulated error of the downlink's codec, float32[d].
         algorithm: the parent's algorithm state.
         change: the encoded change from the last base to this one; empty for the first base.
+        sends_model: whether `change` only comes close to `base`, which is therefore sent with it.
         edges: the algorithm's payload for edges only, sent with the change.
         opening: the parent's result of the gradient exchange before the last round's first step.
         last_result: the result of the last round.
@@ -123,6 +124,7 @@ class ParentState:
     missed_rounds: Counter[str] = field(default_factory=Counter)
     traffic_below: dict[str, TierTraffic] = field(default_factory=dict)
     faults_below: dict[str, FaultCounts] = field(default_factory=dict)
+    sends_model: bool = False
 
     @classmethod
     def from_initial_model(
@@ -141,6 +143,7 @@ class ParentState:
         return Base(
             encode_learning_rate(lr),
             change=self.change,
+            model=vector_to_bytes(self.base) if self.sends_model else b"",
             buffers=vector_to_bytes(self.buffers),
             edges=self.edges,
         )
@@ -177,6 +180,8 @@ class ParentState:
             "traffic": [*traffic.to_list()],
             "faults": list(faults.to_list()),
         }
+        if self.sends_model:
+            values["sends_model"] = True
         if self.missed_rounds:
             values["missed_rounds"] = dict(self.missed_rounds)
         for name, child_traffic in self.traffic_below.items():
@@ -206,6 +211,7 @@ class ParentState:
             residual=checkpoint.get_array("residual", np.float32, flat),
             algorithm=checkpoint.get_algorithm_state(algorithm.cloud_state()),
             change=checkpoint.get_bytes("change"),
+            sends_model=bool(checkpoint.values.get("sends_model")),
             edges=checkpoint.get_bytes("edges"),
             opening=checkpoint.get_bytes("answer"),
             last_result=RoundResult.from_json(checkpoint.get_value("last", dict))

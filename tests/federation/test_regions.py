@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import numpy as np
 import pytest
+import yaml
 
+from hierfl.config.digest import compute_config_digest
+from hierfl.config.formats import convert_for_nodes, upgrade_config
+from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.errors import ConfigError
+from hierfl.link.frames import REVISION_LINKS_REGIONS
 from hierfl.planning.forecast import forecast_traffic
 from hierfl.protocol.vectors import hash_model
 from tests.federation.toy import toy
@@ -44,21 +52,91 @@ def test_a_region_that_runs_all_rounds_by_itself_comes_to_the_same_model() -> No
     np.testing.assert_allclose(alone.strategy.base, plain.strategy.base, rtol=1e-5, atol=1e-6)
 
 
-def test_all_devices_of_a_region_hold_its_base_and_the_bytes_are_as_planned() -> None:
-    north = "{name: north, rounds: 2, edges: [{name: a, devices: 2}, {name: b, devices: 1}]}"
-    federation = toy([f"edges=[{north}, {{name: south, devices: 3}}]"])
-    devices, faults = federation.run()
+def nest_regions(outer: int, inner: int) -> str:
+    """Return a tree with an edge on each of three tiers; the arguments are the regions' rounds."""
+    town = f"{{name: town, rounds: {inner}, edges: [{{name: a, devices: 2}}]}}"
+    north = f"{{name: north, rounds: {outer}, edges: [{town}, {{name: b, devices: 1}}]}}"
+    return f"edges=[{north}, {{name: south, devices: 3}}]"
+
+
+@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-lion"])
+@pytest.mark.parametrize("keeps_best", [False, True])
+@pytest.mark.parametrize(("outer", "inner"), [(1, 1), (2, 1), (1, 2), (2, 3)])
+def test_all_devices_end_with_the_clouds_model_and_the_bytes_are_as_planned(
+    algorithm: str, keeps_best: bool, outer: int, inner: int
+) -> None:
+    sets = [f"algorithm.name={algorithm}", f"evaluate.keep_best={keeps_best}"]
+    federation = toy([*sets, nest_regions(outer, inner)])
+    _, faults = federation.run()
     planned = forecast_traffic(federation.config, federation.plan).sum_payload_bytes()
-    assert devices.up.payload == planned["device_up"]
-    assert devices.down.payload == planned["device_down"]
-    links = federation.grid.ledger
-    assert links.traffic(lambda child: child == "north").up.payload == planned["region_up"]
-    assert links.traffic(lambda child: child == "north").down.payload == planned["region_down"]
-    held = {name: device.replica.hash for name, device in federation.devices.items()}
-    assert {held["a-0"], held["a-1"], held["b-0"]} == {held["a-0"]}
-    assert {held[f"south-{i}"] for i in range(3)} == {hash_model(federation.strategy.base)}
+    for tier in ("device", "edge", "region"):
+        sent = getattr(federation.traffic, f"{tier}s")
+        assert sent.up.payload == planned[f"{tier}_up"]
+        assert sent.down.payload == planned[f"{tier}_down"]
+    held = {device.replica.hash for device in federation.devices.values()}
+    assert held == {hash_model(federation.strategy.base)}
     assert federation.results[-1].voters == {"north": 3, "south": 3}
     assert not any(faults.to_list())
+
+
+@pytest.mark.parametrize("key", ["keep_best=true", "patience=2"])
+def test_devices_have_each_base_that_can_become_the_runs_model(key: str) -> None:
+    federation = toy([nest_regions(2, 2), f"evaluate.{key}"])
+    is_equal = []
+
+    def compare_models() -> None:
+        held = {device.replica.hash for device in federation.devices.values()}
+        is_equal.append(held == {hash_model(federation.strategy.base)})
+
+    federation.strategy.on_open = compare_models
+    federation.run()
+    assert is_equal == [True] * 3
+
+
+def train_on_different_optima(region_rounds: int | None, *sets: str) -> float:
+    """Return the mean weight after 90 rounds of the edges; None: the tree has no regions."""
+    optima = {"a": 5.0, "b": 3.0, "c": -1.0, "d": -2.0, "e": -3.0}
+    targets = {f"{edge}-{i}": optimum for edge, optimum in optima.items() for i in (0, 1)}
+    edges: list[object] = [{"name": name, "devices": 2} for name in optima]
+    if region_rounds is not None:
+        north = {"name": "north", "rounds": region_rounds, "edges": edges[:2]}
+        south = {"name": "south", "rounds": region_rounds, "edges": edges[2:4]}
+        edges = [north, south, edges[4]]
+    keys = ["name=ef-lion", "lr=0.01", f"rounds={90 // (region_rounds or 1)}"]
+    sets = (*(f"algorithm.{key}" for key in keys), f"edges={json.dumps(edges)}", *sets)
+    federation = toy(sets, targets=targets)
+    federation.run()
+    return float(federation.strategy.base.mean())
+
+
+@pytest.mark.parametrize("rounds", [1, 3])
+def test_regions_with_different_data_end_near_the_tree_without_regions(rounds: int) -> None:
+    flat = train_on_different_optima(None)
+    assert abs(train_on_different_optima(rounds) - flat) < 0.1
+    assert abs(train_on_different_optima(rounds, "algorithm.region_rule=separate") - flat) > 0.2
+
+
+def test_a_stored_run_keeps_its_separate_regions(tmp_path: Path) -> None:
+    config = toy([nest_regions(2, 1)]).config
+    stored = config.to_yaml().replace("format: 4", "format: 3").replace("  region_rule: null\n", "")
+    (tmp_path / "config.yaml").write_text(stored)
+    resumed = inherit_reader_settings(config, tmp_path, resumes=True)
+    assert resumed.algorithm.region_rule == "separate"
+    assert inherit_reader_settings(config, tmp_path).algorithm.region_rule is None
+    assert compute_config_digest(resumed) == compute_config_digest(config)
+    for one in (config, resumed):
+        sent = upgrade_config(convert_for_nodes(yaml.safe_load(one.to_yaml()) | {"format": 2}))
+        assert sent["algorithm"]["region_rule"] == one.algorithm.region_rule
+
+
+def test_nodes_of_an_earlier_release_get_nothing_that_they_do_not_know() -> None:
+    federation = toy([nest_regions(2, 2), "algorithm.name=ef-lion"])
+    federation.inner["north"].parent_revision = REVISION_LINKS_REGIONS - 1
+    federation.grids["town"].roster["a"].revision = REVISION_LINKS_REGIONS - 1
+    federation.run()
+    assert not any(one.control for one in federation.strategy.rounds.coordinator.reports.values())
+    assert not federation.inner["a"]._sends_model  # type: ignore[union-attr]
+    assert federation.devices["a-0"].replica.hash == hash_model(federation.strategy.base)
 
 
 def test_a_region_that_fails_in_one_round_takes_part_in_the_next() -> None:

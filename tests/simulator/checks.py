@@ -270,12 +270,8 @@ class Referee:
         if not runs or name == "cloud":
             return bool(runs)
         model = _read_json(self._machines[name].folder / f"{name}.model" / "model.json")
-        if model.get("model_sha256") == _read_json(runs[-1] / "summary.json")["model_sha256"]:
-            return True
-        # Nodes below a region have the region's copy, which its codec has rounded.
-        edge = name if name in self._tree.children else self._tree.parent_of(name)
-        is_below_region = self._tree.parent_of(edge) != "cloud"
-        return is_below_region and model.get("round") == self._config.rounds_of(edge)
+        summary = _read_json(runs[-1] / "summary.json")
+        return bool(model.get("model_sha256") == summary["model_sha256"])
 
     def _check_models(self) -> None:
         schedule = self.federation.schedule

@@ -90,6 +90,7 @@ def test_the_defaults() -> None:
           clip: null
           weight_decay: 0.0
           decay_rule: null
+          region_rule: null
           warmup: 0
           rates: {}
           options: {}
