@@ -154,7 +154,7 @@ class EFLion(Algorithm):
     def cloud_state(self) -> State:
         """Return zeros for the global control variate: as the edges have it, and exact."""
         d = self.layout.d
-        state = {"common": np.zeros(d, np.float32), "mean": np.zeros(d)}
+        state: State = {"common": np.zeros(d, np.float32), "mean": np.zeros(d)}
         if self.settings.corrects_regions:
             state["level"] = np.zeros(d, np.float32)  # M of `region_drift`
         return state

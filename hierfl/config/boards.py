@@ -71,7 +71,8 @@ KEYS_WITH_BOARDS: Mapping[str, tuple[str, ...] | None] = {
     ),
     "runtime": ("process",),
     "task": ("classification", "regression", "reconstruction"),
-    "data.split": ("stable",),  # stored runs have these two, which do not concern a board
+    "data.split": ("stable",),  # stored runs have these three, which do not concern a board
+    "algorithm.region_rule": ("separate",),
     "data.dataset.csv.rules": ("0.3.0",),
     "data.standardize": ("federation", "none"),
     "algorithm.name": ("hier-signsgd", "ef-lion"),

@@ -16,7 +16,7 @@ from hierfl.errors import ConfigError
 from hierfl.link.frames import REVISION_LINKS_REGIONS
 from hierfl.planning.forecast import forecast_traffic
 from hierfl.protocol.vectors import hash_model
-from tests.federation.toy import toy
+from tests.federation.toy import Toy, toy
 
 EXACT = [
     "algorithm.name=hier-sgd",
@@ -93,8 +93,8 @@ def test_devices_have_each_base_that_can_become_the_runs_model(key: str) -> None
     assert is_equal == [True] * 3
 
 
-def train_on_different_optima(region_rounds: int | None, *sets: str) -> float:
-    """Return the mean weight after 90 rounds of the edges; None: the tree has no regions."""
+def train_on_different_optima(region_rounds: int | None, edge_rounds: int, *sets: str) -> Toy:
+    """Train on quadratic losses whose optima have the mean 0.4; None: the tree has no regions."""
     optima = {"a": 5.0, "b": 3.0, "c": -1.0, "d": -2.0, "e": -3.0}
     targets = {f"{edge}-{i}": optimum for edge, optimum in optima.items() for i in (0, 1)}
     edges: list[object] = [{"name": name, "devices": 2} for name in optima]
@@ -102,18 +102,34 @@ def train_on_different_optima(region_rounds: int | None, *sets: str) -> float:
         north = {"name": "north", "rounds": region_rounds, "edges": edges[:2]}
         south = {"name": "south", "rounds": region_rounds, "edges": edges[2:4]}
         edges = [north, south, edges[4]]
-    keys = ["name=ef-lion", "lr=0.01", f"rounds={90 // (region_rounds or 1)}"]
+    keys = ["name=ef-lion", "lr=0.01", f"rounds={edge_rounds // (region_rounds or 1)}"]
     sets = (*(f"algorithm.{key}" for key in keys), f"edges={json.dumps(edges)}", *sets)
     federation = toy(sets, targets=targets)
     federation.run()
-    return float(federation.strategy.base.mean())
+    return federation
 
 
 @pytest.mark.parametrize("rounds", [1, 3])
+def test_each_edge_corrects_towards_the_gradient_of_the_whole_tree(rounds: int) -> None:
+    # At this rate the weights keep their mean of 0, so that gradient has the mean -0.4. That of
+    # the northern region alone is -4, and that of the southern one 1.5. Rounds are long, because
+    # the mean of a few signs is a coarse estimate.
+    sets = ["algorithm.lr=1e-6", "algorithm.edge_steps=24"]
+    federation = train_on_different_optima(rounds, 2 * rounds, *sets)
+    for name in "abcde":
+        common = federation.inner[name].state["common"]  # type: ignore[union-attr]
+        assert common.mean() == pytest.approx(-0.4, abs=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rounds", [1, 3])
 def test_regions_with_different_data_end_near_the_tree_without_regions(rounds: int) -> None:
-    flat = train_on_different_optima(None)
-    assert abs(train_on_different_optima(rounds) - flat) < 0.1
-    assert abs(train_on_different_optima(rounds, "algorithm.region_rule=separate") - flat) > 0.2
+    flat, linked, separate = (
+        float(train_on_different_optima(count, 90, *sets).strategy.base.mean())
+        for count, *sets in ([None], [rounds], [rounds, "algorithm.region_rule=separate"])
+    )
+    assert abs(linked - flat) < 0.1
+    assert abs(separate - flat) > 0.2
 
 
 def test_a_stored_run_keeps_its_separate_regions(tmp_path: Path) -> None:
