@@ -50,11 +50,13 @@ ALGORITHMS = ("hier-signsgd", "ef-lion")
 C_COMMAND = ["build/board"]
 
 
-def write_digits(root: Path, devices: Sequence[str], rows: int | None = None) -> None:
-    """Divide the first rows of digits among the folders of some devices."""
+def write_digits(
+    root: Path, devices: Sequence[str], rows: int | None = None, pixels: int = 64
+) -> None:
+    """Divide the first rows and pixels of digits among the folders of some devices."""
     digits = load_digits()
-    table = np.column_stack([digits.data, digits.target])[:rows]
-    header = ",".join([*(f"p{i:02}" for i in range(64)), "digit"])
+    table = np.column_stack([digits.data[:, :pixels], digits.target])[:rows]
+    header = ",".join([*(f"p{i:02}" for i in range(pixels)), "digit"])
     for i, name in enumerate(devices):
         (root / name).mkdir(parents=True, exist_ok=True)
         part = table[i :: len(devices)]
@@ -195,14 +197,15 @@ def measure_speed(root: Path, micropython: str, cpython: str) -> None:
 
 def measure_heap(root: Path, micropython: str) -> None:
     compiled = [micropython, str(Path(micropython).with_name("mpy-cross"))]
-    for hidden, rows, command in (
-        (16, 100, [micropython]),
-        (16, 100, compiled),
-        (16, 500, compiled),
-        (128, 100, [micropython]),
+    for pixels, hidden, rows, command in (
+        (4, 2, 100, [micropython]),
+        (64, 16, 100, [micropython]),
+        (64, 16, 100, compiled),
+        (64, 16, 500, compiled),
+        (64, 128, 100, [micropython]),
     ):
-        write_digits(root, DEVICES[:1], rows)
-        sizes = [64, hidden, 10]
+        write_digits(root, DEVICES[:1], rows, pixels)
+        sizes = [pixels, hidden, 10]
         print(
             f"{make_layout(sizes).d} parameters, {rows} rows"
             f"{', compiled before' if command is compiled else ''}: "

@@ -22,8 +22,8 @@ DEFAULT_HIDDEN_SIZES = {"linear": (), "mlp": (128,), "autoencoder": (32, 8), "st
 WINDOW_STATISTICS = 5
 """The inputs that the model `statistics` makes of each column of a window."""
 
-MIN_HEAP_BYTES = 70_000
-"""What a 64-bit build needs to compile the client, before any model exists."""
+MIN_HEAP_BYTES = 80_000
+"""What a 64-bit build needs to compile the client, whatever the model, and a margin of 4 kB."""
 
 CLIENT_HEAP_BYTES = 68_000
 """The client's compiled code and fragmentation on a 64-bit build, without TLS."""
