@@ -104,6 +104,12 @@ def init(
             help="With --privacy, the budget of differential privacy, such as 4.",
         ),
     ] = None,
+    boards: Annotated[
+        bool,
+        typer.Option(
+            "--boards", help="The devices are microcontrollers or small Pis, without PyTorch."
+        ),
+    ] = False,
 ) -> None:
     """Create a new federation's folder, with a topology that fits your data and a README.
 
@@ -123,6 +129,8 @@ def init(
     Example: hierfl init garden --data digits --edges 2 --devices 3
 
     Example: hierfl init garden --data /data/sensors --privacy secure-sum --epsilon 4
+
+    Example: hierfl init garden --data /data/sensors --boards --machines hosts
     """
     from hierfl.scaffold.detect import DataChoices
     from hierfl.scaffold.write import ProjectSettings, create_project, find_project_data
@@ -134,7 +142,11 @@ def init(
     found = None if name in DATA_CHOICES[1:] else find_project_data(folder, source, choices)
     if found is not None:
         print(escape_unprintable(f"found: {found}"))
-        if sys.stdin.isatty() and (wanted := _ask_for_forecast(found.proposal, choices)):
+        if (
+            not boards
+            and sys.stdin.isatty()
+            and (wanted := _ask_for_forecast(found.proposal, choices))
+        ):
             choices = wanted
             found = find_project_data(folder, source, choices)
         elif found.proposal.target_choices and sys.stdin.isatty():
@@ -174,6 +186,7 @@ def init(
         == "hosts",
         privacy,
         epsilon,
+        boards,
     )
     create_project(project)
 

@@ -23,6 +23,12 @@ from hierfl.quoting import (
     format_yaml_comment,
     quote_shell_path,
 )
+from hierfl.scaffold.board_settings import (
+    GATEWAY_COMMENT,
+    check_topology_suits_boards,
+    fit_data_to_boards,
+    make_gateway,
+)
 from hierfl.scaffold.data_settings import (
     build_data_section,
     choose_model,
@@ -68,6 +74,7 @@ class ProjectSettings:
         hosts: whether each node runs on its own machine; otherwise all run on one.
         privacy: `privacy.kind`; None: no privacy.
         epsilon: the budget of differential privacy; None: no noise.
+        boards: whether the devices are boards.
     """
 
     folder: Path
@@ -78,6 +85,7 @@ class ProjectSettings:
     hosts: bool
     privacy: str | None = None
     epsilon: float | None = None
+    boards: bool = False
 
     @property
     def name(self) -> str:
@@ -157,6 +165,8 @@ def create_project(project: ProjectSettings) -> None:
                     write(folder / "data" / device / name, content)
             data = detect_data(folder / "data", "", DataChoices(task=project.task))
             assert data is not None
+        if project.boards:
+            data = fit_data_to_boards(data, project.task, rounds)
         privacy = _choose_privacy(project, data)
         texts = _render_files(project, data, rounds, privacy)
         for name in written:
@@ -243,6 +253,8 @@ def _render_files(
     for number, (edge, devices) in enumerate(tree.items()):
         address = {"address": f"{_make_example_address(number + 1)}:4701"} if project.hosts else {}
         edges.append({"name": edge, **address, "devices": devices})
+        if project.boards:
+            edges[-1]["gateway"] = make_gateway(edges[-1])
     proposed = data.proposal.sections if isinstance(data, DetectedData) else {}
     values |= choose_training_sections(rounds, values["model"], proposed)
     values |= {"data": section, "edges": edges}
@@ -260,6 +272,12 @@ def _render_files(
         values["privacy"] = privacy
         comments["privacy"] = [PRIVACY_COMMENTS[privacy["kind"]]]
         comments["privacy"] += [f"Warning: {RANGES_WARNING}."] * ("ranges" in privacy)
+    if project.boards:
+        # Boards neither adapt a model nor leave their gateway, and are not reached by ssh.
+        values = {key: value for key, value in values.items() if key not in ("adapt", "failover")}
+        tree = {edge: [] for edge in tree}
+        comments["edges"] = [GATEWAY_COMMENT]
+        check_topology_suits_boards(values)
     hosts = [*_iter_host_entries(tree, isinstance(data, DetectedData))]
     return {
         "topology.yaml": fill_yaml_template(_read_template("topology.yaml"), values, comments),
@@ -327,8 +345,12 @@ def _check_yaml_round_trip(text: str, intended: YamlValues) -> None:
 def _render_readme(project: ProjectSettings, data: DetectedData | str) -> str:
     """Return the text of README.md, without the sections that do not apply to the project."""
     text = _read_template("README.md").removeprefix("# garden")
+    text, heading, on_boards = text.partition("\n## On your boards")
+    edges = project.assign_devices()
     if project.hosts:
-        text = text.replace("--out runs/first", "--set runtime=memory --out runs/first", 1)
+        gateways = "".join(f"--set edges.{i}.gateway=null " for i in range(len(edges)))
+        in_memory = f"--set runtime=memory {gateways * project.boards}"
+        text = text.replace("--out runs/first", f"{in_memory}--out runs/first", 1)
     else:
         text = text.partition("\n## On your machines")[0]
     get = "hierfl data get digits\n"
@@ -343,6 +365,9 @@ def _render_readme(project: ProjectSettings, data: DetectedData | str) -> str:
         if data.proposal.data.get("standardize") == "device":
             options += f" --name {data.devices[0]}"
         text = text.replace(get, "").replace(given, options)
+    if project.hosts and project.boards:
+        text = text.rpartition(" Data are not copied")[0] + "\n" + heading
+        text += on_boards.replace("device-1", edges["edge-1"][0])
     # The user's names come last, so that nothing is replaced within them.
     return f"# {escape_markdown(project.folder.resolve().name)}{text}"
 
