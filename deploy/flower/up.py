@@ -19,6 +19,8 @@ import tomli_w
 
 from hierfl.config import CLOUD, Config, Edge
 from hierfl.config.addresses import split_address
+from hierfl.config.conflicts import check_conflicts
+from hierfl.config.features import RunMode
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower.commands import SuperLinkSpec, SuperNodeSpec
 from hierfl.deploy.flower.home import build_flower_environment, lock_flower_home
@@ -67,12 +69,6 @@ PRELOADED_TORCH_MODULES = (
 REGISTRATION_TIMEOUT_S = 60.0
 """Seconds within which a SuperLink must accept a registration."""
 
-LATE_EDGES_ERROR = (
-    "on Flower's engine, a topology has the edges that are there from the start",
-    "Start the others with `hierfl flower up edge`, and set `later` to their names in the run "
-    "config.",
-)
-
 
 def add_connections(
     home: Path, links: Sequence[SuperLinkSpec], nodes: Sequence[SuperNodeSpec]
@@ -103,19 +99,8 @@ def add_connections(
 
 def run_local_engine(config: Config, home: Path) -> None:
     """Run the SuperLinks and SuperNodes of a whole topology here; see `run_flower_engine`."""
+    check_conflicts(config, RunMode.LOCAL_ENGINE)
     tree = config.tree
-    for key, _, _, node in tree.inner:
-        if node.edges and node.least:
-            raise ConfigError(f"{key}.least", *LATE_EDGES_ERROR)
-    for name in tree.minimums:
-        key = f"{tree.key_of(name)}.min_{'devices' if name in tree.clusters else 'edges'}"
-        raise ConfigError(key, "does not apply on Flower's engine", "Use `quorum` instead.")
-    if config.moves_devices:
-        key = "failover" if config.failover is not None else "mobility"
-        reason = "does not apply on Flower's engine, where a SuperNode belongs to one edge"
-        raise ConfigError(key, reason, f"Leave it out: --set {key}=null.")
-    if config.cloud.least:
-        raise ConfigError("cloud.least", *LATE_EDGES_ERROR)
     certs = config.security.certs
     data = config.data.root
     with PortReservations() as ports:

@@ -13,7 +13,9 @@ from pathlib import Path
 from hierfl.cloud.views.base import View
 from hierfl.cloud.views.relay import receive_events
 from hierfl.config import CLOUD, Config
-from hierfl.config.boards import list_boards, list_gateway_addresses, refuse_boards
+from hierfl.config.boards import list_boards, list_gateway_addresses
+from hierfl.config.conflicts import check_conflicts
+from hierfl.config.features import RunMode
 from hierfl.config.hosts import list_process_nodes, list_process_roles
 from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.deploy.launcher.job import (
@@ -144,7 +146,7 @@ def _can_fail_over(config: Config, processes: Collection[str]) -> bool:
 def _place_nodes(config: Config, out: Path) -> Iterator[NodePlacement]:
     """Yield the placement in the job, or on this machine with a free port for each port 0."""
     if machines := slurm.list_job_machines():
-        refuse_boards(config.tree, "a Slurm job")
+        check_conflicts(config, RunMode.SLURM)
         with place_on_job_machines(config, out, machines) as placement:
             yield placement
         return

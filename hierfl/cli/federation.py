@@ -183,13 +183,10 @@ def _wait_for_next_run(
 
 def _check_runtime(config: Config, *, on_testbed: bool, resume: bool) -> None:
     """Check that the runtime supports the options, and that all nodes have valid certificates."""
-    from hierfl.config.boards import refuse_boards
     from hierfl.config.conflicts import check_conflicts, list_runtime_modes
     from hierfl.config.features import RunMode
     from hierfl.tls.policy import load_identity
 
-    if on_testbed:
-        refuse_boards(config.tree, "a testbed")
     modes = [RunMode.TESTBED] * on_testbed + [RunMode.RESUME] * resume
     check_conflicts(config, *modes, *list_runtime_modes(config))
     for name in config.tree.roles if config.runtime == "process" else ():

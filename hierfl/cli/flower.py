@@ -128,12 +128,9 @@ def up_local(
     Example: hierfl flower up local --home .hierfl/flower
     """
     from hierfl.config import load_config
-    from hierfl.config.boards import refuse_boards
     from hierfl.deploy.flower.up import run_local_engine
 
-    config = load_config(topology, sets)
-    refuse_boards(config.tree, "Flower's engine")
-    run_local_engine(config, home)
+    run_local_engine(load_config(topology, sets), home)
 
 
 @up.command("cloud")

@@ -96,9 +96,11 @@ def replay(
     if not file.is_file():
         raise make_no_run_error(run)
     from hierfl.config import load_config
-    from hierfl.config.boards import refuse_boards
+    from hierfl.config.conflicts import check_conflicts
+    from hierfl.config.features import RunMode
 
-    refuse_boards(load_config(file, sets).tree, "hierfl replay")
+    # Before `runtime` is replaced: a conflict with that would name a key that the user has not set.
+    check_conflicts(load_config(file, sets), RunMode.REPLAY)
     config = load_resolved_config(file, [*sets, "runtime=memory"])
     silence_flower_log()
     configure_torch()

@@ -630,7 +630,7 @@ hierfl.deploy.flower.tier_settings:Cluster hierfl.deploy.flower.tier_settings:Ed
 hierfl.deploy.flower.tier_settings:SERVER hierfl.deploy.flower.tier_settings:SERVER_APP_REFERENCE
 hierfl.deploy.flower.tier_settings:Tier hierfl.deploy.flower.tier_settings:EdgeTierSettings
 hierfl.deploy.flower.up:IMPORTS hierfl.deploy.flower.up:PRELOADED_MODULES
-hierfl.deploy.flower.up:LATER hierfl.deploy.flower.up:LATE_EDGES_ERROR
+hierfl.deploy.flower.up:LATER hierfl.compat.adapters.conflicts:LATE_EDGES_ERROR
 hierfl.deploy.flower.up:REGISTER_S hierfl.deploy.flower.up:REGISTRATION_TIMEOUT_S
 hierfl.deploy.flower.up:SuperLink hierfl.deploy.flower.commands:SuperLinkSpec
 hierfl.deploy.flower.up:SuperNode hierfl.deploy.flower.commands:SuperNodeSpec

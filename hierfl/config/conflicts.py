@@ -6,14 +6,13 @@ docs/conflicts.md and the refusals of tests/truth are generated from `CONFLICTS`
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any
 
 from pydantic import BaseModel
 from pydantic_core import PydanticCustomError
 
-from hierfl.config import boards
 from hierfl.config import features as f
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.error_report import CONFLICT_ERROR_TYPE
@@ -82,7 +81,10 @@ def _list_conflicts_of_moves(moves: Feature) -> list[Conflict]:
         _impossible(f.FOREIGN_EDGES, moves, "only the edges of one parent have the same model"),
         _impossible(moves, algorithms(Trait.NO_RENEWAL), "that state belongs to one cluster"),
         _not_built(moves, mode(RunMode.TESTBED), "a device has a link to its own edge only"),
-        _not_built(moves, mode(RunMode.ENGINE), "a SuperNode belongs to the SuperLink of one edge"),
+        *(
+            _not_built(moves, mode(way), "a SuperNode belongs to the SuperLink of one edge")
+            for way in (RunMode.ENGINE, RunMode.LOCAL_ENGINE)
+        ),
     ]
 
 
@@ -92,6 +94,18 @@ def _list_conflicts_of_emulation(emulated: Feature) -> list[Conflict]:
         _not_built(emulated, algorithms(Trait.CODED_BALLOTS), "it changes single coordinates"),
     ]
 
+
+def _list_conflicts_with_boards(reason: str, *features: Feature | str) -> list[Conflict]:
+    """Return a row for each feature or dotted key that boards lack for the same reason."""
+    sides = (f.make_key_feature(one) if isinstance(one, str) else one for one in features)
+    return [_not_built(side, f.BOARDS, reason) for side in sides]
+
+
+_CSV_KEYS_THAT_BOARDS_LACK = (
+    "files test delimiter decimal encoding names columns padding missing_values missing_words na "
+    "brackets categories series dates rotated sheet long class_from cycles anomaly_label "
+    "normal_labels"
+)
 
 _CLASSIFICATION_ONLY = f.make_other_task_feature("classification")
 
@@ -110,6 +124,84 @@ CONFLICTS: dict[str, list[Conflict]] = {
             f.FAILOVER,
             f.APP_WITHOUT_EDGES,
             "a device has no other edge to go to; to go on with fewer nodes, set `cloud.min_edges`",
+        ),
+    ],
+    "Boards": [
+        _not_built(f.BOARDS, f.APP, "a board cannot run a Flower app"),
+        _not_built(f.BOARDS, f.NO_BOARD_TASK, "a board's client has only these tasks"),
+        _not_built(f.BOARDS, f.NO_TABLES, "a board needs `data.dataset: {csv: {...}}`"),
+        _not_built(f.BOARDS, f.NO_TARGET, "a board needs the name of that column"),
+        _not_built(f.BOARDS, f.PAST_OF_TARGET, "a board makes no forecasts"),
+        _impossible(f.PARTITIONED_DATA, f.BOARDS, "a board has only its own rows"),
+        *_list_conflicts_with_boards(
+            "a board stores a window as statistics of two rows or more, with their own target",
+            f.ONE_ROW_WINDOW,
+            f.RECONSTRUCTED_WINDOW,
+            f.WINDOW_WITHOUT_STRIDE,
+            f.LATER_TARGET,
+        ),
+        *_list_conflicts_with_boards(
+            "they have `linear`, `mlp` and `autoencoder`, and for `data.window` only `statistics`",
+            f.NO_BOARD_MODEL,
+        ),
+        *_list_conflicts_with_boards(
+            "a board reads numbers from plain CSV files, and holds out blocks of rows",
+            *(f"data.dataset.csv.{key}" for key in _CSV_KEYS_THAT_BOARDS_LACK.split()),
+            f.SCALING_PER_DEVICE,
+            f.CHOSEN_SPLIT,
+            f.TRANSFORMS,
+            f.AUGMENT,
+            f.ENCODER,
+            "data.homes",
+            "data.max_damaged_share",
+        ),
+        *_list_conflicts_with_boards(
+            "a board sends open signs of its gradients, and moves each weight by a sign",
+            f.NO_BOARD_ALGORITHM,
+            f.OTHER_DOWNLINK,
+            f.OTHER_UPLINK,
+            f.ZERO_TIES,
+            f.PRIVACY,
+            f.PERSONAL,
+            f.GRADIENT_CLIP,
+            "algorithm.lr_factors",
+            "algorithm.largest_only",
+            "loss.error",
+        ),
+        *_list_conflicts_with_boards(
+            "a gateway lacks this part of a device",
+            f.OVERLAP,
+            f.MOBILITY,
+            f.SELECTION,
+            f.NEW_ROWS_TRIGGER,
+            "faults",
+            "proxy",
+            "watts",
+            "radio_watts",
+            "meter",
+        ),
+        *_list_conflicts_with_boards(
+            "a board is a machine or a process of its own",
+            f.MEMORY,
+            f.CHANNEL,
+            f.SPEEDS,
+            f.BOARD_IN_HOSTS,
+            "links",
+            "machines",
+        ),
+        *_list_conflicts_with_boards(
+            "boards came after the release whose behaviour this key keeps",
+            "personal_buffers",
+            "algorithm.decay_rule",
+            "loss.normalize",
+            "data.constant",
+            "data.dataset.csv.filling",
+        ),
+        _not_built(f.LEAST_BESIDE_GATEWAY, f.BOARDS, "`min_devices` lets boards be absent"),
+        _not_built(mode(RunMode.REPLAY), f.BOARDS, "PyTorch rounds gradients otherwise"),
+        *(
+            _not_built(f.BOARDS, mode(way), "it starts no gateway")
+            for way in (RunMode.TESTBED, RunMode.SLURM, RunMode.LOCAL_ENGINE)
         ),
     ],
     "Privacy": [
@@ -192,6 +284,33 @@ CONFLICTS: dict[str, list[Conflict]] = {
             "in each step",
         ),
         _impossible(f.TRANSFORMS, f.RECORDINGS, "they are for pictures"),
+        _impossible(f.STANDARDIZING, f.NEXT_TOKEN, "tokens cannot be standardized"),
+        _impossible(
+            f.SERIES, f.LONG_TABLE, "that makes one series; add the column to `long.sensor`"
+        ),
+        _impossible(
+            f.CLASS_FROM,
+            f.LONG_TABLE,
+            "that makes one table of all files; name a sensor as the target",
+        ),
+        _impossible(f.CLASS_FROM, f.TARGET, "a sample's class comes from its file or a column"),
+        _impossible(f.HORIZON, f.CLASS_FROM, "a file has one class"),
+        _impossible(f.SHUFFLED_SPLIT, f.RECORDINGS, "whole recordings must be held out"),
+    ],
+    "Models": [
+        _impossible(
+            f.FORECASTER, f.make_other_task_feature("regression"), "a forecaster predicts numbers"
+        ),
+        _impossible(
+            f.FORECASTER, f.SINGLE_ROWS, "a forecaster learns from the changes within a window"
+        ),
+        _impossible(
+            f.FORECASTER,
+            f.NO_PAST_OF_TARGET,
+            "a forecaster adds a change to each target's last value",
+        ),
+        _impossible(f.FORECASTER, f.NO_HORIZON, "a forecaster predicts a later row"),
+        _impossible(f.STATISTICS_MODEL, f.ONE_ROW_WINDOW, "one row has no deviation or change"),
     ],
     "Channels and attacks": [
         *_list_conflicts_of_emulation(f.BALLOT_CHANNEL),
@@ -239,12 +358,16 @@ CONFLICTS: dict[str, list[Conflict]] = {
         _not_built(f.HOSTS, mode(RunMode.ENGINE), "each device is a process"),
         _not_built(f.REPEAT, mode(RunMode.ENGINE), "each `flwr run` is one run"),
         _impossible(f.APP, mode(RunMode.ENGINE), "this is a Flower app itself"),
+        _not_built(f.MINIMUMS, mode(RunMode.LOCAL_ENGINE), "the engine has `quorum` instead"),
+        _not_built(
+            f.LATE_EDGES,
+            mode(RunMode.LOCAL_ENGINE),
+            "start later edges with `hierfl flower up edge`, and name them in the run config's "
+            "`later`",
+        ),
     ],
 }
-"""The conflicts by topic. Remedies are applied in this order, so those that remove most are first.
-
-With boards, the rule is the reverse: `hierfl.config.boards` lists the keys that work.
-"""
+"""The conflicts by topic. Remedies apply in this order, so those that remove most are first."""
 
 ALL_CONFLICTS = [conflict for rows in CONFLICTS.values() for conflict in rows]
 
@@ -301,9 +424,9 @@ def check_conflicts(config: Any, *modes: RunMode, traits: frozenset[Trait] | Non
 
 
 def find_conflicts(setup: RunSetup) -> list[Conflict]:
-    """Return the rows whose two features are both on, and the keys that boards do not support."""
-    rows = [row for row in ALL_CONFLICTS if row.second.is_on(setup) and row.first.is_on(setup)]
-    return [*_find_board_conflicts(setup.config), *rows]
+    """Return the rows whose two features are both on."""
+    is_on = cache(lambda feature: feature.is_on(setup))  # some are in many rows, and walk the tree
+    return [row for row in ALL_CONFLICTS if is_on(row.second) and is_on(row.first)]
 
 
 def resolve_conflicts(setup: RunSetup) -> KeyChanges:
@@ -346,9 +469,10 @@ def list_refused_keys(run_mode: RunMode) -> dict[str, str]:
 
 
 def _format_value(value: object) -> str:
-    if isinstance(value, BaseModel):  # a section is only ever reset
-        return "{}"
-    return value if isinstance(value, str) else json.dumps(value)
+    if isinstance(value, BaseModel):
+        return json.dumps({key: getattr(value, key) for key in sorted(value.model_fields_set)})
+    is_plain_word = isinstance(value, str) and value.replace("-", "").isalnum()
+    return str(value) if is_plain_word else json.dumps(value)
 
 
 def _describe_conflict(conflict: Conflict, config: Any) -> tuple[str, str]:
@@ -371,25 +495,3 @@ def _describe_conflict(conflict: Conflict, config: Any) -> tuple[str, str]:
     else:
         problem = f"{'' if key == first else f'{first} '}does not work with {second}"
     return key.strip("`"), f"{problem}: {conflict.reason}".replace("`", "")
-
-
-def _find_board_conflicts(config: Any) -> Iterator[Conflict]:
-    """Yield a conflict for each key that the topology's boards do not support."""
-    gateways = boards.list_gateways(config.tree)
-    if not gateways:
-        return
-    with_boards = Feature(
-        f"boards ({next(iter(gateways))})", bool, lambda _: dict.fromkeys(gateways)
-    )
-    for key, problem in boards._find_problems(config):
-        yield _not_built(_make_board_feature(config, key, problem), with_boards, f"it {problem}")
-
-
-def _make_board_feature(config: Any, key: str, problem: str) -> Feature:
-    """Return a key as a feature; it cannot be switched off if boards need other data or code."""
-    remedy: dict[str, object] = {}
-    if key != "task" and (values := boards.KEYS_WITH_BOARDS.get(key)):
-        remedy = {key: values[0]}
-    elif problem == "should not be set" and key != "app":
-        remedy = {key: f.get_default(config, key)}
-    return Feature(f"`{key}`", bool, lambda _: remedy)

@@ -293,20 +293,6 @@ class Csv(FormerCsvKeys):
         return self
 
     @model_validator(mode="after")
-    def _check_long_table(self) -> Csv:
-        if self.long is not None and self.series:
-            raise make_validation_error(
-                "series: should be null with long, which makes one series; add the column to "
-                "long.sensor"
-            )
-        if self.long is not None and self.class_from is not None:
-            raise make_validation_error(
-                "class_from: should be null with long, which makes one table of all files; name a "
-                "sensor as the target"
-            )
-        return self
-
-    @model_validator(mode="after")
     def _check_optional_columns(self) -> Csv:
         if self.optional and not self.fills_with_mean:
             raise make_validation_error("optional: needs missing: mean or previous-or-mean")
@@ -538,10 +524,6 @@ class Data(FormerDataKeys):
             raise make_validation_error(
                 "dataset.csv.cycles: needs the key window; for single rows, it is 1 with horizon: 0"
             )
-        if self.horizon and csv.class_from is not None:
-            raise make_validation_error(
-                "horizon: should be null with class_from, since a file has one class"
-            )
         return self
 
     @model_validator(mode="after")
@@ -561,17 +543,9 @@ class Data(FormerDataKeys):
         csv = self.dataset.csv or Csv()
         if self.stride is not None and self.window is None:
             raise make_validation_error("stride: needs the key window")
-        if csv.class_from is not None and csv.target is not None:
-            raise make_validation_error("dataset.csv: should have class_from or target, not both")
         if csv.class_from is not None and self.window is None:
             raise make_validation_error(
                 "dataset.csv.class_from: needs the key window, which is 1 for single rows"
-            )
-        holds_out_recordings = self.has_recordings or self.dataset.sound is not None
-        if self.split == "shuffled" and holds_out_recordings:
-            raise make_validation_error(
-                "split: should be groups for sound, and with stride or class_from, so that whole "
-                "recordings are held out"
             )
         return self
 

@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from operator import attrgetter
 from typing import Any
+from unicodedata import normalize
 
+from hierfl.config import boards
+from hierfl.config.data_section import Own
 from hierfl.config.dotted_keys import find_key_section
+from hierfl.config.types import get_spec_name
 from hierfl.limits import MIN_MASKED_BALLOTS
 
 KeyChanges = Mapping[str, object]
@@ -25,8 +28,10 @@ class RunMode(Enum):
     ONE_PROCESS = "runtime: memory"
     RESUME = "--resume"
     TESTBED = "--testbed"
+    SLURM = "a Slurm job"
     REPLAY = "hierfl replay"
     ENGINE = "Flower's engine"
+    LOCAL_ENGINE = "hierfl flower up local"
     FLOWER_LINK = "link = flower"
 
 
@@ -128,9 +133,12 @@ def make_key_feature(key: str) -> Feature:
     defaults: list[object] = []  # looked up once: pydantic copies a default for each call
 
     def is_on(setup: RunSetup) -> bool:
+        section, name = find_key_section(setup.config, key)
+        if section is None:
+            return False
         if not defaults:
             defaults.append(get_default(setup.config, key))
-        return bool(attrgetter(key)(setup.config) != defaults[0])
+        return bool(getattr(section, name) != defaults[0])
 
     return Feature(f"`{key}`", is_on, lambda config: {key: get_default(config, key)})
 
@@ -141,25 +149,37 @@ def _make_feature(
     return Feature(name, lambda setup: is_on(setup.config), lambda config: off or {})
 
 
+def _make_value_feature(key: str, value: str | int, replacement: str | None) -> Feature:
+    """Return the feature that a dotted key, whose section always exists, has a value."""
+    return _make_feature(
+        f"`{key}: {value}`",
+        lambda config: getattr(*find_key_section(config, key)) == value,
+        {key: replacement},
+    )
+
+
+def _replace_algorithm(config: Any, name: str = "hier-signsgd") -> KeyChanges:
+    # Options and the codec of the reports belong to the algorithm that is replaced.
+    defaults = {key: get_default(config, key) for key in ("algorithm.options", "uplink")}
+    given = {"algorithm.options": config.algorithm.options, "uplink": config.uplink}
+    changes = {} if config.algorithm.name == name else {"algorithm.name": name}
+    return changes | {key: one for key, one in defaults.items() if given[key] != one}
+
+
 def make_algorithm_feature(trait: AlgorithmTrait) -> Feature:
     """Return the feature that the algorithm has a trait."""
     name = "hier-sgd" if trait is AlgorithmTrait.NO_FLOAT_MEAN else "hier-signsgd"
-
-    def replace_algorithm(config: Any) -> KeyChanges:
-        # Options and the codec of the reports belong to the algorithm that is replaced.
-        defaults = {key: get_default(config, key) for key in ("algorithm.options", "uplink")}
-        given = {"algorithm.options": config.algorithm.options, "uplink": config.uplink}
-        changes = {} if config.algorithm.name == name else {"algorithm.name": name}
-        return changes | {key: one for key, one in defaults.items() if given[key] != one}
-
     return Feature(
-        f"an algorithm {trait.value}", lambda setup: trait in setup.traits, replace_algorithm, trait
+        f"an algorithm {trait.value}",
+        lambda setup: trait in setup.traits,
+        lambda config: _replace_algorithm(config, name),
+        trait,
     )
 
 
 def make_mode_feature(mode: RunMode) -> Feature:
     """Return the feature that a command runs the topology in some way."""
-    name = mode.value if mode is RunMode.ENGINE else f"`{mode.value}`"
+    name = mode.value if mode in (RunMode.ENGINE, RunMode.SLURM) else f"`{mode.value}`"
     off = {"runtime": "process"} if mode is RunMode.ONE_PROCESS else {}
     return Feature(name, lambda setup: mode in setup.modes, lambda config: off, mode=mode)
 
@@ -184,6 +204,19 @@ def _reset_edge_uplinks(config: Any) -> KeyChanges:
 
 def _remove_least(config: Any) -> KeyChanges:
     return {f"{config.tree.key_of(name)}.least": None for name in config.tree.least}
+
+
+def _remove_least_of_parents_of_edges(config: Any) -> KeyChanges:
+    tree = config.tree
+    return {f"{tree.key_of(name)}.least": None for name in tree.least if name not in tree.clusters}
+
+
+def _remove_minimums(config: Any) -> KeyChanges:
+    tree = config.tree
+    return {
+        f"{tree.key_of(name)}.min_{'devices' if name in tree.clusters else 'edges'}": None
+        for name in tree.minimums
+    }
 
 
 def _restrict_allowed_edges(config: Any) -> KeyChanges:
@@ -237,6 +270,10 @@ PROCESSES = _make_feature(
 )
 REGIONS = _make_feature("regions", lambda c: c.tree.has_regions)
 LEAST = _make_node_feature("`least`", _remove_least)
+LATE_EDGES = _make_node_feature(
+    "`least` of the cloud or a region", _remove_least_of_parents_of_edges
+)
+MINIMUMS = _make_node_feature("`min_devices` or `min_edges`", _remove_minimums)
 EDGE_UPLINK = _make_node_feature("an edge's `uplink`", _reset_edge_uplinks)
 FOREIGN_EDGES = _make_node_feature("`allowed_edges` of another parent", _restrict_allowed_edges)
 MOBILITY_ALONE = _make_feature(
@@ -312,6 +349,148 @@ RECORDINGS = _make_feature(
 SHARED_DATA = _make_feature("a partition other than `own`", lambda c: not c.data.is_own)
 NEW_ROWS_TRIGGER = _make_feature(
     "`repeat.when`", lambda c: c.repeat and c.repeat.when, {"repeat": None}
+)
+LONG_TABLE = make_key_feature("data.dataset.csv.long")
+CLASS_FROM = make_key_feature("data.dataset.csv.class_from")
+TARGET = make_key_feature("data.dataset.csv.target")
+SERIES = _make_feature(
+    "`data.dataset.csv.series`",
+    lambda c: c.data.dataset.csv and c.data.dataset.csv.series,
+    {"data.dataset.csv.series": None},
+)
+HORIZON = _make_feature("`data.horizon`", lambda c: c.data.horizon, {"data.horizon": 0})
+SHUFFLED_SPLIT = _make_value_feature("data.split", "shuffled", None)
+STANDARDIZING = _make_feature(
+    "`data.standardize`",
+    lambda c: c.data.standardize not in (None, "none"),
+    {"data.standardize": "none"},
+)
+NEXT_TOKEN = _make_feature("`task: next-token`", lambda c: c.task == "next-token")
+
+# -- models ----------------------------------------------------------------------------------------
+
+
+def _make_model_feature(name: str) -> Feature:
+    return _make_feature(
+        f"`model: {name}`", lambda c: get_spec_name(c.model) == name, {"model": "mlp"}
+    )
+
+
+def _lacks_past_of_target(config: Any) -> bool:
+    """Return whether a target is absent or no feature; names are compared as loosely as columns."""
+    csv = config.data.dataset.csv
+    if csv is None or not csv.target:
+        return True
+    if csv.features is None:  # a forecast then gets the targets as well
+        return False
+    features = {*map(_reduce_to_letters, csv.features)}
+    return not features.issuperset(map(_reduce_to_letters, csv.target))
+
+
+def _reduce_to_letters(name: str) -> str:
+    return "".join(filter(str.isalnum, normalize("NFC", name).casefold()))
+
+
+FORECASTER = _make_model_feature("forecaster")
+STATISTICS_MODEL = _make_model_feature("statistics")
+ONE_ROW_WINDOW = Feature(
+    "`data.window: 1`", lambda setup: setup.config.data.window == 1, WINDOW.switch_off
+)
+SINGLE_ROWS = _make_feature(
+    "no `data.window` of two rows or more", lambda c: (c.data.window or 1) < 2
+)
+NO_HORIZON = _make_value_feature("data.horizon", 0, None)
+NO_PAST_OF_TARGET = _make_feature(
+    "no `data.dataset.csv.target` among the features", _lacks_past_of_target
+)
+
+# -- boards ----------------------------------------------------------------------------------------
+
+
+def _remove_gateways(config: Any) -> KeyChanges:
+    return dict.fromkeys(boards.list_gateways(config.tree))
+
+
+def _remove_least_beside_gateways(config: Any) -> KeyChanges:
+    edges = config.tree.inner
+    return {f"{key}.least": None for key, *_, edge in edges if edge.gateway and edge.least}
+
+
+def _choose_board_model(config: Any) -> KeyChanges:
+    """Return a model that boards have for the task and the data, unless it is chosen already."""
+    name = get_spec_name(config.model)
+    if config.data.window:
+        return {} if name == boards.BOARD_WINDOW_MODEL else {"model": boards.BOARD_WINDOW_MODEL}
+    if name in boards.BOARD_MODELS:
+        return {}
+    return {"model": "autoencoder" if config.task == "reconstruction" else "mlp"}
+
+
+def _has_target_among_features(config: Any) -> bool:
+    csv = config.data.dataset.csv
+    return bool(csv and {*(csv.target or ())} & {*(csv.features or ())})
+
+
+def _make_codec_feature(section: str, codec: str) -> Feature:
+    """Return the feature that a link has another codec, or options of one."""
+
+    def is_on(setup: RunSetup) -> bool:
+        link = getattr(setup.config, section)
+        return bool(link.codec not in (None, codec) or link.bits or link.fraction)
+
+    return Feature(
+        f"`{section}.codec` other than `{codec}`",
+        is_on,
+        lambda config: {section: get_default(config, section)},
+    )
+
+
+BOARDS = _make_node_feature("a `gateway` for boards", _remove_gateways)
+LEAST_BESIDE_GATEWAY = _make_node_feature("`least` of its edge", _remove_least_beside_gateways)
+BOARD_IN_HOSTS = _make_feature(
+    "a board in `hosts`",
+    lambda c: any({*boards.list_boards(c.tree)} & {*names} for names in c.hosts.values()),
+    {"hosts": {}},
+)
+NO_BOARD_TASK = _make_feature(
+    "a `task` other than `classification`, `regression` and `reconstruction`",
+    lambda c: c.task not in boards.BOARD_TASKS,
+)
+NO_BOARD_MODEL = _make_node_feature("a `model` that boards lack", _choose_board_model)
+NO_BOARD_ALGORITHM = Feature(
+    "an algorithm other than `hier-signsgd` and `ef-lion`",
+    lambda setup: setup.config.algorithm.name not in boards.BOARD_ALGORITHMS,
+    _replace_algorithm,
+)
+OTHER_DOWNLINK = _make_codec_feature("downlink", "sign")
+OTHER_UPLINK = _make_codec_feature("uplink", "tally")
+ZERO_TIES = _make_value_feature("algorithm.tie", "zero", "random")
+SCALING_PER_DEVICE = _make_value_feature("data.standardize", "device", "federation")
+CHOSEN_SPLIT = _make_feature(
+    "`data.split`", lambda c: c.data.split not in (None, "stable"), {"data.split": None}
+)
+PARTITIONED_DATA = Feature(
+    SHARED_DATA.name, SHARED_DATA.is_on, lambda config: {"data.partition": Own(kind="own")}
+)
+NO_TARGET = _make_feature(
+    "a classification or regression without `data.dataset.csv.target`",
+    lambda c: c.task != "reconstruction" and c.data.dataset.csv and not c.data.dataset.csv.target,
+)
+PAST_OF_TARGET = _make_feature("a target among the features", _has_target_among_features)
+RECONSTRUCTED_WINDOW = Feature(
+    "`data.window` of a reconstruction",
+    lambda setup: setup.config.data.window and setup.config.task == "reconstruction",
+    WINDOW.switch_off,
+)
+WINDOW_WITHOUT_STRIDE = _make_feature(
+    "`data.window` of classes without `data.stride`",
+    lambda c: c.data.window and c.task == "classification" and c.data.stride is None,
+    {"data.stride": 1},
+)
+LATER_TARGET = _make_feature(
+    "a target after its window",
+    lambda c: c.data.horizon or (c.task == "regression" and c.data.get_horizon(has_classes=False)),
+    {"data.horizon": 0},
 )
 
 # -- channels and attacks --------------------------------------------------------------------------

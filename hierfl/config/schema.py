@@ -19,7 +19,7 @@ from pydantic import (
 
 from hierfl.config.adapt_section import AdaptationSettings, expand_adapt_shorthand
 from hierfl.config.addresses import split_address
-from hierfl.config.boards import check_boards, list_gateway_addresses
+from hierfl.config.boards import check_board_names, list_gateway_addresses
 from hierfl.config.conflicts import KEYS_REPLACED_BY_APP, check_key_conflicts
 from hierfl.config.data_section import Data
 from hierfl.config.dotted_keys import replace_config_values
@@ -208,9 +208,9 @@ class Config(FormerConfigKeys):
     def _check_consistency(self, info: ValidationInfo) -> Config:
         _check_tree(self)
         _check_named_nodes(self)
+        check_board_names(self.tree)
         if (info.context or {}).get(CHECKS_CONFLICTS, True):
             check_key_conflicts(self)
-            check_boards(self)
         if self.privacy is not None:
             _check_privacy(self.privacy)
         _check_training(self)

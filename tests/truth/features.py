@@ -177,9 +177,8 @@ _UNFIT_DATA = {
     **{
         f"forecast=on {choice}": "forecaster"
         for choice in (
-            *("task=classification", "task=reconstruction", "balance=on", "partition=classes"),
             *("reader=npz", "reader=images", "reader=sound", "encoder=on"),
-            *("window=off", "window=padded"),
+            *("balance=on", "partition=classes", "window=padded"),
         )
     },
     # These follow from a refused pair with the only task that suits `false_alarms`.

@@ -1,4 +1,4 @@
-"""A check of earlier releases, whose rules are rows of the table of conflicts."""
+"""A check and a message of earlier releases, whose rules are rows of the table of conflicts."""
 
 from __future__ import annotations
 
@@ -6,6 +6,12 @@ from hierfl.algorithms.base import Algorithm
 from hierfl.config import Config
 from hierfl.config.conflicts import check_conflicts
 from hierfl.planning.traits import find_instance_traits
+
+LATE_EDGES_ERROR = (
+    "on Flower's engine, a topology has the edges that are there from the start",
+    "Start the others with `hierfl flower up edge`, and set `later` to their names in the run "
+    "config.",
+)
 
 
 def check_sums(config: Config, algorithm: Algorithm) -> None:

@@ -145,10 +145,7 @@ def _saturate(values: torch.Tensor) -> torch.Tensor:
 def build_forecaster(shapes: ModelShapes, hidden: int = 64) -> nn.Module:
     """The target's last value plus a learnt change, for forecasts from windows of rows."""
     if shapes.forecast is None or shapes.shape is None:
-        raise ValueError(
-            "it needs task: regression, a data.window of 2 rows or more, and each target among "
-            "data.dataset.csv.features"
-        )
+        raise ValueError("the task's samples are no windows with the past of each target")
     if type(hidden) is not int or hidden < 1:
         raise ValueError(f"hidden should be a number from 1 up, not {hidden!r}")
     window, columns = shapes.shape

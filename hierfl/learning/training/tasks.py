@@ -435,6 +435,7 @@ class NextToken(Task):
 
     def form(self, facts: Facts) -> ModelShapes:
         """Return the model's input and output shapes, with one output per token and position."""
+        # The table of conflicts cannot know that a user's task is a subclass of this one.
         if self.config.data.standardize not in (None, "none"):
             raise ConfigError("data.standardize", "should be none: tokens cannot be standardized")
         if facts.highest is None or facts.shape is None or len(facts.shape) != 1:

@@ -27,6 +27,31 @@ TABLES = "data.dataset={csv: {target: y}}"
 REGIONS = (
     "edges=[{name: r, edges: [{name: a, devices: 3}]}, {name: s, edges: [{name: b, devices: 3}]}]"
 )
+BOARDS = ["model=mlp", TABLES, OWN, "edges.0.gateway={devices: [east-0]}"]
+CSV_VALUES = {
+    "target": "y",
+    "files": "a.csv",
+    "test": "b.csv",
+    "delimiter": "';'",
+    "decimal": "'.'",
+    "encoding": "cp1252",
+    "names": "[x, y]",
+    "columns": "{east-0: {a: x}}",
+    "missing_values": "[-999]",
+    "missing_words": "keep",
+    "na": "word",
+    "brackets": "codes",
+    "categories": "[x]",
+    "series": "[station]",
+    "dates": "day-first",
+    "rotated": "true",
+    "sheet": "first",
+    "long": "{time: t, sensor: s, value: v, step: 1h}",
+    "anomaly_label": "fault",
+    "normal_labels": "[fine]",
+    "filling": "causal",
+}
+CSV_WINDOWS = ["data.dataset.csv.encoding=null", "data.window=3"]
 
 SETTINGS = {
     "`app`": ["app=some-app"],
@@ -91,7 +116,7 @@ SETTINGS = {
     f.NO_TABLES.name: ["data.dataset=digits"],
     f.SOUND.name: ["data.dataset={sound: {}}"],
     f.RECORDINGS.name: ["data.dataset={sound: {}}"],
-    f.SHARED_DATA.name: [],
+    f.SHARED_DATA.name: ["data.partition={kind: iid}"],
     f.NEW_ROWS_TRIGGER.name: ["repeat={when: {rows: 10}}"],
     f.AVERAGING_CHANNEL.name: ["channel={kind: analog}"],
     f.BALLOT_CHANNEL.name: ["channel={kind: errors}"],
@@ -101,6 +126,61 @@ SETTINGS = {
     f.NOISE.name: [f"privacy={{{BUDGET}}}"],
     f.NOISE_WITHOUT_METRICS.name: [f"privacy={{{BUDGET}}}", "task=segmentation"],
     f.SHARED_NOISE.name: [f"privacy={{kind: secure-sum, {BUDGET}}}"],
+    **{
+        f"`data.dataset.csv.{key}`": [f"data.dataset.csv.{key}={value}"]
+        for key, value in CSV_VALUES.items()
+    },
+    "`data.dataset.csv.class_from`": [*CSV_WINDOWS, "data.dataset.csv.class_from=folder"],
+    "`data.dataset.csv.cycles`": [*CSV_WINDOWS, "data.dataset.csv.cycles=[day]"],
+    "`data.dataset.csv.padding`": [
+        *CSV_WINDOWS,
+        "data.horizon=0",
+        "data.dataset.csv.padding=first",
+    ],
+    "`data.horizon`": [*CSV_WINDOWS, "data.horizon=2"],
+    "`data.homes`": [
+        "edges=[{name: east, devices: 3, gateway: {devices: [east-0]}}]",
+        "data.homes={east: [east-0, east-1, east-2]}",
+    ],
+    "`data.max_damaged_share`": ["data.max_damaged_share=0"],
+    "`data.split`": ["data.split=latest"],
+    "`data.standardize`": ["data.standardize=federation"],
+    "`data.constant`": ["data.constant=exact"],
+    "`algorithm.lr_factors`": ["algorithm.lr_factors={'3.*': 2}"],
+    "`algorithm.largest_only`": ["algorithm.largest_only=true"],
+    "`algorithm.decay_rule`": ["algorithm.decay_rule=summed"],
+    "`loss.error`": ["task=regression", "loss.error=absolute"],
+    "`loss.normalize`": ["loss.normalize=batch"],
+    "`personal_buffers`": ["personal_buffers=shared"],
+    "`proxy`": ["proxy=http://proxy:3128"],
+    "`links`": ["links.device.up=1mbit"],
+    "`machines`": ["machines={east: 1}"],
+    "a task other than `regression`": [],
+    f.SHUFFLED_SPLIT.name: ["data.split=shuffled"],
+    f.NEXT_TOKEN.name: ["task=next-token"],
+    f.FORECASTER.name: ["model=forecaster"],
+    f.STATISTICS_MODEL.name: ["model=statistics"],
+    f.ONE_ROW_WINDOW.name: [TABLES, "data.window=1"],
+    f.SINGLE_ROWS.name: [],
+    f.NO_HORIZON.name: [TABLES, "data.window=3", "data.horizon=0"],
+    f.NO_PAST_OF_TARGET.name: ["data.dataset={csv: {target: y, features: [x]}}"],
+    f.LATE_EDGES.name: ["cloud.least=1"],
+    f.MINIMUMS.name: ["cloud.min_edges=1", "edges.0.min_devices=2"],
+    f.BOARDS.name: BOARDS,
+    f.LEAST_BESIDE_GATEWAY.name: ["edges.0.least=3"],
+    f.BOARD_IN_HOSTS.name: ["hosts={laptop: [east-0, east-1]}"],
+    f.NO_BOARD_TASK.name: ["task=segmentation"],
+    f.NO_BOARD_MODEL.name: ["model=wide-deep"],
+    f.NO_BOARD_ALGORITHM.name: ["algorithm.name=ef-fedavg"],
+    f.OTHER_DOWNLINK.name: ["downlink={codec: qsgd, bits: 8}"],
+    f.OTHER_UPLINK.name: ["uplink.codec=sign"],
+    f.ZERO_TIES.name: ["algorithm.tie=zero"],
+    f.SCALING_PER_DEVICE.name: ["data.standardize=device"],
+    f.NO_TARGET.name: ["data.dataset={csv: {}}"],
+    f.PAST_OF_TARGET.name: ["data.dataset={csv: {target: y, features: [y]}}", "data.window=3"],
+    f.RECONSTRUCTED_WINDOW.name: [TABLES, "task=reconstruction", "data.window=3"],
+    f.WINDOW_WITHOUT_STRIDE.name: [TABLES, "data.window=3"],
+    f.LATER_TARGET.name: [TABLES, "task=regression", "data.window=3"],
     f.MASKED_ERROR_FEEDBACK.name: ["privacy={kind: secure-sum}", "algorithm.name=ef-lion"],
 }
 """For each feature's name, options that switch it on in the default federation."""
@@ -140,7 +220,9 @@ def read_remedy(error):
     "row", ALL_CONFLICTS, ids=lambda row: f"{row.first.name}+{row.second.name}"
 )
 def test_each_conflict_is_reported_and_its_remedy_validates(row):
-    sets = [*switch_on(row.first), *switch_on(row.second)]
+    # The topology of boards comes first, so that the other feature changes it.
+    sides = sorted((row.first, row.second), key=lambda side: side is not f.BOARDS)
+    sets = [option for side in sides for option in switch_on(side)]
     modes = {row.first.mode, row.second.mode} - {None, RunMode.ONE_PROCESS}
     if any(one.startswith(("channel", "faults.coll")) for one in sets):
         sets += [] if row.first is f.PROCESSES or row.second is f.APP else ["runtime=memory"]
@@ -188,14 +270,7 @@ def test_all_conflicts_are_in_one_error_and_privacy_stays():
 
 
 def test_the_keys_that_boards_refuse_are_reported_with_the_others():
-    sets = [
-        "model=mlp",
-        TABLES,
-        OWN,
-        "edges.0.gateway={devices: [east-0]}",
-        "algorithm={name: hier-sgd, adapt_lr: true}",
-        "overlap.rounds=1",
-    ]
+    sets = [*BOARDS, "algorithm={name: hier-sgd, adapt_lr: true}", "overlap.rounds=1"]
     with pytest.raises(ConfigError) as refusal:
         load_config(None, sets)
     for key in ("algorithm.name", "overlap.rounds", "algorithm.adapt_lr"):

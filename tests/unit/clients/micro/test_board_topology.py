@@ -3,24 +3,44 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
+import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 import yaml
 from typer.testing import CliRunner
 
 from hierfl.cli.main import app
+from hierfl.clients.micro.client_modules import CLIENT_FOLDER
 from hierfl.config import Config, load_config, read_config
-from hierfl.config.boards import KEYS_WITH_BOARDS
+from hierfl.config.conflicts import CONFLICTS
 from hierfl.config.digest import compute_config_digest
+from hierfl.config.former_keys import FORMER_KEYS
+from hierfl.config.types import ConfigSection
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
-from hierfl.planning.boards import describe_boards, estimate_step_s
+from hierfl.planning.boards import MIN_HEAP_BYTES, describe_boards, estimate_step_s
 from hierfl.planning.plan import resolve_config
-from tests.boards import make_topology, write_rows
+from tests.boards import HAS_MICROPYTHON, MICROPYTHON, make_topology, write_rows
 from tests.manual.pages import ROOT
+
+KEYS_WITH_BOARDS = """
+    name seed restart folder start_from start_matching evaluate adapt device weights quorum failover
+    allowed_edges security cloud edges notify report_loss allow_differences metrics loss.balance
+    repeat.every repeat.at repeat.accept_worse data.root data.validation data.max_examples
+    data.dataset.csv.features data.dataset.csv.missing data.dataset.csv.optional algorithm.lr
+    algorithm.adapt_lr algorithm.schedule algorithm.momentum algorithm.batch_size algorithm.rounds
+    algorithm.edge_steps algorithm.round_time algorithm.participation algorithm.weight_decay
+    algorithm.warmup algorithm.options
+"""
+"""The keys that work with boards, whatever their values are."""
+
+KEYS_OF_DESCRIBED_CONFLICTS = "algorithm.name data.partition data.horizon downlink uplink"
+"""Rows of the boards' conflicts check these keys, but describe them in words."""
 
 
 @pytest.fixture
@@ -59,7 +79,7 @@ def call(*arguments: Any, **options: Any) -> str:
         "overlap.rounds=1",
         "mobility=moves:choose",
         "privacy={kind: secure-sum}",
-        "faults.sign_flip=[b-1]",
+        "faults={sign_flip: [b-1]}",
         "hosts={pi: [b-1]}",
         "repeat.when={rows: 5}",
         "edges.0.least=1",
@@ -76,9 +96,9 @@ def test_what_boards_cannot_do_is_refused_with_its_key(topology: Path, override:
 @pytest.mark.parametrize(
     ("overrides", "key"),
     [
-        (["data.stride=2"], "model: .* should be statistics"),
-        (["model=statistics"], "data.stride: .* should be set"),
-        (["model=statistics", "task=regression"], "data.horizon: .* should be 0"),
+        (["data.stride=2"], "model: .* only statistics"),
+        (["model=statistics"], "data.stride: "),
+        (["model=statistics", "task=regression"], "data.horizon: "),
         (["model=autoencoder", "task=reconstruction"], "data.window: "),
     ],
 )
@@ -87,12 +107,24 @@ def test_boards_need_windows_that_they_can_store(topology: Path, overrides: list
         load_config(topology, ["data.window=8", *overrides])
 
 
-def test_the_allowed_keys_exist(topology: Path) -> None:
-    config = load_config(topology, ["repeat.every=1h"])
-    for key in KEYS_WITH_BOARDS:
-        section = config
-        for step in key.split("."):
-            section = getattr(section, step)
+def find_undecided_keys(section: type[ConfigSection], prefix: str, decided: set) -> Iterator[str]:
+    for name, field in section.model_fields.items():
+        key = prefix + name
+        if key in decided or (prefix == "data.dataset." and name != "csv"):
+            continue
+        kinds = [field.annotation, *get_args(field.annotation)]
+        if inner := [kind for kind in kinds if hasattr(kind, "model_fields")]:
+            yield from find_undecided_keys(inner[0], f"{key}.", decided)
+        else:
+            yield key
+
+
+def test_each_key_works_with_boards_or_has_a_conflict() -> None:
+    """A board would ignore a new key in silence."""
+    names = " ".join(f"{row.first.name} {row.second.name}" for row in CONFLICTS["Boards"])
+    decided = {*re.findall(r"`([\w.]+)[:`]", names), *FORMER_KEYS}
+    decided |= {*KEYS_WITH_BOARDS.split(), *KEYS_OF_DESCRIBED_CONFLICTS.split()}
+    assert not [*find_undecided_keys(Config, "", decided)]
 
 
 def test_a_gateway_is_stored_and_changes_no_digest(topology: Path) -> None:
@@ -118,7 +150,7 @@ def test_a_gateway_for_other_machines_needs_certificates(topology: Path) -> None
 )
 def test_commands_without_support_name_the_gateway(topology: Path, command: list[str]) -> None:
     (topology.parent / "config.yaml").write_text(topology.read_text())
-    with pytest.raises(ConfigError, match=r"edges\.0\.gateway: .* does not support boards"):
+    with pytest.raises(ConfigError, match="a gateway for boards"):
         call(*(word.format(topology=topology, folder=topology.parent) for word in command))
 
 
@@ -131,6 +163,14 @@ def test_validate_shows_the_memory_and_refuses_a_model_that_is_too_large(topolog
             "--set=edges.0.gateway.heap_kb=100",
             "--set=model={mlp: {hidden: [99, 99]}}",
         )
+
+
+@pytest.mark.skipif(not HAS_MICROPYTHON, reason="needs MicroPython")
+@pytest.mark.parametrize("link", ["hierfl_tcp", "hierfl_serial"])
+def test_the_client_compiles_in_the_smallest_heap_that_validate_accepts(link: str) -> None:
+    heap = ["-X", f"heapsize={MIN_HEAP_BYTES}"]
+    command = [MICROPYTHON, *heap, "-c", f"import hierfl_micro, {link}"]
+    subprocess.run(command, cwd=CLIENT_FOLDER, check=True)
 
 
 def test_the_time_of_a_step_is_that_of_the_emulated_pico() -> None:

@@ -106,8 +106,8 @@ def test_a_stride_thins_out_a_forecast(tmp_path):
     [
         ({}, {"stride": 2}, "stride"),
         ({"class_from": "folder"}, {}, "window"),
-        ({"class_from": "folder", "target": "y"}, {"window": 2}, "class_from or target"),
-        ({"class_from": "name", "long": LONG}, {"window": 2}, "class_from: should be null with"),
+        ({"class_from": "folder", "target": "y"}, {"window": 2}, "class_from: should not be set"),
+        ({"class_from": "name", "long": LONG}, {"window": 2}, "class_from: should not be set"),
         ({"class_from": "path"}, {"window": 2}, "name:1"),
         ({}, {"window": 2, "stride": 2, "split": "shuffled"}, "split"),
     ],
