@@ -35,6 +35,8 @@ _HEADER = """\
 #ifndef HIERFL_SETTINGS_H
 #define HIERFL_SETTINGS_H
 
+#include "hierfl.h"
+
 {identity}
 /* The initializer of a `hierfl_settings`. */
 #define HIERFL_SETTINGS(columns, column_count, log_capacity) \\
@@ -47,7 +49,7 @@ _HEADER = """\
 {rows}
 /* The buffer and the files have room for so many {room}. */
 #ifndef HIERFL_BUFFER_BYTES
-#define HIERFL_BUFFER_BYTES {buffer}
+#define HIERFL_BUFFER_BYTES (HIERFL_STRUCTURE_BYTES + {buffer})
 #endif
 {files}{certificates}
 #endif

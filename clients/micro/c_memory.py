@@ -15,9 +15,6 @@ from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.planning.boards import count_values_per_feature, list_layer_sizes, make_layout
 
-STRUCTURE_BYTES = 2600
-"""The library's structures and the padding of its arrays, with pointers of 64 bits."""
-
 ZERO_SIGN_BYTES = 512
 
 
@@ -26,7 +23,7 @@ class LibrarySizes:
     """Upper bounds in bytes.
 
     Attributes:
-        buffer: the stored model and a whole run beside it.
+        buffer: the stored model and a whole run beside it, without `HIERFL_STRUCTURE_BYTES`.
         model_file: each of the two files of models.
         round_file: each of the three files of rounds.
         summary_file: the file of the samples' summary.
@@ -61,14 +58,17 @@ def compute_library_sizes(
     label_names = _count_json_bytes(labels)
     scaling = 8 * (inputs + outputs)
     alarm = _count_alarm_bytes(config, inputs)
-    positions = 2 * _count_json_bytes([*range(-inputs, 0)]) + 3 * len(labels)
-    setup = 180 + 5 * len(sizes) + _count_json_bytes(features) + label_names + positions + scaling
+    positions = _count_json_bytes([*range(inputs)]) + 3 * len(labels)
+    if csv.missing == "mean":  # some are negative, and `sources` repeats them
+        positions = 2 * (positions + len(features))
+    first_line = 180 + 5 * len(sizes) + _count_json_bytes(features) + label_names + positions
+    setup = first_line + scaling
     summary = 24 + 4 * values + label_names
 
     model = weights + 4 * sum(sizes) + 2 * inputs + scaling
     predictor = model + label_names + 6 * len(features) + window + values + alarm
-    samples = values + 12 * MAX_RANGES
-    trainer = model + setup + weights + scales + signs + ZERO_SIGN_BYTES + 4 * sum(sizes)
+    samples = values + 9 * MAX_RANGES
+    trainer = model + first_line + weights + scales + signs + ZERO_SIGN_BYTES + 4 * sum(sizes)
     trainer += 6 * outputs
     largest_request = max(
         setup,
@@ -80,7 +80,7 @@ def compute_library_sizes(
     summarizing = max(summary + 6 * values + window * len(features), 9 * MAX_RANGES)
     run = samples + max(summarizing, trainer + largest_request)
     return LibrarySizes(
-        buffer=100 * math.ceil((STRUCTURE_BYTES + predictor + run) / 100),
+        buffer=predictor + run,
         model_file=16 + setup + weights + alarm,
         round_file=12 + 2 * weights + scales,
         summary_file=12 + summary,

@@ -184,8 +184,8 @@ def test_bare_metal_code_for_a_cortex_m0_learns_digits(
     flash = sizes["text"] + sizes["rodata"] + sizes["data"]
     ram = sizes["data"] + sizes["bss"] + int(stack)
     print(f"{flash} bytes of flash; {ram} of RAM, {int(stack)} of them on the stack")
-    assert flash <= 25_000
-    assert ram <= 30_000
+    assert flash <= 24_000
+    assert ram <= 16 * len(weights) // 4 + 8000
 
 
 def test_the_sketch_learns_a_line_on_an_arduino_mega(

@@ -38,8 +38,7 @@ static hierfl_status connect_when_due(hierfl_board *board, uint32_t now_ms) {
     board->pause_ms = 0;
     if (board->callbacks.connect && !board->callbacks.connect(board->callbacks.context)) {
         disconnect(board, now_ms, RETRY_MS);
-        hierfl_begin_message(board, "the gateway cannot be reached");
-        return HIERFL_ERROR_LINK;
+        return hierfl_fail_with(board, HIERFL_ERROR_LINK, "the gateway cannot be reached");
     }
     if (board->settings.is_serial) {
         hierfl_queue_line(board, "\n#!\n"); /* the gateway must not wait for an earlier reply */
@@ -133,8 +132,7 @@ hierfl_status hierfl_poll(hierfl_board *board, uint32_t now_ms) {
                                                  : receive(board, now_ms);
     }
     if (status >= HIERFL_OK && (now_ms - board->active_at) / 1000 >= board->settings.timeout_s) {
-        hierfl_begin_message(board, "the gateway is silent");
-        status = HIERFL_ERROR_LINK;
+        status = hierfl_fail_with(board, HIERFL_ERROR_LINK, "the gateway is silent");
     }
     if (status < HIERFL_OK) {
         disconnect(board, now_ms, RETRY_MS);

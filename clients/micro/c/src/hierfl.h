@@ -21,6 +21,9 @@
 extern "C" {
 #endif
 
+/* The part of a buffer that does not depend on the model: structures, and the padding of arrays. */
+#define HIERFL_STRUCTURE_BYTES (1150 + 140 * sizeof(void *))
+
 /* The result of a call. Errors are negative, and `hierfl_poll` recovers from each by itself. */
 typedef enum {
     HIERFL_OK = 0,              /* of hierfl_poll: there is nothing to do now */

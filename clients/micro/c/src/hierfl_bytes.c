@@ -92,22 +92,39 @@ hierfl_text hierfl_begin_message(hierfl_board *board, const char *start) {
     return text;
 }
 
-/* Set the message of an error of the memory, of the storage or in a request; return the error. */
+/* Set the board's message, and return the error. */
+hierfl_status hierfl_fail_with(hierfl_board *board, hierfl_status error, const char *message) {
+    hierfl_begin_message(board, message);
+    return error;
+}
+
+/* Likewise, with the usual message of an error of the memory, of the storage or in a request. */
 hierfl_status hierfl_fail(hierfl_board *board, hierfl_status error) {
-    if (error == HIERFL_ERROR_MEMORY) {
-        hierfl_text text = hierfl_begin_message(board, "its buffer is too small: raise ");
-        hierfl_append(&text, "HIERFL_BUFFER_BYTES");
-        if (board->lacking_bytes) {
-            hierfl_append(&text, " by ");
-            hierfl_append_number(&text, board->lacking_bytes);
-            hierfl_append(&text, " or more");
-        }
-    } else if (error == HIERFL_ERROR_STORAGE) {
-        hierfl_begin_message(board, "its storage is full or damaged");
-    } else {
-        hierfl_begin_message(board, "a malformed request");
+    if (error == HIERFL_ERROR_STORAGE) {
+        return hierfl_fail_with(board, error, "its storage is full or damaged");
+    }
+    if (error != HIERFL_ERROR_MEMORY) {
+        return hierfl_fail_with(board, error, "a malformed request");
+    }
+    hierfl_text text =
+        hierfl_begin_message(board, "its buffer is too small: raise HIERFL_BUFFER_BYTES");
+    if (board->lacking_bytes) {
+        hierfl_append(&text, " by ");
+        hierfl_append_number(&text, board->lacking_bytes);
+        hierfl_append(&text, " or more");
     }
     return error;
+}
+
+/* These two do not call the owner for no bytes. */
+bool hierfl_read_file(hierfl_board *board, hierfl_file file, uint32_t offset, void *data,
+                      size_t size) {
+    return !size || board->callbacks.read_file(board->callbacks.context, file, offset, data, size);
+}
+
+bool hierfl_write_file(hierfl_board *board, hierfl_file file, uint32_t offset, const void *data,
+                       size_t size) {
+    return !size || board->callbacks.write_file(board->callbacks.context, file, offset, data, size);
 }
 
 /* Write a file that consists of some parts and their CRC. */
@@ -117,30 +134,28 @@ bool hierfl_write_parts(hierfl_board *board, hierfl_file file, const hierfl_part
     uint32_t offset = 0;
     uint32_t crc = 0;
     for (const hierfl_part *part = parts; part < parts + count; part++) {
-        if (part->size &&
-            !owner->write_file(owner->context, file, offset, part->data, part->size)) {
+        if (!hierfl_write_file(board, file, offset, part->data, part->size)) {
             return false;
         }
         crc = hierfl_update_crc(crc, part->data, part->size);
         offset += (uint32_t)part->size;
     }
-    return owner->write_file(owner->context, file, offset, &crc, sizeof crc) &&
+    return hierfl_write_file(board, file, offset, &crc, sizeof crc) &&
            owner->finish_file(owner->context, file);
 }
 
 /* Fill parts from a file of `hierfl_write_parts`; return false if it is missing or damaged. */
 bool hierfl_read_parts(hierfl_board *board, hierfl_file file, const hierfl_part *parts,
                        size_t count) {
-    const hierfl_callbacks *owner = &board->callbacks;
     uint32_t offset = 0;
     uint32_t crc = 0;
     for (const hierfl_part *part = parts; part < parts + count; part++) {
-        if (part->size && !owner->read_file(owner->context, file, offset, part->data, part->size)) {
+        if (!hierfl_read_file(board, file, offset, part->data, part->size)) {
             return false;
         }
         crc = hierfl_update_crc(crc, part->data, part->size);
         offset += (uint32_t)part->size;
     }
     uint32_t stored;
-    return owner->read_file(owner->context, file, offset, &stored, sizeof stored) && stored == crc;
+    return hierfl_read_file(board, file, offset, &stored, sizeof stored) && stored == crc;
 }

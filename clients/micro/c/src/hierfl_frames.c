@@ -7,13 +7,11 @@
 static const char BASE64[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 static hierfl_status fail_for_damage(hierfl_board *board) {
-    hierfl_begin_message(board, "a damaged frame");
-    return HIERFL_ERROR_FRAME;
+    return hierfl_fail_with(board, HIERFL_ERROR_FRAME, "a damaged frame");
 }
 
 static hierfl_status fail_for_loss(hierfl_board *board) {
-    hierfl_begin_message(board, "the gateway is gone");
-    return HIERFL_ERROR_LINK;
+    return hierfl_fail_with(board, HIERFL_ERROR_LINK, "the gateway is gone");
 }
 
 static uint32_t get_body_size(const hierfl_receiver *receiver) {

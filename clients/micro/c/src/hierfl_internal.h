@@ -1,6 +1,7 @@
 /* What the library's files share; programs include hierfl.h. docs/micro-protocol.md has the terms.
  *
- * The code must also work where `int` and `size_t` have 16 bits.
+ * The code must also work where `int` and `size_t` have 16 bits. It uses few functions of string.h,
+ * since each takes up to 200 bytes of flash.
  */
 #ifndef HIERFL_INTERNAL_H
 #define HIERFL_INTERNAL_H
@@ -91,6 +92,7 @@ typedef struct {
     float *means;         /* of the inputs, and then of real targets */
     float *deviations;    /* likewise */
     float *class_weights; /* NULL unless the loss is balanced */
+    size_t scaling_count; /* the values of these three, which follow each other */
     float *weights;       /* for each layer its matrix, row by row, and then its biases */
     float *activations;   /* the inputs, and each layer's outputs */
     float *outputs;       /* the end of `activations` */
@@ -117,7 +119,6 @@ typedef struct {
 typedef struct {
     uint32_t first;
     uint32_t count;
-    uint8_t side;
 } hierfl_span;
 
 /* The samples of a run, which are in the file HIERFL_FILE_SAMPLES. */
@@ -127,6 +128,7 @@ typedef struct {
     size_t class_count; /* 0 unless the last value is a class */
     float *values;      /* of the sample that was read last */
     hierfl_span *spans;
+    uint8_t *sides; /* of each span; within it, padding would take three more bytes */
     size_t span_count;
     uint32_t side_counts[2];
 } hierfl_samples;
@@ -136,8 +138,8 @@ typedef struct {
     hierfl_model model;
     bool has_samples; /* false if the board only receives a trained model */
     int16_t *classes; /* the output of each class in the board's list */
-    uint8_t *setup;
-    size_t setup_size;
+    uint8_t *json; /* the SETUP's first line; the model has the numbers after it */
+    size_t json_size;
     float *state; /* the momentum or residual */
     float *scales;
     size_t scale_count;
@@ -245,6 +247,11 @@ static inline bool hierfl_is_finite(float value) {
     return (hierfl_get_bits(value) & 0x7F800000ul) != 0x7F800000ul;
 }
 
+/* Counts are below 2^31. Converting them as signed shares a routine with `expf` and `logf`. */
+static inline float hierfl_to_float(uint32_t count) {
+    return (float)(int32_t)count;
+}
+
 static inline bool hierfl_get_bit(const uint8_t *bits, size_t position) {
     return (bits[position / 8] >> (position % 8) & 1) != 0;
 }
@@ -274,7 +281,12 @@ void hierfl_append_bytes(hierfl_text *text, const void *data, size_t size);
 void hierfl_append(hierfl_text *text, const char *part);
 void hierfl_append_number(hierfl_text *text, uint32_t number);
 hierfl_text hierfl_begin_message(hierfl_board *board, const char *start);
+hierfl_status hierfl_fail_with(hierfl_board *board, hierfl_status error, const char *message);
 hierfl_status hierfl_fail(hierfl_board *board, hierfl_status error);
+bool hierfl_read_file(hierfl_board *board, hierfl_file file, uint32_t offset, void *data,
+                      size_t size);
+bool hierfl_write_file(hierfl_board *board, hierfl_file file, uint32_t offset, const void *data,
+                       size_t size);
 bool hierfl_write_parts(hierfl_board *board, hierfl_file file, const hierfl_part *parts,
                         size_t count);
 bool hierfl_read_parts(hierfl_board *board, hierfl_file file, const hierfl_part *parts,

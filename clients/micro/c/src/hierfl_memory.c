@@ -18,6 +18,15 @@
 /* More than this fits into no frame and no model; it keeps sums of sizes from overflowing. */
 #define MAX_ALLOCATION_BYTES 0x4000000ul
 
+/* A request's job has at most 36 words, and padding and the smallest arrays take 400 bytes. An
+ * array of negative size stops the compiler if the header's constant does not cover all that. */
+#define LASTING_BYTES                                                            \
+    (sizeof(hierfl_board) + sizeof(hierfl_predictor) + sizeof(hierfl_samples) + \
+     sizeof(hierfl_trainer))
+typedef char structures_fit[LASTING_BYTES + 36 * sizeof(void *) + 400 <= HIERFL_STRUCTURE_BYTES
+                                ? 1
+                                : -1];
+
 static size_t count_free_bytes(const hierfl_board *board) {
     return (size_t)(board->free_end - board->free_start);
 }

@@ -96,7 +96,7 @@ static hierfl_status measure_sample(hierfl_board *board) {
     float *means = job->sums + 1;
     float *products = means + width;
     if (job->position == board->samples->side_counts[HIERFL_TRAINING]) {
-        job->sums[0] /= (float)job->position;
+        job->sums[0] /= hierfl_to_float(job->position);
         for (size_t i = 0; i < width; i++) {
             means[i] += job->origins[i];
         }
@@ -109,7 +109,7 @@ static hierfl_status measure_sample(hierfl_board *board) {
         memcpy(job->origins, inputs, width * sizeof(float));
     }
     job->sums[0] += hierfl_compute_loss(board->trainer);
-    float share = 1 / (float)job->position;
+    float share = 1 / hierfl_to_float(job->position);
     for (size_t i = 0; i < width; i++) {
         job->deltas[i] = inputs[i] - job->origins[i] - means[i];
         means[i] += share * job->deltas[i];

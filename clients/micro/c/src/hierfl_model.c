@@ -49,7 +49,7 @@ static float compute_squared_error(const hierfl_model *model, const float *expec
         float error = model->outputs[i] - expected[i];
         total += error * error;
     }
-    return total / (float)model->output_count;
+    return total / hierfl_to_float(model->output_count);
 }
 
 static float compute_cross_entropy(const hierfl_model *model, size_t expected, float *deltas) {
@@ -74,7 +74,7 @@ float hierfl_compute_loss(hierfl_trainer *trainer) {
     if (model->task == HIERFL_CLASSIFICATION) {
         return compute_cross_entropy(model, trainer->expected_class, deltas);
     }
-    float share = 2 / (float)model->output_count;
+    float share = 2 / hierfl_to_float(model->output_count);
     for (size_t i = 0; i < model->output_count; i++) {
         deltas[i] = share * (model->outputs[i] - trainer->expected[i]);
     }

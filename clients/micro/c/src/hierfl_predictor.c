@@ -18,14 +18,13 @@ static hierfl_file get_other_file(hierfl_file file) {
 /* Return a file's header; zeros if it has none. */
 static model_header read_header(hierfl_board *board, hierfl_file file) {
     model_header header;
-    if (!board->callbacks.read_file(board->callbacks.context, file, 0, &header, sizeof header)) {
+    if (!hierfl_read_file(board, file, 0, &header, sizeof header)) {
         memset(&header, 0, sizeof header);
     }
     return header;
 }
 
 static hierfl_status read_model(hierfl_board *board, hierfl_predictor *predictor) {
-    const hierfl_callbacks *owner = &board->callbacks;
     hierfl_model *model = &predictor->model;
     model_header header = read_header(board, predictor->file);
     if (!header.setup_size || header.setup_size > HIERFL_MAX_BODY_BYTES) {
@@ -36,7 +35,7 @@ static hierfl_status read_model(hierfl_board *board, hierfl_predictor *predictor
         return HIERFL_ERROR_MEMORY;
     }
     hierfl_reader setup = {body, (size_t)header.setup_size, false};
-    if (!owner->read_file(owner->context, predictor->file, sizeof header, body, setup.left)) {
+    if (!hierfl_read_file(board, predictor->file, sizeof header, body, setup.left)) {
         return HIERFL_ERROR_STORAGE;
     }
     hierfl_status status = hierfl_make_predictor(board, setup, predictor);
@@ -98,16 +97,18 @@ hierfl_status hierfl_store_model(hierfl_board *board, hierfl_reader alarm) {
     const hierfl_trainer *trainer = board->trainer;
     hierfl_file kept = board->predictor ? board->predictor->file : HIERFL_FILE_MODEL_1;
     hierfl_file file = get_other_file(kept);
-    model_header header = {read_header(board, kept).generation + 1, (uint32_t)trainer->setup_size,
-                           (uint32_t)alarm.left};
+    size_t scaling_size = trainer->model.scaling_count * sizeof(float);
+    model_header header = {read_header(board, kept).generation + 1,
+                           (uint32_t)(trainer->json_size + scaling_size), (uint32_t)alarm.left};
     uint32_t checksum = hierfl_compute_checksum(&trainer->model);
     hierfl_part parts[] = {
         {&header, sizeof header},
-        {trainer->setup, trainer->setup_size},
+        {trainer->json, trainer->json_size},
+        {trainer->model.means, scaling_size},
         {trainer->model.weights, trainer->model.weight_count * sizeof(float)},
         {(void *)alarm.at, alarm.left},
     };
-    bool is_written = hierfl_write_parts(board, file, parts, 4);
+    bool is_written = hierfl_write_parts(board, file, parts, 5);
     hierfl_status status = is_written ? load_file(board, file) : HIERFL_ERROR_STORAGE;
     if (status == HIERFL_OK && board->predictor->checksum != checksum) {
         status = HIERFL_ERROR_STORAGE; /* the file still has an earlier model */

@@ -3,9 +3,10 @@
 
 #define MAX_PAUSE_S 1000000ul /* far below the period of a clock of milliseconds with 32 bits */
 
-static void append_json_string(hierfl_text *text, const char *string) {
+/* Append a text that ends with an opening quote, a string with JSON's escapes, and the quote. */
+static void append_json_string(hierfl_text *text, const char *start, const char *string) {
     static const char digits[] = "0123456789abcdef";
-    hierfl_append(text, "\"");
+    hierfl_append(text, start);
     for (; *string; string++) {
         uint8_t byte = (uint8_t)*string;
         if (byte < ' ' || byte == '"' || byte == '\\') {
@@ -33,16 +34,13 @@ hierfl_status hierfl_reply_checksum(hierfl_board *board, uint32_t checksum) {
 
 static hierfl_status introduce(hierfl_board *board) {
     if (hierfl_read_integer(&board->request, 1) < HIERFL_REVISION) {
-        hierfl_begin_message(board, "the gateway is of an earlier release: upgrade hierfl there");
-        return HIERFL_ERROR_REFUSED;
+        return hierfl_fail_with(board, HIERFL_ERROR_REFUSED,
+                                "the gateway is of an earlier release: upgrade hierfl there");
     }
     hierfl_text text = hierfl_allocate_text_reply(board, 0);
-    hierfl_append(&text, "{\"name\": ");
-    append_json_string(&text, board->settings.name);
-    hierfl_append(&text, ", \"federation\": ");
-    append_json_string(&text, board->settings.federation);
-    hierfl_append(&text, ", \"token\": ");
-    append_json_string(&text, board->settings.token);
+    append_json_string(&text, "{\"name\": \"", board->settings.name);
+    append_json_string(&text, ", \"federation\": \"", board->settings.federation);
+    append_json_string(&text, ", \"token\": \"", board->settings.token);
     hierfl_append(&text, ", \"model\": ");
     if (board->predictor) {
         hierfl_append_number(&text, board->predictor->checksum);

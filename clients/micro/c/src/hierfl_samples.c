@@ -7,6 +7,7 @@
 #define FIRST_LOG_NUMBER 0x10000000ul /* the numbers below are those of rows that always stay */
 #define RANGE_BYTES 9
 #define MAX_NUMERIC_LABEL 1e9f
+#define LOWER_CASE_BIT 0x20
 
 /* The start of the reply to SUMMARIZE. */
 typedef struct {
@@ -62,15 +63,14 @@ static uint32_t locate_sample(const hierfl_samples *samples, uint32_t index) {
 }
 
 static bool read_values(hierfl_board *board, uint32_t index) {
-    const hierfl_callbacks *owner = &board->callbacks;
     hierfl_samples *samples = board->samples;
-    if (!owner->read_file(owner->context, HIERFL_FILE_SAMPLES, locate_sample(samples, index) + 4,
+    if (!hierfl_read_file(board, HIERFL_FILE_SAMPLES, locate_sample(samples, index) + 4,
                           samples->values, samples->value_count * sizeof(float))) {
         return false;
     }
     /* The class becomes an index, and a damaged file must not lead out of an array. */
     float last = samples->values[samples->value_count - 1];
-    return !samples->class_count || (last >= 0 && last < (float)samples->class_count);
+    return !samples->class_count || (last >= 0 && last < hierfl_to_float(samples->class_count));
 }
 
 /* Read the values of a side's sample into `board->samples->values`. */
@@ -78,7 +78,7 @@ bool hierfl_read_sample(hierfl_board *board, int side, uint32_t position) {
     const hierfl_samples *samples = board->samples;
     for (size_t i = 0; i < samples->span_count; i++) {
         const hierfl_span *span = &samples->spans[i];
-        if (span->side != side) {
+        if (samples->sides[i] != side) {
             continue;
         }
         if (position < span->count) {
@@ -111,18 +111,19 @@ static bool leave_out(hierfl_board *board, const hierfl_row *row, const char *re
 static const char *get_label(summary_job *job, const hierfl_row *row) {
     const char *label = row->label;
     if (label) {
-        bool is_nan = strlen(label) == 3 && strchr("nN", label[0]) && strchr("aA", label[1]) &&
-                      strchr("nN", label[2]);
-        return !*label || is_nan || strchr(label, '\n') ? NULL : label;
+        size_t length = strlen(label);
+        bool is_nan = length == 3 && (label[0] | LOWER_CASE_BIT) == 'n' &&
+                      (label[1] | LOWER_CASE_BIT) == 'a' && (label[2] | LOWER_CASE_BIT) == 'n';
+        return !length || is_nan || memchr(label, '\n', length) ? NULL : label;
     }
     float value = job->cells[job->positions[job->feature_count]];
     float magnitude = fabsf(value);
-    if (!(magnitude < MAX_NUMERIC_LABEL) || (float)(uint32_t)magnitude != magnitude) {
+    if (!(magnitude < MAX_NUMERIC_LABEL) || (float)(int32_t)magnitude != magnitude) {
         return NULL;
     }
     hierfl_text text = {job->numeric_label, sizeof job->numeric_label, 0, false};
     hierfl_append(&text, value < 0 ? "-" : "");
-    hierfl_append_number(&text, (uint32_t)magnitude);
+    hierfl_append_number(&text, (uint32_t)(int32_t)magnitude);
     return job->numeric_label;
 }
 
@@ -177,8 +178,12 @@ static bool make_sample(summary_job *job, float *values) {
     job->stretch++;
     for (size_t i = 0; i < windowed; i++) {
         float *series = job->windows + i * job->window;
-        memmove(series, series + 1, (job->window - 1) * sizeof(float));
-        series[job->window - 1] = job->row[i];
+        float later = job->row[i];
+        for (size_t row = job->window; row--;) { /* each value moves one row into the past */
+            float earlier = series[row];
+            series[row] = later;
+            later = earlier;
+        }
     }
     if (job->window &&
         (job->stretch < job->window || (job->stretch - job->window) % job->stride)) {
@@ -199,27 +204,28 @@ static hierfl_status number_class(hierfl_board *board, const char *label) {
     size_t length = strlen(label);
     size_t position = 0;
     for (const char *known = labels->data; position < samples->class_count; position++) {
-        size_t known_length = strcspn(known, "\n");
+        size_t known_length = 0;
+        while (known[known_length] && known[known_length] != '\n') {
+            known_length++;
+        }
         if (known_length == length && !memcmp(known, label, length)) {
             break;
         }
         known += known_length + 1;
     }
     if (position == HIERFL_MAX_CLASSES) {
-        hierfl_begin_message(board, "its rows have more than 50 classes");
-        return HIERFL_ERROR_ROWS;
+        return hierfl_fail_with(board, HIERFL_ERROR_ROWS, "its rows have more than 50 classes");
     }
     if (position == samples->class_count) {
         hierfl_append(labels, position ? "\n" : "");
         hierfl_append(labels, label);
         samples->class_count++;
     }
-    samples->values[samples->value_count - 1] = (float)position;
+    samples->values[samples->value_count - 1] = hierfl_to_float(position);
     return labels->is_cut ? hierfl_fail(board, HIERFL_ERROR_MEMORY) : HIERFL_OK;
 }
 
 static hierfl_status store_sample(hierfl_board *board, uint32_t number) {
-    const hierfl_callbacks *owner = &board->callbacks;
     summary_job *job = (summary_job *)board->job;
     hierfl_samples *samples = board->samples;
     for (size_t i = 0; i < samples->value_count; i++) {
@@ -231,8 +237,8 @@ static hierfl_status store_sample(hierfl_board *board, uint32_t number) {
     }
     hierfl_add_to_moments(&job->moments, samples->values);
     uint32_t offset = locate_sample(samples, samples->count++);
-    if (!owner->write_file(owner->context, HIERFL_FILE_SAMPLES, offset, &number, 4) ||
-        !owner->write_file(owner->context, HIERFL_FILE_SAMPLES, offset + 4, samples->values,
+    if (!hierfl_write_file(board, HIERFL_FILE_SAMPLES, offset, &number, 4) ||
+        !hierfl_write_file(board, HIERFL_FILE_SAMPLES, offset + 4, samples->values,
                            samples->value_count * sizeof(float))) {
         return hierfl_fail(board, HIERFL_ERROR_STORAGE);
     }
@@ -258,10 +264,9 @@ static uint32_t count_row(hierfl_board *board, const hierfl_row *row) {
 
 /* Let the next SUMMARIZE read the rows again. */
 void hierfl_forget_summary(hierfl_board *board) {
-    const hierfl_callbacks *owner = &board->callbacks;
     summary_header header;
     hierfl_part part = {&header, sizeof header};
-    if (owner->read_file(owner->context, HIERFL_FILE_SUMMARY, 0, &header, sizeof header) &&
+    if (hierfl_read_file(board, HIERFL_FILE_SUMMARY, 0, &header, sizeof header) &&
         header.reply_size) {
         header.reply_size = 0;
         hierfl_write_parts(board, HIERFL_FILE_SUMMARY, &part, 1);
@@ -270,11 +275,10 @@ void hierfl_forget_summary(hierfl_board *board) {
 
 /* Take the stored reply if it answers this request, and return whether it does. */
 static bool load_summary(hierfl_board *board) {
-    const hierfl_callbacks *owner = &board->callbacks;
     summary_job *job = (summary_job *)board->job;
     size_t start = board->reply_size;
     summary_header header;
-    if (!owner->read_file(owner->context, HIERFL_FILE_SUMMARY, 0, &header, sizeof header) ||
+    if (!hierfl_read_file(board, HIERFL_FILE_SUMMARY, 0, &header, sizeof header) ||
         header.request_crc != job->request_crc || header.reply_size < start ||
         header.reply_size >= start + job->labels.size) {
         return false;
@@ -328,9 +332,9 @@ static hierfl_status summarize_row(hierfl_board *board) {
         return end_summary(board);
     }
     if (found < 0 || row.number < job->next_number || row.number >= FIRST_LOG_NUMBER) {
-        hierfl_begin_message(board, found < 0 ? "its rows cannot be read"
-                                              : "read_row has set a wrong number");
-        return HIERFL_ERROR_ROWS;
+        const char *problem =
+            found < 0 ? "its rows cannot be read" : "read_row has set a wrong number";
+        return hierfl_fail_with(board, HIERFL_ERROR_ROWS, problem);
     }
     if (row.begins_series || row.number != job->next_number || !row.number) {
         job->stretch = 0;
@@ -416,7 +420,6 @@ hierfl_status hierfl_summarize(hierfl_board *board) {
 /* -- SPLIT ----------------------------------------------------------------------------------- */
 
 static hierfl_status split_sample(hierfl_board *board) {
-    const hierfl_callbacks *owner = &board->callbacks;
     split_job *job = (split_job *)board->job;
     hierfl_samples *samples = board->samples;
     if (job->index == samples->count) {
@@ -426,7 +429,7 @@ static hierfl_status split_sample(hierfl_board *board) {
     uint32_t index = job->index++;
     uint32_t offset = locate_sample(samples, index);
     uint32_t number;
-    if (!owner->read_file(owner->context, HIERFL_FILE_SAMPLES, offset, &number, 4) ||
+    if (!hierfl_read_file(board, HIERFL_FILE_SAMPLES, offset, &number, 4) ||
         !read_values(board, index)) {
         return hierfl_fail(board, HIERFL_ERROR_STORAGE);
     }
@@ -434,16 +437,17 @@ static hierfl_status split_sample(hierfl_board *board) {
     while (number >= job->end && board->request.left) {
         job->first = hierfl_read_integer(&board->request, 4);
         job->end = hierfl_read_integer(&board->request, 4);
-        samples->spans[samples->span_count++].side = hierfl_read_integer(&board->request, 1) != 0;
+        samples->sides[samples->span_count++] = hierfl_read_integer(&board->request, 1) != 0;
     }
     if (number >= job->first && number < job->end) {
         hierfl_span *span = &samples->spans[samples->span_count - 1];
+        int side = samples->sides[samples->span_count - 1];
         if (!span->count++) {
             span->first = index;
         }
-        samples->side_counts[span->side]++;
-        if (samples->class_count && span->side == HIERFL_TRAINING) {
-            job->by_class[(size_t)samples->values[samples->value_count - 1]]++;
+        samples->side_counts[side]++;
+        if (samples->class_count && side == HIERFL_TRAINING) {
+            job->by_class[(int)samples->values[samples->value_count - 1]]++;
         }
     }
     return HIERFL_WORKING;
@@ -458,6 +462,7 @@ hierfl_status hierfl_split(hierfl_board *board) {
     hierfl_drop_trainer(board);
     hierfl_free_from(board, samples->spans);
     samples->spans = (hierfl_span *)hierfl_allocate(board, range_count, sizeof(hierfl_span));
+    samples->sides = (uint8_t *)hierfl_allocate(board, range_count, 1);
     samples->span_count = 0;
     memset(samples->side_counts, 0, sizeof samples->side_counts);
     split_job *job = (split_job *)hierfl_allocate_for_request(board, 1, sizeof *job);

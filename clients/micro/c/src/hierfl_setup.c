@@ -183,11 +183,12 @@ static hierfl_status make_model(hierfl_board *board, hierfl_reader setup, hierfl
     size_t weighted = skip_text(&balanced, "true") ? model->output_count : 0;
     size_t targets = model->task == HIERFL_REGRESSION ? model->output_count : 0;
     size_t scaled = model->input_count + targets;
-    model->means = hierfl_allocate_floats(board, 2 * scaled + weighted);
+    model->scaling_count = 2 * scaled + weighted;
+    model->means = hierfl_allocate_floats(board, model->scaling_count);
     if (board->lacking_bytes) {
         return HIERFL_OK;
     }
-    hierfl_read_floats(&setup, model->means, 2 * scaled + weighted);
+    hierfl_read_floats(&setup, model->means, model->scaling_count);
     model->deviations = model->means + scaled;
     model->class_weights = weighted ? model->deviations + scaled : NULL;
     model->outputs = model->activations + model->unit_count - model->output_count;
@@ -235,15 +236,19 @@ static hierfl_status prepare_training(hierfl_board *board, hierfl_reader json,
 hierfl_status hierfl_make_trainer(hierfl_board *board, hierfl_reader setup) {
     hierfl_drop_trainer(board);
     hierfl_trainer *trainer = (hierfl_trainer *)hierfl_allocate(board, 1, sizeof *trainer);
-    uint8_t *copy = (uint8_t *)hierfl_allocate(board, setup.left, 1); /* for the model's file */
     board->trainer = trainer;
     if (board->lacking_bytes) {
         return hierfl_fail(board, HIERFL_ERROR_MEMORY);
     }
-    trainer->setup = (uint8_t *)memcpy(copy, setup.at, setup.left);
-    trainer->setup_size = setup.left;
     hierfl_reader json;
     hierfl_status status = make_model(board, setup, &trainer->model, &json);
+    if (status == HIERFL_OK) {
+        trainer->json_size = json.left + 1;
+        trainer->json = (uint8_t *)hierfl_allocate(board, trainer->json_size, 1);
+        if (trainer->json) {
+            memcpy(trainer->json, json.at, trainer->json_size);
+        }
+    }
     if (status == HIERFL_OK && board->samples) {
         size_t count;
         hierfl_reader positions = find_list(json, "\"positions\"", &count);
@@ -290,11 +295,13 @@ static bool has_same_letters(const char *first, const char *second) {
 static uint16_t find_column(const hierfl_settings *settings, const char *name) {
     size_t similar = 0;
     size_t similar_count = 0;
+    size_t length = strlen(name);
     for (size_t i = 0; i < settings->column_count; i++) {
-        if (!strcmp(settings->columns[i], name)) {
+        const char *column = settings->columns[i];
+        if (strlen(column) == length && !memcmp(column, name, length)) {
             return (uint16_t)i;
         }
-        if (has_same_letters(settings->columns[i], name)) {
+        if (has_same_letters(column, name)) {
             similar = i;
             similar_count++;
         }

@@ -14,17 +14,17 @@ void hierfl_compute_statistics(const float *series, size_t count, float *statist
         minimum = series[i] < minimum ? series[i] : minimum;
         maximum = series[i] > maximum ? series[i] : maximum;
     }
-    float mean = total / (float)count;
+    float mean = total / hierfl_to_float(count);
     float squares = 0;
     for (size_t i = 0; i < count; i++) {
         float deviation = series[i] - first - mean;
         squares += deviation * deviation;
     }
     statistics[0] = first + mean;
-    statistics[1] = sqrtf(squares / (float)count);
+    statistics[1] = sqrtf(squares / hierfl_to_float(count));
     statistics[2] = minimum;
     statistics[3] = maximum;
-    statistics[4] = changes / (float)(count - 1);
+    statistics[4] = changes / hierfl_to_float(count - 1);
 }
 
 void hierfl_add_to_moments(hierfl_moments *moments, const float *values) {
@@ -35,7 +35,7 @@ void hierfl_add_to_moments(hierfl_moments *moments, const float *values) {
         if (++moments->counts[i] == 1) {
             moments->origins[i] = values[i];
         }
-        float count = (float)moments->counts[i];
+        float count = hierfl_to_float(moments->counts[i]);
         float delta = values[i] - moments->origins[i] - moments->means[i];
         moments->means[i] += delta / count;
         moments->squares[i] += delta * delta * (1 - 1 / count);

@@ -46,7 +46,7 @@ bool hierfl_load_sample(hierfl_board *board, int side, uint32_t position) {
     hierfl_set_inputs(model, samples->values);
     const float *end = samples->values + samples->value_count;
     if (model->task == HIERFL_CLASSIFICATION) {
-        trainer->expected_class = (size_t)trainer->classes[(size_t)end[-1]];
+        trainer->expected_class = (size_t)trainer->classes[(int)end[-1]];
     } else if (model->task == HIERFL_RECONSTRUCTION) {
         memcpy(trainer->expected, model->activations, model->input_count * sizeof(float));
     } else {
@@ -92,9 +92,8 @@ static void clear_state(hierfl_trainer *trainer) {
 
 /* Move each tensor of the last base by its amount. A damaged base shows in the reply's checksum. */
 static void apply_change(hierfl_board *board, hierfl_reader amounts, const uint8_t *signs) {
-    const hierfl_callbacks *owner = &board->callbacks;
     hierfl_model *model = &board->trainer->model;
-    owner->read_file(owner->context, get_round_file(board->trainer->round), 2 * sizeof(uint32_t),
+    hierfl_read_file(board, get_round_file(board->trainer->round), 2 * sizeof(uint32_t),
                      model->weights, model->weight_count * sizeof(float));
     size_t first = 0;
     for (size_t layer = 0; layer < model->layer_count; layer++) {
@@ -192,8 +191,8 @@ static void compute_means(const hierfl_trainer *trainer, float *rows) {
     for (size_t layer = 0; layer < model->layer_count; layer++) {
         size_t width = (size_t)model->sizes[layer];
         size_t count = (size_t)model->sizes[layer + 1];
-        float row_share = 1 / (float)width;
-        float column_share = 1 / (float)count;
+        float row_share = 1 / hierfl_to_float(width);
+        float column_share = 1 / hierfl_to_float(count);
         float *columns = rows + count;
         for (size_t unit = 0; unit < count; unit++) {
             for (size_t column = 0; column < width; column++) {
@@ -221,7 +220,7 @@ static bool has_finite_state(const hierfl_trainer *trainer) {
 /* Reply with the loss, the checksum of the weights, the signs, and the means if they are wanted. */
 static hierfl_status cast_ballot(hierfl_board *board, const step_job *job) {
     hierfl_trainer *trainer = board->trainer;
-    float loss = job->loss / (float)job->batch;
+    float loss = job->loss / hierfl_to_float(job->batch);
     if (!hierfl_is_finite(loss) || !has_finite_state(trainer)) {
         memset(trainer->state, 0, trainer->model.weight_count * sizeof(float));
         return HIERFL_OK; /* the board abstains */
@@ -258,7 +257,7 @@ static hierfl_status add_sample_gradient(hierfl_board *board) {
         return hierfl_fail(board, HIERFL_ERROR_STORAGE);
     }
     job->loss += hierfl_compute_loss(board->trainer);
-    hierfl_add_gradient(board->trainer, job->factor / (float)job->batch);
+    hierfl_add_gradient(board->trainer, job->factor / hierfl_to_float(job->batch));
     job->position = (job->position + job->stride) % board->samples->side_counts[HIERFL_TRAINING];
     job->done++;
     return HIERFL_WORKING;

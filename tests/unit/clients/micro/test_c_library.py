@@ -265,7 +265,12 @@ def owner(library: c.CDLL, config: Config, tmp_path: Path) -> BoardOwner:
 
 def read_macros(folder: Path) -> dict[str, int]:
     header = (folder / "src/hierfl_settings.h").read_text()
-    return {name: int(value) for name, value in re.findall(r"HIERFL_(\w+) (\d+)\n", header)}
+    macros = {name: int(value) for name, value in re.findall(r"HIERFL_(\w+) (\d+)\n", header)}
+    (arrays,) = re.findall(r"HIERFL_STRUCTURE_BYTES \+ (\d+)", header)
+    public = (folder / "src/hierfl.h").read_text()
+    ((fixed, pointers),) = re.findall(r"HIERFL_STRUCTURE_BYTES \((\d+) \+ (\d+) \* sizeof", public)
+    structures = int(fixed) + int(pointers) * c.sizeof(c.c_void_p)
+    return macros | {"BUFFER_BYTES": structures + int(arrays)}
 
 
 def test_it_is_also_c_plus_plus() -> None:
