@@ -54,11 +54,16 @@ nav:
       - Upgrading: upgrading.md
   - Concepts:
       - Algorithms: algorithms.md
+      - Evaluation: evaluation.md
+      - Privacy: privacy.md
       - Architecture: architecture.md
   - Reference:
       - Commands: commands.md
       - Topology file: topology.md
       - Python API: api.md
+      - Rules for data: data-rules.md
+      - Files and metrics of a run: run-files.md
+      - Rules for Flower apps: flower-rules.md
       - What works together: conflicts.md
       - Limits of inputs: limits.md
       - Protocol of boards: micro-protocol.md

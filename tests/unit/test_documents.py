@@ -123,7 +123,7 @@ def test_every_algorithm_has_its_description_and_formula_and_every_codec_a_row()
 
 
 def test_every_key_of_a_run_s_files_is_described() -> None:
-    page = (ROOT / "docs" / "watching.md").read_text()
+    page = (ROOT / "docs" / "run-files.md").read_text()
     for kind in (RoundMetrics, Summary, FaultCounts):
         for field in fields(kind):
             assert field.name == "figures" or f"`{field.name}`" in page, field.name
