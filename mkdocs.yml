@@ -31,6 +31,10 @@ nav:
   - First steps: index.md
   - Getting started:
       - Installing: installing.md
+      - Sensors on Raspberry Pis: tutorial-sensors.md
+      - A Flower app: tutorial-flower.md
+      - A comparison for a paper: tutorial-paper.md
+      - The demo in containers: tutorial-containers.md
   - Guides:
       - Your data: data.md
       - Forecasts: forecasts.md

@@ -79,13 +79,11 @@ def _meter(file: Path) -> None:
     torch.save(torch.from_numpy(_draw(file).random((100, 25), np.float32)), file)
 
 
-def _each(
-    make: Callable[[Path], None], inside: str, devices: tuple[str, ...] = DEVICES
-) -> Callable[[Path], None]:
+def _each(make: Callable[[Path], None], inside: str) -> Callable[[Path], None]:
     """Return the maker of a folder with one for each device."""
 
     def maker(folder: Path) -> None:
-        for device in devices:
+        for device in DEVICES:
             make(folder / device / inside)
 
     return maker
@@ -116,7 +114,6 @@ def _app(folder: Path) -> None:
 
 MAKERS: dict[str, Callable[[Path], None]] = {
     "sensors": _each(_readings, "may.csv"),
-    "garden/data": _each(_readings, "may.csv", tuple(f"pi-{i}" for i in range(1, 6))),
     "new.csv": _readings,
     "logs": _each(_logs, ""),
     "history": _each(_history, "history.csv"),

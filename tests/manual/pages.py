@@ -11,7 +11,7 @@ README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
 MANUAL = [README, ROOT / "CONTRIBUTING.md", *PAGES]
 
-MARKS = {"given", "slow", "long", "not run"}
+MARKS = {"given", "slow", "long", "not run", "varies"}
 
 _BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 _PROMPT = re.compile(r"^[\w-]+\$ +")

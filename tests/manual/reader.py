@@ -74,7 +74,8 @@ class Reader:
             exec(compile(block.text, "a block", "exec"), self.names)
         elif block.kind == "text":
             if printed is not None:
-                assert is_shown(block.text, printed, not shortened), printed
+                with_numbers = not shortened and "varies" not in block.marks
+                assert is_shown(block.text, printed, with_numbers), printed
         elif block.is_for_machines:
             with _on_this_machine():
                 self.printed = _shell(block.commands)

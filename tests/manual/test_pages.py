@@ -13,10 +13,14 @@ from tests.unit.conftest import Run, hierfl, quiet  # noqa: F401
 
 AS_TYPED = [pytest.mark.slow, pytest.mark.system, pytest.mark.timeout(3600)]
 
+SHORTENED = [page for page in MANUAL if not page.stem.startswith("tutorial-")]
+"""A tutorial's output is that of whole runs, so it is only followed as it is typed."""
 
-@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)
+
 @pytest.mark.parametrize(
-    "in_a_hurry", [pytest.param(True, id="short"), pytest.param(False, id="typed", marks=AS_TYPED)]
+    ("page", "in_a_hurry"),
+    [pytest.param(page, True, id=f"short-{page.stem}") for page in SHORTENED]
+    + [pytest.param(page, False, id=f"typed-{page.stem}", marks=AS_TYPED) for page in MANUAL],
 )
 def test_the_commands_of_a_manual_page_run(page: Path, in_a_hurry: bool, hierfl: Run) -> None:  # noqa: F811
     sys.path.insert(0, str(Path.cwd()))  # as in an interpreter that is started here

@@ -19,7 +19,7 @@ from pathlib import Path
 from tests.system.harness import ENVIRONMENT
 
 ROOT = Path(__file__).parents[2]
-PAGES = ("README.md", "docs/containers.md")
+PAGES = ("README.md", "docs/tutorial-containers.md", "docs/containers.md")
 COMMAND_LIMIT_S = 2400  # building the image takes minutes
 WAIT_LIMIT_S = 900
 

@@ -1,4 +1,4 @@
-"""The commands of the README and of docs/containers.md, in real containers and a real browser.
+"""The commands of the README and the pages on containers, in real containers and a real browser.
 
 Run by `make test-containers` alone, with each engine that is there. It needs root, iptables,
 Chromium and the ports 8080 and 8081, and it replaces the image `hierfl`.

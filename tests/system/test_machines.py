@@ -270,7 +270,7 @@ def test_a_package_changes_and_crashes(lab: Lab, tmp_path: Path, wheel: Path) ->
     assert started["kitchen"][0] == "hierfl-edge@east      active (running)"
 
 
-PAGE = (ROOT / "docs/raspberry-pi.md").read_text()
+PAGE = (ROOT / "docs/tutorial-sensors.md").read_text()
 
 
 def write_readings(folder: Path, seed: int) -> None:
@@ -282,36 +282,37 @@ def write_readings(folder: Path, seed: int) -> None:
 
 @pytest.mark.skipif(shutil.which("sudo") is None, reason="there is no sudo")
 @pytest.mark.timeout(1800)
-def test_five_pis_with_their_own_data(tmp_path: Path, wheel: Path) -> None:
-    """The walk of docs/raspberry-pi.md, with its files and commands, from the data to the model."""
-    names = [f"pi-{number}" for number in range(1, 6)]
+def test_four_pis_with_their_own_data(tmp_path: Path, wheel: Path) -> None:
+    """The tutorial on sensors, with its files and commands, from the data to each Pi's model."""
+    names = [f"pump-{number}" for number in range(1, 5)]
     topology, hosts = (block.text for block in blocks(PAGE) if block.kind == "yaml")
-    garden = tmp_path / "garden"
+    pumps = tmp_path / "pumps"
     with Lab(tmp_path, names) as lab:
         config = lab.ssh_config.read_text()
         for seed, (name, machine) in enumerate(lab.machines.items()):
-            write_readings(garden / "data" / name, seed)
+            write_readings(tmp_path / "data" / name, seed)
             machine.add_user("pi")
             write_readings(machine.root / "home/pi/data", seed)
             config += f"Host {name}.example.org\n  HostName {machine.address}\n  Port {PORT}\n"
             config += f"  IdentityFile {lab.key}\n"
         lab.ssh_config.write_text(config)
 
-        found, *deployed = (line for line in commands(PAGE) if line.startswith("hierfl"))
-        deployed.append(f"{deployed[-1]} --apply")
+        steps = ("hierfl init", "hierfl certs", "hierfl deploy pumps")
+        typed = (line for line in commands(PAGE) if line.startswith(steps))
+        found, *deployed = (line.removesuffix(" --ask-sudo") for line in typed)
         assert lab.hierfl(*shlex.split(found)[1:], cwd=tmp_path).returncode == 0
-        hub = lab.machines["pi-1"]
-        write(garden / "topology.yaml", topology.replace("192.0.2.20", hub.address))
-        (garden / "hosts.yaml").write_text(f"ssh_config: {lab.ssh_config}\n{hosts}")
+        hub = lab.machines["pump-1"]
+        write(pumps / "topology.yaml", topology.replace("192.0.2.20", hub.address))
+        (pumps / "hosts.yaml").write_text(f"ssh_config: {lab.ssh_config}\n{hosts}")
         package = "--wheel", str(wheel), "--constraints", str(ROOT / "constraints.txt")
         for line in deployed:
             more = package if "deploy" in line else ()
             done = lab.hierfl(*shlex.split(line)[1:], *more, cwd=tmp_path)
             assert done.returncode == 0, done.stderr
         hub.wait("sh", "-c", "ls /var/lib/hierfl/runs/*/1/summary.json")
-        files = "garden/topology.yaml", "--hosts", "garden/hosts.yaml"
+        files = "pumps/topology.yaml", "--hosts", "pumps/hosts.yaml"
         status = lab.hierfl("deploy", "status", *files, cwd=tmp_path)
-        assert status.stdout.count("active (running)") == 7, status
+        assert status.stdout.count("active (running)") == 6, status
         for machine in lab.machines.values():
             model = f"/var/lib/hierfl/nodes/{machine.name}.model"
             machine.wait("test", "-e", f"{model}/model.json")

@@ -222,8 +222,9 @@ def test_the_topology_for_an_apps_votes_is_that_of_the_example() -> None:
     assert topology in (ROOT / "docs" / "flower-apps.md").read_text()
 
 
-def test_the_two_lines_of_one_bit_are_all_that_the_examples_differ_in() -> None:
-    page = (ROOT / "docs" / "flower-apps.md").read_text()
+@pytest.mark.parametrize("file", ["flower-apps.md", "tutorial-flower.md"])
+def test_the_two_lines_of_one_bit_are_all_that_the_examples_differ_in(file: str) -> None:
+    page = (ROOT / "docs" / file).read_text()
     shown = re.findall(r"^(.*hierfl\.flower\..*)  # in (\S+)$", page, re.MULTILINE)
     assert len(shown) == 2
     for line, name in shown:
