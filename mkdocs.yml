@@ -59,6 +59,7 @@ nav:
   - Concepts:
       - Algorithms: algorithms.md
       - Evaluation: evaluation.md
+      - Recovery: recovery.md
       - Privacy: privacy.md
       - Architecture: architecture.md
   - Reference:

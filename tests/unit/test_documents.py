@@ -17,7 +17,6 @@ import yaml
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.cli.main import app
-from hierfl.cli.options import upgrade_legacy_args
 from hierfl.cloud.metrics import RoundMetrics, Summary
 from hierfl.codecs import CODECS
 from hierfl.config import load_config
@@ -141,10 +140,7 @@ def anchors(document: Path) -> set[str]:
 @each_document
 def test_commands_and_their_options_exist(document: Path) -> None:
     for line in commands(document.read_text()):
-        former = document.name == "CHANGELOG.md"  # it has the commands of each release
-        check(
-            shlex.join(["hierfl", *upgrade_legacy_args(shlex.split(line)[1:])]) if former else line
-        )
+        check(line)
 
 
 def test_a_wrong_command_is_found() -> None:
