@@ -18,7 +18,7 @@ from hierfl.config import load_config
 from hierfl.datastats.noisy_moments import count_needed_samples, estimate_moments
 from hierfl.errors import HierflError
 from hierfl.learning.training.node_data import load_all_node_data
-from hierfl.learning.training.sample_gradients import is_linear_chain, sum_clipped_in_one_pass
+from hierfl.learning.training.sample_gradients import choose_clipping
 from hierfl.learning.training.setup import make_trainer
 from hierfl.numerics.secret_noise import SecretNoiseGenerator
 from hierfl.planning.plan import resolve_config
@@ -151,10 +151,13 @@ def test_a_restarted_device_sends_the_same_statistics_and_pays_once(tmp_path):
     assert multipliers == [config.privacy.statistics_noise] * 2
 
 
+@pytest.mark.parametrize(
+    ("model", "way"), [("mlp", "sum_clipped_in_one_pass"), ("wide-deep", "sum_clipped_with_vmap")]
+)
 @pytest.mark.parametrize("balance", ["false", "true"])
-def test_clipping_in_one_pass_gives_the_sum_of_single_gradients(balance):
+def test_clipping_many_samples_at_once_gives_the_sum_of_single_gradients(balance, model, way):
     init(60, "--privacy", "sign-dp", "--epsilon", 8)
-    config = resolve_config(load_config(TOPOLOGY, [f"loss.balance={balance}"]))
+    config = resolve_config(load_config(TOPOLOGY, [f"loss.balance={balance}", f"model={model}"]))
     by_node, facts = load_all_node_data(config)
     trainer = make_trainer(config, "pi-0", by_node["pi-0"], facts)
     module = trainer.model.module
@@ -167,10 +170,9 @@ def test_clipping_in_one_pass_gives_the_sum_of_single_gradients(balance):
         gradients.append(torch.cat([part.flatten() for part in parts]))
     clip = float(torch.stack(gradients).norm(dim=1).median())
     expected = sum(one * min(1, clip / one.norm()) for one in gradients)
-    assert is_linear_chain(trainer.task, trainer.model)
-    found = sum_clipped_in_one_pass(
-        trainer.task, trainer.model, (inputs, labels), clip, torch.double
-    )
+    sum_clipped, _ = choose_clipping(trainer.task, trainer.model, trainer.samples)
+    assert sum_clipped.__name__ == way
+    found = sum_clipped(trainer.task, trainer.model, (inputs, labels), clip, torch.double)
     np.testing.assert_allclose(found, expected, atol=1e-5)
 
 

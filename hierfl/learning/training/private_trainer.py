@@ -30,7 +30,7 @@ from hierfl.learning.training.noisy_metrics import (
     make_noisy_evaluation,
     sum_limited_values,
 )
-from hierfl.learning.training.sample_gradients import is_linear_chain, sum_clipped_in_one_pass
+from hierfl.learning.training.sample_gradients import choose_clipping
 from hierfl.learning.training.tasks import Task
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.numerics.secret_noise import SECRET_BYTES, SecretNoiseGenerator, draw_secret
@@ -38,9 +38,6 @@ from hierfl.protocol.evaluation_sums import EvaluationSums
 
 LAST_EVALUATION_SHARE = 0.5
 """The last of several evaluations, which users read, gets this share of the metrics' budget."""
-
-MAX_PASS_SAMPLES = 512
-"""The largest number of samples whose gradients are computed together."""
 
 _COUNT_BYTES = 8
 _SHARE = struct.Struct("<d")
@@ -126,7 +123,7 @@ class PrivateTrainer(DeviceTrainer):
         self._latest_keys: deque[bytes] = deque(maxlen=mechanism.repeatable_gradients)
         self._spent_gradients = 0
         self._spent_metrics_share = 0.0
-        self._uses_one_pass = is_linear_chain(task, model) and not samples.runs_user_code
+        self._sum_clipped, self._pass_samples = choose_clipping(task, model, samples)
 
     def export_state(self) -> bytes:
         """Return the noise's secret, the count of released gradients, and the latest ones' keys.
@@ -215,29 +212,17 @@ class PrivateTrainer(DeviceTrainer):
         Gradients that are not finite are omitted.
         """
         device = self.model.device
-        gradient = torch.as_tensor(self.model.gradient)
-        total = torch.zeros(len(gradient), dtype=get_widest_float_dtype(device), device=device)
-        clip = self.mechanism.clip
-        size = MAX_PASS_SAMPLES if self._uses_one_pass else 1
+        dtype = get_widest_float_dtype(device)
+        total = torch.zeros(self.model.layout.d, dtype=dtype, device=device)
         with (
             seeded_rng(seed, user_code=self.samples.runs_user_code),
             seeded_gpu_rng(seed, device),
             guard_user_code("the gradient"),
         ):
-            for start in range(0, len(chosen), size):
-                indices = torch.from_numpy(chosen[start : start + size])
+            for start in range(0, len(chosen), self._pass_samples):
+                indices = torch.from_numpy(chosen[start : start + self._pass_samples])
                 batch = move_batch(self.samples.get_batch(indices), device)
-                if self._uses_one_pass:
-                    total += sum_clipped_in_one_pass(
-                        self.task, self.model, batch, clip, total.dtype
-                    )
-                    continue
-                self.model.zero_gradient()
-                self.task.loss(self.model.module, batch).backward()  # type: ignore[no-untyped-call]
-                self.model.gather_gradient()
-                norm = torch.linalg.vector_norm(gradient, dtype=total.dtype).item()
-                if math.isfinite(norm):
-                    total += gradient * min(1.0, clip / max(norm, 1e-30))
+                total += self._sum_clipped(self.task, self.model, batch, self.mechanism.clip, dtype)
         return total
 
     def _evaluate_samples(self, samples: SampleSet, metric: str) -> EvaluationSums | None:
