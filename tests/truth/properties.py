@@ -121,15 +121,18 @@ def check_adaptation(trained: Trained) -> None:
         return
     record = trained.run.summary["adaptation"]
     rows = _get_device_rows(trained)
+    # With `overlap`, devices end with their edge's last model, as the manual says.
+    get_model = get_device_model if problem.case["overlap"] == "on" else get_model_for
     if not is_noisy(problem.case):
         assert sum(record["uses"].values()) == len(problem.devices)
-        _check_metrics(trained, record["metrics"]["common"], rows)
+        _check_metrics(trained, record["metrics"]["common"], rows, get_model)
     else:
         assert not (record["metrics"] or record["uses"] or record["samples"])
     for name in problem.devices:
         chosen = get_chosen_model(trained, name)
         description = json.loads((chosen / "model.json").read_text())
-        _check_metrics(trained, description["adaptation"]["metrics"]["common"], {name: rows[name]})
+        reported = description["adaptation"]["metrics"]["common"]
+        _check_metrics(trained, reported, {name: rows[name]}, get_model)
         if description["holds"] != "common":
             own, common = (
                 _score_answers(
@@ -140,12 +143,14 @@ def check_adaptation(trained: Trained) -> None:
             assert own > common - MAX_QUALITY_GAP, (name, own, common)
 
 
-def _check_metrics(trained: Trained, reported: dict[str, float], evaluated: RowsByNode) -> None:
+def _check_metrics(
+    trained: Trained, reported: dict[str, float], evaluated: RowsByNode, get_model=get_model_for
+) -> None:
     problem = trained.problem
     answers = []
     targets = _get_targets(trained, evaluated)
     for name, rows in evaluated.items():
-        answers += [*predict_with_command(trained, get_model_for(trained, name), name)[rows]]
+        answers += [*predict_with_command(trained, get_model(trained, name), name)[rows]]
     if problem.task == "classification":
         expected = {"accuracy": metrics.accuracy_score(targets, answers)}
     elif problem.task == "regression":
