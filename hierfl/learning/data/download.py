@@ -12,7 +12,9 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable
 from functools import partial
+from http.client import HTTPException
 from pathlib import Path
+from typing import Any
 
 from hierfl.errors import DataError
 from hierfl.learning.data.datasets import get_dataset_source, load_builtin_dataset
@@ -27,6 +29,12 @@ from hierfl.process.commands import run_command
 DownloadProgressCallback = Callable[[str], None]
 
 _DEBIAN_PACKAGES = {"fashion-mnist": "dataset-fashion-mnist"}
+_MIRRORS = {
+    "cifar10": "https://zenodo.org/records/15602362/files/cifar-10-python.tar.gz?download=1"
+}
+"""Copies of archives for which torchvision knows one server only; its checksum applies to them."""
+_PROBE_BYTES = 2_000_000
+"""A server is slow if it does not send so many bytes within twice `_SERVER_TIMEOUT_S`."""
 _SERVER_TIMEOUT_S = 5.0
 _APT_TIMEOUT_S = 300.0
 
@@ -66,7 +74,12 @@ def download_dataset(name: str, root: Path | None, report: DownloadProgressCallb
         methods[str(existing_folder)] = partial(_copy_local_files, existing_folder)
     if name in _DEBIAN_PACKAGES:
         methods["Debian's package"] = _download_debian_package  # from the usual mirror
+    # A slow server comes after the mirror; local files need no server at all.
+    if name in _MIRRORS and not methods and not _is_first_server_fast(source):
+        methods["a mirror"] = _download_from_mirror
     methods["torchvision"] = _download_with_torchvision
+    if name in _MIRRORS:
+        methods.setdefault("a mirror", _download_from_mirror)
     failures = []
     for label, method in methods.items():
         report(f"{name}: trying {label}")
@@ -75,7 +88,7 @@ def download_dataset(name: str, root: Path | None, report: DownloadProgressCallb
             # Beside the target, because renaming works only within one file system.
             with tempfile.TemporaryDirectory(dir=target.parent, prefix=".fetch-") as folder:
                 _verify_and_move_files(source, method(source, Path(folder)), target)
-        except (DataError, OSError, RuntimeError) as error:
+        except (DataError, OSError, RuntimeError, HTTPException) as error:
             reason = " ".join(str(error).split())[:200]
             report(f"  {reason}")
             failures.append(f"  {label}: {reason}")
@@ -117,13 +130,30 @@ def _copy_local_files(existing_folder: Path, source: DatasetSource, folder: Path
     return folder / "files"
 
 
-def _download_with_torchvision(source: DatasetSource, folder: Path) -> Path:
-    dataset = getattr(import_torchvision().datasets, source.torchvision_name)
-    urls = (
-        [f"{m}{dataset.resources[0][0]}" for m in dataset.mirrors]
-        if source.is_idx
-        else [dataset.url]
-    )
+def _get_torchvision_class(source: DatasetSource) -> Any:
+    return getattr(import_torchvision().datasets, source.torchvision_name)
+
+
+def _list_urls(dataset: Any) -> list[str]:
+    """Return the address of one file on each server of a torchvision class."""
+    if hasattr(dataset, "mirrors"):
+        return [f"{mirror}{dataset.resources[0][0]}" for mirror in dataset.mirrors]
+    return [dataset.url]
+
+
+def _is_first_server_fast(source: DatasetSource) -> bool:
+    return _is_server_reachable(_list_urls(_get_torchvision_class(source))[0], _PROBE_BYTES)
+
+
+def _download_from_mirror(source: DatasetSource, folder: Path) -> Path:
+    return _download_with_torchvision(source, folder, _MIRRORS[source.name])
+
+
+def _download_with_torchvision(source: DatasetSource, folder: Path, url: str = "") -> Path:
+    dataset = _get_torchvision_class(source)
+    if url:
+        dataset = type(dataset.__name__, (dataset,), {"url": url})
+    urls = _list_urls(dataset)
     if not any(map(_is_server_reachable, urls)):
         raise DataError(f"none of its {len(urls)} servers can be reached")
     # torchvision has no timeout argument, and would wait forever for a stalled server.
@@ -136,16 +166,17 @@ def _download_with_torchvision(source: DatasetSource, folder: Path) -> Path:
     return source.get_torchvision_folder(folder)
 
 
-def _is_server_reachable(url: str) -> bool:
-    """Return whether a server answers, within a time limit that also covers the name lookup."""
+def _is_server_reachable(url: str, size: int = 0) -> bool:
+    """Return whether a server answers and sends `size` bytes, in a time that covers the lookup."""
     answered = threading.Event()
 
     def ask() -> None:
         try:
-            urllib.request.urlopen(url, timeout=_SERVER_TIMEOUT_S).close()
+            with urllib.request.urlopen(url, timeout=_SERVER_TIMEOUT_S) as response:
+                response.read(size)
         except urllib.error.HTTPError:
             pass  # an error status is an answer, too
-        except OSError:
+        except (OSError, HTTPException):
             return
         answered.set()
 

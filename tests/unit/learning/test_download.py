@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import pickle
 import shutil
 import subprocess
 import threading
@@ -9,10 +10,13 @@ from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import BinaryIO
 
+import numpy as np
 import pytest
 
 from hierfl.errors import ConfigError, DataError
+from hierfl.learning.data import download
 from hierfl.learning.data.datasets import load_builtin_dataset
 from hierfl.learning.data.download import download_dataset
 from hierfl.learning.runtime.dataset_sources import IDX_STEMS
@@ -147,6 +151,70 @@ def test_a_folder_that_cannot_be_written_is_an_expected_error(
     (tmp_path / "file").write_text("")
     with pytest.raises(DataError, match="cannot be downloaded here"):
         download_dataset("fashion-mnist", tmp_path / "file" / "below", lambda line: None)
+
+
+@pytest.fixture
+def cifar_url(server: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Serves a small CIFAR-10 as /first and /mirror, which replace the real addresses."""
+    cifar = import_torchvision().datasets.CIFAR10
+    batch = pickle.dumps({"data": np.zeros((10, 3072), np.uint8), "labels": [*range(10)]})
+    files = {"data_batch_1": batch, "test_batch": batch}
+    files["batches.meta"] = pickle.dumps({"label_names": [*"abcdefghij"]})
+    (server / cifar.base_folder).mkdir()
+    for name, content in files.items():
+        (server / cifar.base_folder / name).write_bytes(content)
+    archive = shutil.make_archive(str(server / "cifar"), "gztar", server, cifar.base_folder)
+    for name in ("first", "mirror"):
+        shutil.copy(archive, server / name)
+    sums = {name: hashlib.md5(content).hexdigest() for name, content in files.items()}
+    url: str = import_torchvision().datasets.FashionMNIST.mirrors[0]
+    monkeypatch.setattr(cifar, "url", f"{url}first")
+    monkeypatch.setitem(download._MIRRORS, "cifar10", f"{url}mirror?download=1")
+    monkeypatch.setattr(cifar, "tgz_md5", hashlib.md5(Path(archive).read_bytes()).hexdigest())
+    monkeypatch.setattr(cifar, "train_list", [["data_batch_1", sums["data_batch_1"]]])
+    monkeypatch.setattr(cifar, "test_list", [["test_batch", sums["test_batch"]]])
+    monkeypatch.setitem(cifar.meta, "md5", sums["batches.meta"])
+    return url
+
+
+def list_tried_sources() -> list[str]:
+    said: list[str] = []
+    download_dataset("cifar10", None, said.append)
+    assert len(load_builtin_dataset("cifar10").train[1]) == 10
+    return [line.partition("trying ")[2] for line in said if "trying" in line]
+
+
+@pytest.mark.usefixtures("nothing_installed", "cifar_url")
+class TestCifarMirror:
+    def test_it_is_not_asked_if_the_first_server_works(self) -> None:
+        assert list_tried_sources() == ["torchvision"]
+
+    def test_it_follows_a_server_that_fails(self, server: Path) -> None:
+        (server / "first").unlink()
+        assert list_tried_sources() == ["torchvision", "a mirror"]
+
+    def test_it_comes_before_a_server_that_stalls(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        released = threading.Event()
+
+        def send_body(handler: Silent, file: BinaryIO, connection: BinaryIO) -> None:
+            if handler.path == "/first":
+                released.wait()
+            else:
+                connection.write(file.read())
+
+        monkeypatch.setattr(Silent, "copyfile", send_body)
+        monkeypatch.setattr(download, "_SERVER_TIMEOUT_S", 2.0)
+        try:
+            assert list_tried_sources() == ["a mirror"]
+        finally:
+            released.set()
+
+    def test_its_archive_must_have_the_same_checksum(self, server: Path) -> None:
+        (server / "first").unlink()
+        with (server / "mirror").open("ab") as file:
+            file.write(b"\0")
+        with pytest.raises(DataError, match="a mirror: File not found or corrupted"):
+            list_tried_sources()
 
 
 def test_unknown_sets_are_refused() -> None:
