@@ -18,6 +18,7 @@ from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
 from hierfl.experiments.figure import PLOT_FILE, write_sweep_plot
 from hierfl.experiments.limited_weights import describe_limited_weights
+from hierfl.experiments.rate_notes import describe_rate_at_grid_end
 from hierfl.experiments.settings import expand_grid, hide_grid_secrets
 from hierfl.experiments.table import (
     ACCURACY,
@@ -207,6 +208,8 @@ def run_tuning(
         "rungs": stages,
     }
     print(f"best: {format_shell_command(*(part for text in best for part in ('--set', text)))}")
+    for note in describe_rate_at_grid_end(settings[0], given_settings):
+        print(note)
     with report_write_errors(out):
         (out / "tune.json").write_text(dump_strict_json(result, indent=2) + "\n", encoding="utf-8")
     print(f"results: {out}")

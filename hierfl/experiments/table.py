@@ -14,6 +14,7 @@ from typing import Any
 
 from hierfl.config import Config
 from hierfl.experiments.limited_weights import describe_limited_weights
+from hierfl.experiments.rate_notes import describe_untuned_rates
 from hierfl.experiments.table_formats import (
     CodeCell,
     _format_markdown_cell,
@@ -193,6 +194,7 @@ def build_comparison_table(
         "Bits up: payload from a device to its edge, per coordinate and step.",
         MEGABYTES_NOTE,
         *[SECONDS_NOTE] * timed,
+        *describe_untuned_rates(trials),
         *describe_limited_weights(trials),
     ]
     header = ["algorithm", "lr", "rounds", *splits, "bits up", "MB", *["seconds"] * timed]

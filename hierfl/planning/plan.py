@@ -287,7 +287,7 @@ def resolve_config(config: Config) -> Config:
             config.algorithm.lr is None and algorithm_type.even_steps and not config.overlap.rounds
         )
     defaults = {
-        "algorithm.lr": config.algorithm.lr or _get_default_lr(config, algorithm_type),
+        "algorithm.lr": config.algorithm.lr or get_default_lr(config, algorithm_type),
         "algorithm.adapt_lr": adapt,
         "downlink.codec": config.downlink.codec or algorithm_type.downlink,
         "uplink.codec": config.uplink.codec or algorithm_type.uplink,
@@ -366,13 +366,14 @@ def describe_lr_adjustment(config: Config, steepness: float) -> str:
     lr = make_lr_schedule(config, steepness).lr
     if lr != settings.lr:
         return f"learning rate {lr:g}: the usual {settings.lr:g} is too high for this model"
-    adapted_lr = adapt_lr_to_steepness(_get_default_lr(config, algorithm_type), steepness)
+    adapted_lr = adapt_lr_to_steepness(get_default_lr(config, algorithm_type), steepness)
     if algorithm_type.even_steps and lr > MAX_LR_FACTOR_WITHOUT_WARNING * adapted_lr:
         return f"learning rate {lr:g} may be too high for this model: its default is {adapted_lr:g}"
     return ""
 
 
-def _get_default_lr(config: Config, algorithm_type: type[Algorithm]) -> float:
+def get_default_lr(config: Config, algorithm_type: type[Algorithm]) -> float:
+    """Return the learning rate of an algorithm in a topology without `algorithm.lr`."""
     return algorithm_type.lr.get(get_spec_name(config.model), algorithm_type.lr["default"])
 
 

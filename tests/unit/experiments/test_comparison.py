@@ -381,6 +381,25 @@ def test_the_metric_of_the_topology_is_in_the_table(tmp_path: Path) -> None:
     assert (line["accuracy"], line["recall"]) == ("0.5", "0.25")
 
 
+@pytest.mark.parametrize(
+    ("rates", "notes"),
+    [
+        ((0.003, 0.5), ["At an untuned default learning rate: hier-sgd"]),
+        ((0.003, 0.003), ["All algorithms have the same learning rate"]),
+        ((0.003, 1.0), []),
+    ],
+)
+def test_the_table_names_untuned_rates(
+    tmp_path: Path, rates: tuple[float, float], notes: list[str]
+) -> None:
+    trials = [
+        ended(tmp_path, name, [f"algorithm.name={name}", f"algorithm.lr={lr}"], accuracy=0.5)
+        for name, lr in zip(("ef-lion", "hier-sgd"), rates, strict=True)
+    ]
+    found = build_comparison_table(trials).notes
+    assert [note.partition(". ")[0] for note in found if "hierfl tune" in note] == notes
+
+
 def test_a_topology_is_not_replaced_by_its_comparison(tree: Path, tmp_path: Path) -> None:
     mine = tree.rename(tmp_path / "topology.yaml")
     with pytest.raises(ConfigError, match=r"topology\.yaml was not written by hierfl"):
