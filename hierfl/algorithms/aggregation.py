@@ -4,6 +4,7 @@ The methods differ in how much a device with wrong or very large vectors can cha
 
     mean      the plain mean; a device with large scales can move the cluster arbitrarily far
     clip      the mean, with each S_k clipped at 4 times the median of the cluster's scales
+    clip-norm the mean, with the norm of each S_k clipped at 4 times the cluster's median norm
     median    the coordinate-wise median of the S_k b_k; fewer than half of the devices cannot move
               it out of the range of the others' values
     nearest   the median after each S_k b_k was replaced by the mean of its nearest neighbours,
@@ -11,11 +12,12 @@ The methods differ in how much a device with wrong or very large vectors can cha
     trust     clip, without the devices that were opposed to most others in the steps so far,
               measured along the changes of the global model (see `numerics.agreement`)
 
-If all devices are honest, `clip` does not reduce the accuracy, and `trust` reduces it little: it
-uses a device's history and not only its last ballot, so it rarely removes information that only one
-honest device has. `median` (Yin et al. 2018, arXiv 1803.01498) removes such information, and is
-less accurate if honest devices have different data. `nearest` (Allouah et al. 2023, arXiv
-2302.01772) first mixes it into the vectors of the neighbours.
+If all devices are honest, `clip` costs accuracy only where their data differ very much: it cuts the
+coordinates in which one device alone has large gradients, as for a class that only it has.
+`clip-norm` keeps these, but lets a dishonest device put its whole norm into a few coordinates.
+`trust` uses a device's history and not only its last ballot, so it rarely leaves out an honest one.
+`median` (Yin et al. 2018, arXiv 1803.01498) removes what only one device has. `nearest` (Allouah et
+al. 2023, arXiv 2302.01772) first mixes that into the vectors of the neighbours.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from hierfl.numerics.buffers import Vector
 
 log = logging.getLogger(__name__)
 
-AGGREGATION_METHODS = ("clip", "trust", "median", "nearest", "mean")
+AGGREGATION_METHODS = ("clip", "trust", "median", "nearest", "mean", "clip-norm")
 """The values of `algorithm.options.aggregation`; the first is the default."""
 
 ROBUST_AGGREGATORS = {
@@ -44,7 +46,7 @@ ROBUST_AGGREGATORS = {
 }
 
 CLIP_FACTOR = 4.0
-"""Scales are clipped at this multiple of the cluster's median."""
+"""Scales, or their norms, are clipped at this multiple of the cluster's median."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,8 @@ class BallotAggregator:
         Where most devices have no gradient, the median is 0. Clipping to 0 would discard the other
         devices' values, so the model's largest limit is used there.
         """
+        if self.method == "clip-norm":
+            return robust.clip_norms_to_median_multiple(scales, CLIP_FACTOR)
         if self.method not in ("clip", "trust"):
             return list(scales)
         return robust.clip_to_median_multiple(

@@ -141,6 +141,25 @@ def clip_to_median_multiple(
     return [np.minimum(magnitude, limit) for magnitude in magnitudes]
 
 
+def clip_norms_to_median_multiple(vectors: Sequence[Vector], factor: float) -> list[Vector]:
+    """Shrink each vector, float32[n], to a Euclidean norm of at most `factor` times the median one.
+
+    A vector keeps its direction, also where all others are small (norm bounding; Sun et al. 2019,
+    arXiv 1911.07963). Vectors of zeros are left out of the median, or they could silence the rest.
+
+    >>> vectors = np.array([[1, 0], [2, 0], [0, 6], [60, 80]], np.float32)
+    >>> np.array(clip_norms_to_median_multiple([*vectors], 2.5)).tolist()
+    [[1.0, 0.0], [2.0, 0.0], [0.0, 6.0], [6.0, 8.0]]
+    """
+    # Not `np.linalg.norm`: the sums of BLAS depend on the processor.
+    norms = [float(np.sqrt(np.square(vector, dtype=np.float64).sum())) for vector in vectors]
+    limit = factor * float(np.median([norm for norm in norms if norm] or [0.0]))
+    return [
+        vector * np.float32(limit / norm) if norm > limit else vector
+        for vector, norm in zip(vectors, norms, strict=True)
+    ]
+
+
 def compute_elementwise_median(magnitudes: Sequence[Vector]) -> Vector:
     """Return the element-wise median of vectors, float32[n] each."""
     return compute_column_median(

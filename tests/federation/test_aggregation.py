@@ -145,6 +145,7 @@ def flat(*sizes: float) -> list[np.ndarray]:
 def test_inflated_scales_are_cut_by_clipping_and_outvoted_by_medians(name: str) -> None:
     one = 2.0**-8  # a scale that ef-lion's logarithms hold exactly
     ways = {"mean": -252 / 5, "clip": (4 - CLIP_FACTOR) / 5, "median": 1.0, "nearest": 1.0}
+    ways["clip-norm"] = ways["clip"]
     for way, expected in ways.items():
         made = outcome(name, way, flat(one, one, one, one, -256 * one))
         np.testing.assert_allclose(made, expected * one, rtol=1e-3, atol=1e-6)
@@ -156,6 +157,15 @@ def test_where_all_say_the_same_every_way_does(name: str, way: str) -> None:
     gradient = np.random.default_rng(0).standard_normal(D, np.float32)
     alone = outcome(name, "mean", [gradient])
     np.testing.assert_allclose(outcome(name, way, [gradient] * 5), alone, rtol=1e-6)
+
+
+def test_clipping_norms_keeps_a_gradient_that_only_one_device_has() -> None:
+    gradients = flat(*[2.0**-8] * 5)
+    last = LAYOUT.slices[-1]
+    gradients[0][last] *= 5
+    mean = outcome("ef-lion", "mean", gradients)
+    np.testing.assert_array_equal(outcome("ef-lion", "clip-norm", gradients), mean)
+    assert (outcome("ef-lion", "clip", gradients)[last] < mean[last]).all()
 
 
 def test_a_cluster_with_unequal_samples_is_weighted_in_a_mean_and_not_in_a_median() -> None:
