@@ -127,12 +127,11 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
 
 
 def can_devices_undo_rounds(config: Config) -> bool:
-    """Return whether devices need checkpoints, in a run or its replay, to undo rounds.
+    """Return whether the devices of a run in this process need checkpoints to undo rounds.
 
-    A device that can move undoes a round that has not counted. That happens if a process is lost,
-    or if its edge's report comes too late for a quorum.
+    A device that can move undoes a round whose report came too late for a quorum.
     """
-    return config.moves_devices and (config.runtime != "memory" or config.quorum.edges < 1)
+    return config.moves_devices and config.quorum.edges < 1
 
 
 def _make_round_recorder(config: Config, out: Path) -> RoundRecorder:

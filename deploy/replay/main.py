@@ -15,7 +15,7 @@ from hierfl.config.conflicts import check_conflicts
 from hierfl.config.features import RunMode
 from hierfl.config.stored_reading import describe_release_changes
 from hierfl.datastats.facts import Facts
-from hierfl.deploy.launcher.in_process import can_devices_undo_rounds, run_with_loaded_data
+from hierfl.deploy.launcher.in_process import run_with_loaded_data
 from hierfl.deploy.replay.gaps import iter_record_gaps
 from hierfl.deploy.replay.grid import (
     RecordedGrid,
@@ -188,7 +188,8 @@ def _repeat_rounds(run: _RecordedRun, devices: set[str], facts: Facts) -> str:
                 facts,
                 run.make_grid,
                 comparison.compare_round,
-                Path(out) / "state" if can_devices_undo_rounds(run.config) else None,
+                # The run may have had processes, and a device that lost its edge undoes its round.
+                Path(out) / "state" if run.config.moves_devices else None,
             )
         except RunFailed as error:
             # A difference that was found explains any later failure better than the failure does.
