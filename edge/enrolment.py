@@ -6,6 +6,7 @@ The merged summary goes to the parent, and the parent's summary of all nodes' da
 from __future__ import annotations
 
 import logging
+from contextlib import ExitStack
 from pathlib import Path
 
 from hierfl.algorithms.outvoted_classes import describe_outvoted_children
@@ -14,6 +15,7 @@ from hierfl.datastats.data_warnings import collect_data_warnings
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.datastats.node_comparison import describe_mismatched_nodes, describe_summed_time_steps
 from hierfl.edge.forwarding import ProgressForwarder
+from hierfl.edge.hosting import release_while_cut_off
 from hierfl.errors import NodeSkipsRun
 from hierfl.learning.inference.model_folder import read_model_facts
 from hierfl.link import link_pb2 as pb
@@ -97,7 +99,7 @@ def enrol_cluster(
             encoded.append(encode_guest_summaries(config, enrolment))
         return encoded
 
-    with enrolment:
+    with enrolment, ExitStack() as stack:
         parent_reply = client.query_parent()
         initial_reply = pb.EnrolReply(common=parent_reply.common, key=parent_reply.key)
         enrolment.set_initial_reply(initial_reply)
@@ -106,6 +108,9 @@ def enrol_cluster(
             log.info("all nodes have enrolled before")
             global_facts = Facts.from_bytes(parent_reply.facts)
         else:
+            if config.failover is not None and client.name in config.tree.clusters:
+                after = config.failover.after
+                stack.enter_context(release_while_cut_off(client, enrolment.listener, after))
             enrolment.is_new_run = True
             is_repeated = config.repeat is not None
             collector = EnrolmentCollector(

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 
 from hierfl.link import frames
 from hierfl.link.child_driver import ChildDriver
 from hierfl.link.client import LinkClient
+from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.link_grid import LinkGrid
+from hierfl.link.listener import ParentListener
 from hierfl.membership.child import ChildMembership, LinkCommand, LinkNews
 from hierfl.telemetry.connected_devices import encode_connected_devices
 
@@ -21,10 +27,68 @@ REPORT_INTERVAL_S = 5.0
 """Seconds after which an unchanged list of devices is sent again, since progress can be lost."""
 
 _PARENT = "parent"
+_RELEASE_MESSAGE = "no parent for %g s: the devices may go to other edges"
+
+
+class UplinkWatcher:
+    """Carries out what an edge's `ChildMembership` decides. Call it in the links' event loop.
+
+    Args:
+        after: seconds without the parent, after which the devices are released.
+        release: sends the devices to other edges.
+        admit: admits them again.
+    """
+
+    def __init__(
+        self, after: float, release: Callable[[], None], admit: Callable[[], None]
+    ) -> None:
+        self._release = release
+        self._admit = admit
+        machine = ChildMembership([_PARENT], time.monotonic(), after, has_children=True)
+        self._driver = ChildDriver(machine, self._execute)
+
+    def handle_news(self, news: LinkNews) -> None:
+        """Note what has happened at the link to the parent."""
+        self._driver.report(LinkNews.TICK)
+        self._driver.report(news, _PARENT)
+
+    def close(self) -> None:
+        """Ignore all further news."""
+        self._driver.close()
+
+    def _execute(self, command: LinkCommand, parent: str) -> None:
+        if command is LinkCommand.ADMIT_CHILDREN:
+            self._admit()
+        elif command is LinkCommand.RELEASE_CHILDREN:
+            self._release()
+
+
+@contextmanager
+def release_while_cut_off(
+    client: EnrolmentClient, listener: ParentListener, after: float
+) -> Iterator[None]:
+    """During enrolment, tell devices to try other edges after `after` seconds without the parent.
+
+    Their open calls stay, so the enrolment goes on at once if the parent comes back.
+    """
+
+    def release() -> None:
+        log.warning(_RELEASE_MESSAGE, after)
+        listener.admission.closed_reason = frames.RELEASED
+
+    def admit() -> None:
+        listener.admission.closed_reason = ""
+
+    watcher = UplinkWatcher(after, release, admit)
+    client.on_news = partial(listener.loop.call, watcher.handle_news)
+    try:
+        yield
+    finally:
+        listener.loop.call(watcher.close)
 
 
 class DeviceHost:
-    """Carries out what an edge's `ChildMembership` decides. Call it in the links' event loop.
+    """Reports and releases an edge's devices during a run. Call it in the links' event loop.
 
     Args:
         grid: the link to the devices.
@@ -36,20 +100,17 @@ class DeviceHost:
         self._grid = grid
         self._client = client
         self._after_s = after
-        self._driver = ChildDriver(
-            ChildMembership([_PARENT], grid.now(), after, has_children=True), self._execute
-        )
+        self._watcher = UplinkWatcher(after, self._release_devices, grid.admit_children)
         self._report_timer: asyncio.TimerHandle | None = None
 
     def handle_news(self, news: LinkNews) -> None:
         """Note what has happened at the link to the parent."""
-        self._driver.report(LinkNews.TICK)
-        self._driver.report(news, _PARENT)
+        self._watcher.handle_news(news)
         self.plan_report()
 
     def release_for_good(self) -> None:
         """Send the devices away until this edge is started again."""
-        self._driver.close()
+        self._watcher.close()
         self._grid.release_children(frames.RELEASED)
 
     def plan_report(self, seconds: float = REPORT_DELAY_S) -> None:
@@ -67,9 +128,7 @@ class DeviceHost:
         self._report_timer = None
         self.plan_report(REPORT_INTERVAL_S)
 
-    def _execute(self, command: LinkCommand, parent: str) -> None:
-        if command is LinkCommand.ADMIT_CHILDREN:
-            self._grid.admit_children()
-        elif command is LinkCommand.RELEASE_CHILDREN and self._grid.is_open:
-            log.warning("no parent for %g s: the devices may go to other edges", self._after_s)
+    def _release_devices(self) -> None:
+        if self._grid.is_open:
+            log.warning(_RELEASE_MESSAGE, self._after_s)
             self._grid.release_children(frames.RELEASED)

@@ -16,6 +16,7 @@ from hierfl.link.connector import MethodNotServed, ParentConnector, RetryPolicy
 from hierfl.link.enrolment import (
     ENROL_METHOD,
 )
+from hierfl.membership.child import LinkNews
 from hierfl.process.periodic import PeriodicThread
 
 QUERY_TIMEOUT_S = 3.0
@@ -26,7 +27,13 @@ PROGRESS_POLL_S = 0.5
 
 
 class EnrolmentClient(ParentConnector):
-    """Sends a child's data summary to its parent, and gets the summary of all nodes' data."""
+    """Sends a child's data summary to its parent, and gets the summary of all nodes' data.
+
+    Attributes:
+        on_news: called in the calling thread when the parent receives a call, or an attempt fails.
+    """
+
+    on_news: Callable[[LinkNews], None] = staticmethod(lambda news: None)
 
     def enrol(
         self,
@@ -142,7 +149,11 @@ class EnrolmentClient(ParentConnector):
         call = _make_enrol_stub(channel).future(request)
         call.initial_metadata()  # the parent sends it when it has received the request
         was_received = not call.done()
-        if was_received and call.exception() is not None:
+        if was_received:
+            self.on_news(LinkNews.WELCOMED)
+        has_failed = call.exception() is not None
+        self.on_news(LinkNews.LOST if has_failed else LinkNews.WELCOMED)
+        if was_received and has_failed:
             # The parent was reachable until the call broke, so that time does not count.
             retry_policy.reset_timeout()
         reply: pb.EnrolReply = call.result()
