@@ -65,6 +65,7 @@ from hierfl.link.options import ChildOptions, make_child_options, make_options_b
 from hierfl.link.pause import read_model_hash
 from hierfl.link.responder import VoteHandler
 from hierfl.membership.deadlines import get_failover_delay_s
+from hierfl.membership.ending import infer_best_round
 from hierfl.planning.ballot_sums import get_ballot_sum_factory
 from hierfl.planning.plan import make_plan
 from hierfl.process.heap import freeze_heap
@@ -173,11 +174,10 @@ class DeviceProcess:
             if isinstance(client, FailoverClient):  # a missed model is fetched from that edge
                 options_by_edge = self._make_options_by_edge(client.name)
                 self._upstream[client.name] = options_by_edge[client.last_parent]
-            is_saved = self._adaptation.finish_device(self._devices[client.name], client.best)
+            best = infer_best_round(self._config, client.name, client.best, client.missed_end)
+            is_saved = self._adaptation.finish_device(self._devices[client.name], best)
             if self._keeps_model and not is_saved:
-                self._save_model(client)
-            elif self._keeps_model and client.missed_end:
-                self._fetch_newer_model(client.name)
+                self._save_model(client.name, best)
             if client.name not in self._missed_final_model:
                 self._devices[client.name].finish_run()
 
@@ -351,21 +351,17 @@ class DeviceProcess:
         """Return the folder in which a device saves the trained model."""
         return self._state_folder / f"{self._own_name or name}.model"
 
-    def _save_model(self, client: LinkClient | FailoverClient) -> None:
-        """Write the model folder of a device whose run is over."""
-        name = client.name
+    def _save_model(self, name: str, best: int) -> None:
+        """Write the model folder of a device whose run is over; see `infer_best_round`."""
         device = self._devices[name]
         folder = self._get_folder(name)
         trainer = self._trainers[name]
-        if device.run_id:
-            has_model = save_device_model(device, trainer, folder, client.best)
-        else:  # no edge has admitted the device before the end
-            has_model = has_finished_before(self._config, self._state_folder, name)
-        if not has_model:
+        # Without a run's id, no edge has admitted the device before the end.
+        if not device.run_id and has_finished_before(self._config, self._state_folder, name):
+            self._fetch_newer_model(name)
+        elif not (device.run_id and save_device_model(device, trainer, folder, best)):
             # Left to `shutdown`: waiting for the edge here would block the other devices.
             self._missed_final_model.append(name)
-        elif client.missed_end:  # then the device does not know which model was the best
-            self._fetch_newer_model(name)
 
 
 def run(

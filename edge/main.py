@@ -36,6 +36,7 @@ from hierfl.link.options import make_child_options, make_parent_options
 from hierfl.link.pause import ask_for_next_run, wait_for_run
 from hierfl.membership.child import LinkNews
 from hierfl.membership.deadlines import GOODBYE_DURATION_S
+from hierfl.membership.ending import infer_best_round
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import ExpectedNodes, get_min_children
 from hierfl.process.heap import freeze_heap, keep_freed_memory
@@ -43,6 +44,7 @@ from hierfl.rounds.attendance import AttendancePolicy, await_first_children
 from hierfl.rounds.between_runs import hand_out_model, hold_children_between_runs
 from hierfl.rounds.missed_model import (
     NO_IMPROVEMENT_ROUND,
+    download_parent_model,
     fetch_missed_model,
     fetch_parent_model,
     has_finished_before,
@@ -159,10 +161,13 @@ class EdgeProcess:
 
     def shutdown(self) -> None:
         """Dismiss the children, save the trained model, and mark the run as finished."""
-        best = self._client.best
+        client = self._client
+        best = infer_best_round(self._config, self._name, client.best, client.missed_end)
         has_improved = best != NO_IMPROVEMENT_ROUND
         # Set before the grid closes: its goodbye message names the best round to the children.
         self._grid.best = self._node.pin_best_round(best) if has_improved else best
+        if client.missed_end:  # also an edge with `overlap`, which otherwise names no round
+            self._grid.best = self._grid.best or best
         lacking = self._grid.roster.ask(
             ParentMembership.list_children_without_model, self._grid.best
         )
@@ -254,16 +259,16 @@ class EdgeProcess:
         """Write the model folder, and ask the parent for the run's final model if it is missing.
 
         Args:
-            best: the round whose base is the best model; 0: unknown.
+            best: the result of `infer_best_round`.
         """
         config = self._config
-        missed_end = self._client.missed_end
         trained = self._node.load_trained_model()
-        is_final = trained is not None and best in (0, trained.rounds + 1) and not missed_end
+        is_final = trained is not None and best in (0, trained.rounds + 1)
         # Asked first, because the parent stays only briefly, and saving needs to load PyTorch.
         if not is_final and config.repeat is None:
             patience = GOODBYE_DURATION_S
-            if fetch_parent_model(config, self._upstream, self._model_folder, patience):
+            folder = self._model_folder
+            if download_parent_model(config, self._upstream, folder, patience) is not None:
                 return
         # With `repeat`, an intermediate model must not replace the previous run's final model.
         if trained is not None and trained.rounds and (is_final or config.repeat is None):

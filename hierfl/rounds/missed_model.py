@@ -39,13 +39,13 @@ def fetch_parent_model(
         folder: the local model folder, which is replaced; it need not exist.
         patience: seconds to keep trying while the parent is unreachable or in a run.
     """
-    return bool(_download_model(config, parent, folder, patience))
+    return bool(download_parent_model(config, parent, folder, patience))
 
 
-def _download_model(
+def download_parent_model(
     config: Config, parent: ChildOptions, folder: Path, patience: float
 ) -> bool | None:
-    """Return whether the local model was replaced; None if the parent offers no model."""
+    """Do what `fetch_parent_model` does, but return None if the parent offers no model."""
     connector = replace(ParentConnector(**parent), patience=patience)
 
     def download(channel: grpc.Channel) -> bool:
@@ -105,7 +105,7 @@ def fetch_missed_model(
     deadline = time.monotonic() + compute_model_wait_s(config)
     while not config.personal and time.monotonic() < deadline:
         for link in (parent, *others):
-            if _download_model(config, link, folder, 0.0) is not None:
+            if download_parent_model(config, link, folder, 0.0) is not None:
                 return True
         time.sleep(WAIT_POLL_S)
     problem = f"{name} has missed the end of the run: {folder} does not have its model"

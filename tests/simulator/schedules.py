@@ -137,10 +137,11 @@ def _draw_fault(draw: random.Random, topology: dict[str, Any], delay_s: float) -
 
 _TWO_EDGES = [make_edge("east", 2), make_edge("west", 2)]
 _FAILOVER = {"edges": _TWO_EDGES, "failover": {"after": 10}}
+_SMALL_EDGES = [make_edge("east", 1), make_edge("west", 1)]
+_WITH_ONE_EDGE = {"cloud": {"min_edges": 1}, "data": {"partition": {"kind": "iid"}}}
 _REPEAT_WITH_ONE_EDGE = {
-    "cloud": {"min_edges": 1},
+    **_WITH_ONE_EDGE,
     "repeat": {"every": f"{REPEAT_PERIOD_S}s", "accept_worse": True},
-    "data": {"partition": {"kind": "iid"}},
 }
 _REGION = {**_FAILOVER, "edges": [{"name": "region", "edges": _TWO_EDGES}]}
 # The cloud's outage lasts until the nodes that have missed round 2 are back.
@@ -211,6 +212,26 @@ NAMED_SCHEDULES = {
         _REGION,
         [*_REGION_LOSES_DISK, *(Fault("kill", one, 50, 1, 0.5) for one in ("w1", "w2"))],
         must_finish=("west", "w1"),
+    ),
+    "edge-loses-its-uplink-in-enrolment": Schedule(
+        {**_FAILOVER, "cloud": {"min_edges": 1}, "edges": _SMALL_EDGES},
+        [Fault("cut", "e1", peer="east"), Fault("cut", "west", delay_s=4, peer="cloud")],
+        must_finish=("w1",),
+    ),
+    "region-misses-the-end": Schedule(
+        {
+            **_WITH_ONE_EDGE,
+            "edges": [{"name": "region", "edges": _SMALL_EDGES[:1]}, _SMALL_EDGES[1]],
+        },
+        [Fault("cut", "region", 40, after_round=1, delay_s=0.5, peer="cloud")],
+        is_deployed=True,
+        must_finish=("region", "east", "e1"),
+    ),
+    "edge-misses-the-end-of-a-run-that-may-stop-early": Schedule(
+        {**_WITH_ONE_EDGE, "edges": _SMALL_EDGES, "evaluate": {"patience": ROUNDS}},
+        [Fault("cut", "east", 40, after_round=1, delay_s=0.5, peer="cloud")],
+        is_deployed=True,
+        must_finish=("east", "e1"),
     ),
 }
 """Faults that hierfl has had, by name."""
