@@ -280,7 +280,7 @@ class RegionNode(InnerNodeFollower):
         rounds = self._make_round_runner(
             layout, checkpoint.get_array("buffers", np.float32).size, base
         )
-        state = ParentState.from_checkpoint(checkpoint, rounds.plan.algorithm)
+        state = ParentState.from_checkpoint(checkpoint, rounds.plan.algorithm, may_join_late=True)
         state.algorithm = checkpoint.get_algorithm_state(rounds.state.algorithm)
         before = self._child_rounds
         if before is not None:  # the grid keeps its counts, which must not be added twice

@@ -193,8 +193,13 @@ class ParentState:
         return Checkpoint(run, self.round, arrays, values)
 
     @classmethod
-    def from_checkpoint(cls, checkpoint: Checkpoint, algorithm: Algorithm) -> ParentState:
+    def from_checkpoint(
+        cls, checkpoint: Checkpoint, algorithm: Algorithm, may_join_late: bool = False
+    ) -> ParentState:
         """Restore a state from the output of `to_checkpoint`.
+
+        With `may_join_late`, a later round need not have the result of the one before: a region
+        that starts late or has lost its disk has none.
 
         Raises:
             CheckpointError: if an array or a value is missing or malformed.
@@ -202,6 +207,7 @@ class ParentState:
         """
         flat = (algorithm.layout.d,)
         placement = DevicePlacement.from_text(str(checkpoint.values.get("placement", "")))
+        is_first = checkpoint.round <= 1 or (may_join_late and not checkpoint.values.get("last"))
         has_absences = "missed_rounds" in checkpoint.values
         return cls(
             placement=placement,
@@ -214,9 +220,9 @@ class ParentState:
             sends_model=bool(checkpoint.values.get("sends_model")),
             edges=checkpoint.get_bytes("edges"),
             opening=checkpoint.get_bytes("answer"),
-            last_result=RoundResult.from_json(checkpoint.get_value("last", dict))
-            if checkpoint.round > 1
-            else None,
+            last_result=None
+            if is_first
+            else RoundResult.from_json(checkpoint.get_value("last", dict)),
             round=checkpoint.round,
             missed_rounds=Counter(
                 checkpoint.get_value("missed_rounds", dict) if has_absences else {}
