@@ -138,11 +138,13 @@ class RoundFollower(ABC):
 
         Args:
             best: the parent's round that started from this model; 0: unknown, which changes
-                nothing.
+                nothing. Nor does a round after the final base; see `infer_best_round`.
 
         Returns:
             The round of this node's children that started from the best model; 0: unknown.
         """
+        if best > self._total_rounds + 1:
+            return self._to_checkpoint_round(best)
         if best:
             self._best = self._to_checkpoint_round(best)
         return self._best
