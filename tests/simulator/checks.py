@@ -123,7 +123,8 @@ class Referee:
 
         def replay() -> None:
             try:
-                replay_run(roles.load_resolved_config(run / "config.yaml", []), run)
+                config = roles.load_resolved_config(run / "config.yaml", [])
+                replay_run(config.model_copy(update={"runtime": "memory"}), run)  # as the command
                 errors.append(None)
             except HierflError as error:
                 errors.append(error)
@@ -135,8 +136,10 @@ class Referee:
             raise (self._scheduler.crashes or [Violation("replay: it does not end")])[0]
         before = output.getvalue().partition("round 1/")[0]
         has_warned = "warning: " in before or "has no record" in before
-        if errors[0] and not has_warned and "cannot read" not in errors[0].message:
-            raise Violation(f"replay: {errors[0].message}")
+        if errors[0]:
+            is_excused = has_warned or "cannot read" in errors[0].message
+            if self.federation.schedule.must_replay or not is_excused:
+                raise Violation(f"replay: {errors[0].message}")
         outcome = "replay differs" if errors[0] else "replay agrees"
         self.replay_outcome = f"{outcome}{' after a warning' * bool(has_warned or errors[0])}"
 
@@ -262,23 +265,30 @@ class Referee:
             return True
         if not self.federation.schedule.is_deployed:
             return False
-        stays = machine.name in self._tree.children and self._has_final_model(machine.name)
+        is_parent = machine.name in self._tree.children
+        stays = is_parent and self._has_final_model(machine.name, of_any_cloud=True)
         return stays or machine.failed_at > max(self._round_ended_at, self.federation.changed_at)
 
-    def _has_final_model(self, name: str) -> bool:
-        runs = self._list_finished_runs()
-        if not runs or name == "cloud":
+    def _has_final_model(self, name: str, of_any_cloud: bool = False) -> bool:
+        """Return whether a node has the model of the cloud's last finished run.
+
+        A node that has finished its run takes no part in a new one, whether it exits or stays. So
+        with `of_any_cloud`, the run in a folder that the cloud had earlier counts as well.
+        """
+        runs = self._list_finished_runs()[-1:]
+        if name == "cloud":
             return bool(runs)
+        if of_any_cloud:
+            runs += self._cloud.former_folders
         model = _read_json(self._machines[name].folder / f"{name}.model" / "model.json")
-        summary = _read_json(runs[-1] / "summary.json")
-        return bool(model.get("model_sha256") == summary["model_sha256"])
+        hashes = {_read_json(run / "summary.json").get("model_sha256") for run in runs}
+        return model.get("model_sha256", "") in hashes
 
     def _check_models(self) -> None:
-        schedule = self.federation.schedule
-        has_other_run = any(fault.kind == "new run" for fault in schedule.faults)
+        must_finish = self.federation.schedule.must_finish
         for name, machine in self._machines.items():
-            claims_success = machine.exit_code == 0 and not has_other_run
-            if (claims_success or name in schedule.must_finish) and not self._has_final_model(name):
+            needs_model = machine.exit_code == 0 or name in must_finish
+            if needs_model and not self._has_final_model(name, name not in must_finish):
                 raise Violation(f"model: {name} lacks it, and its exit code is {machine.exit_code}")
             if machine.exit_code == 2:
                 raise Violation(f"end: {name} blames the configuration: {machine.error}")

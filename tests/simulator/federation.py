@@ -6,7 +6,7 @@ import copy
 import json
 import shutil
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -32,6 +32,7 @@ class Machine:
 
     Attributes:
         folder: --state or --out.
+        former_folders: the cloud's --out before each new run.
         process: the node's running process.
         exit_code: that of its last process; None if it runs, is starting or was killed.
         error: the message with which it has failed.
@@ -43,6 +44,7 @@ class Machine:
 
     name: str
     folder: Path
+    former_folders: list[Path] = field(default_factory=list)
     process: Process | None = None
     exit_code: int | None = None
     error: str = ""
@@ -181,6 +183,7 @@ class Federation:
         elif fault.kind == "lost disk":
             shutil.rmtree(machine.folder, ignore_errors=True)
         elif fault.kind == "new run":
+            machine.former_folders.append(machine.folder)
             machine.folder = machine.folder.with_name(f"{machine.folder.name}-new")
         self._plan_change(fault.lasts_s, partial(self._repair, fault, process))
 

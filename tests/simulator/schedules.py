@@ -46,6 +46,7 @@ class Schedule:
         is_deployed: as after `hierfl deploy`, parents have --stay and failed nodes start again.
         must_finish: the nodes that must end with the model, whatever they say.
         must_vote: the devices that must count in the last round.
+        must_replay: whether `replay` must give the hash, even after a warning.
     """
 
     topology: dict[str, Any]
@@ -55,6 +56,7 @@ class Schedule:
     is_deployed: bool = False
     must_finish: tuple[str, ...] = ()
     must_vote: tuple[str, ...] = ()
+    must_replay: bool = False
 
 
 def make_edge(name: str, devices: int, **keys: Any) -> dict[str, Any]:
@@ -138,6 +140,7 @@ def _draw_fault(draw: random.Random, topology: dict[str, Any], delay_s: float) -
 _TWO_EDGES = [make_edge("east", 2), make_edge("west", 2)]
 _FAILOVER = {"edges": _TWO_EDGES, "failover": {"after": 10}}
 _SMALL_EDGES = [make_edge("east", 1), make_edge("west", 1)]
+_SMALL_REGION = {"name": "region", "edges": _SMALL_EDGES[:1]}
 _WITH_ONE_EDGE = {"cloud": {"min_edges": 1}, "data": {"partition": {"kind": "iid"}}}
 _REPEAT_WITH_ONE_EDGE = {
     **_WITH_ONE_EDGE,
@@ -219,10 +222,7 @@ NAMED_SCHEDULES = {
         must_finish=("w1",),
     ),
     "region-misses-the-end": Schedule(
-        {
-            **_WITH_ONE_EDGE,
-            "edges": [{"name": "region", "edges": _SMALL_EDGES[:1]}, _SMALL_EDGES[1]],
-        },
+        {**_WITH_ONE_EDGE, "edges": [_SMALL_REGION, _SMALL_EDGES[1]]},
         [Fault("cut", "region", 40, after_round=1, delay_s=0.5, peer="cloud")],
         is_deployed=True,
         must_finish=("region", "east", "e1"),
@@ -232,6 +232,26 @@ NAMED_SCHEDULES = {
         [Fault("cut", "east", 40, after_round=1, delay_s=0.5, peer="cloud")],
         is_deployed=True,
         must_finish=("east", "e1"),
+    ),
+    "finished-edge-stays-during-a-new-run": Schedule(
+        {**_WITH_ONE_EDGE, "edges": _SMALL_EDGES},
+        [
+            Fault("cut", "west", 40, after_round=1, peer="cloud"),
+            Fault("new run", "cloud", 3, after_round=ROUNDS, delay_s=5),
+        ],
+        is_deployed=True,
+        must_finish=("west", "w1"),
+    ),
+    "device-moves-in-the-middle-of-a-round": Schedule(
+        {**_FAILOVER, "edges": [_TWO_EDGES[0], _SMALL_EDGES[1]]},
+        # The pause lets the device reach the other edge before the last round.
+        [Fault("cut", "e1", delay_s=4.05, peer="east"), Fault("pause", "cloud", 4, after_round=1)],
+        must_vote=("e1",),
+        must_replay=True,
+    ),
+    "region-crashes-after-it-has-lost-its-disk": Schedule(
+        {"edges": [_SMALL_REGION]},
+        [Fault("lost disk", "region", 0.1, after_round=1), Fault("crash loop", "region", 8, 1)],
     ),
 }
 """Faults that hierfl has had, by name."""

@@ -70,7 +70,7 @@ class Simulator(logging.Handler):
         return Outcome(name, failure, referee.replay_outcome, timeline)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Add a node's log line to the timeline; tracebacks and protocol violations fail."""
+        """Add a node's log line to the timeline; tracebacks, violations and bad files fail."""
         scheduler = SYSTEM.scheduler
         text = record.getMessage()
         scheduler.log(getattr(scheduler.process, "name", ""), text)
@@ -78,6 +78,8 @@ class Simulator(logging.Handler):
             scheduler.crashes.append(record.exc_info[1])
         elif "was disconnected and may connect again" in text and "recovery" not in text:
             scheduler.crashes.append(Violation(f"replicas: {text}"))
+        elif text.startswith("cannot use "):  # no fault damages a file
+            scheduler.crashes.append(Violation(f"checkpoint: {text}"))
 
     def _observe(self, method: str, observer: Callable[[Any, Any], None]) -> None:
         """Call `observer` with the object and the result after each call of a method by a node."""

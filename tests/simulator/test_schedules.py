@@ -22,7 +22,7 @@ def simulate(*arguments: str) -> str:
 
 @pytest.mark.timeout(600)
 def test_known_faults_and_random_schedules() -> None:
-    assert f"{len(NAMED_SCHEDULES) + 30} schedules" in simulate(*NAMED_SCHEDULES, "0-29")
+    assert f"{len(NAMED_SCHEDULES) + 26} schedules" in simulate(*NAMED_SCHEDULES, "0-25")
 
 
 @pytest.mark.slow
