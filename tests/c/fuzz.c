@@ -216,7 +216,8 @@ static void try_seed(uint32_t seed, char **paths, uint32_t path_count, long *sta
             if (status == HIERFL_OK && input_at == input_size) {
                 break;
             }
-            now += status == HIERFL_OK ? 10000 : 0;
+            /* A damaged PAUSE can last for days, through which an owner sleeps. */
+            now += status == HIERFL_OK ? 10000 + 1000 * hierfl_get_pause_s(board, now) : 0;
             if (polls == MAX_POLLS) {
                 fprintf(stderr, "the library makes no progress\n");
                 abort();
