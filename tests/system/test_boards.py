@@ -110,6 +110,9 @@ class Site:
     def start(self, role: str, name: str, *options: str) -> ManagedProcess:
         place = ["--out", self.out] if role == "cloud" else ["--state", self.home / "state"]
         arguments = ["-m", "hierfl", role, self.topology, "--name", name, *place, *options]
+        return self.start_python(role, name, arguments)
+
+    def start_python(self, role: str, name: str, arguments: Sequence[object]) -> ManagedProcess:
         log = self.home / f"{name}.log"
         return self._processes.start(ProcessSpec(role, name, [*map(str, arguments)], log))
 
