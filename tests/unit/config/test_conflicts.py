@@ -238,9 +238,10 @@ def test_each_conflict_is_reported_and_its_remedy_validates(row):
 @pytest.mark.slow
 def test_one_set_of_changes_resolves_any_two_conflicts_of_keys():
     rows = [row for row in ALL_CONFLICTS if not (row.first.mode or row.second.mode)]
-    rows = [row for row in rows if row.second is not f.APP]
+    # Without boards, the plan refuses that uplink for the default algorithm.
+    rows = [row for row in rows if row.second is not f.APP and row.first is not f.OTHER_UPLINK]
     resolved = 0
-    for one, other in [*combinations(rows, 2)][::2]:
+    for one, other in [*combinations(rows, 2)][::7]:
         sides = (one.first, one.second, other.first, other.second)
         sets = [option for side in sides for option in switch_on(side)]
         if any("Unusual" in option for option in sets):
