@@ -3,17 +3,21 @@
 Both compute the same number of gradients on minibatches, and the same momenta and majority votes.
 The loop has one model for each edge. hierfl's time includes the ends of rounds, but no evaluation.
 
-    python -m benchmarks.simulator [--model mlp cnn] [--devices 100] [--turns 5]
+    python -m benchmarks.simulator [--model mlp cnn] [--devices 100] [--turns 5] [--profile]
 """
 
 from __future__ import annotations
 
 import argparse
+import signal
 import tempfile
 import time
+from collections import Counter
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from statistics import median
+from types import FrameType
 
 import torch
 from torch import nn
@@ -30,6 +34,7 @@ EDGES = 4
 BATCH_SIZE = 32
 MOMENTUM = 0.9
 LR = 0.001
+PROFILE_INTERVAL_S = 0.004
 
 
 class BareLoop:
@@ -69,8 +74,20 @@ class BareLoop:
                     parameter.sub_(vote.sign(), alpha=LR)
 
 
-def measure_turns(config: Config) -> tuple[list[float], list[float]]:
-    """Return the CPU seconds of each round but the first: of hierfl, and of the loop."""
+def count_innermost_module(samples: Counter[str], signal_: int, frame: FrameType | None) -> None:
+    """Handle the profiler's signal: count the module of hierfl that runs, or calls a library."""
+    while frame is not None and frame.f_globals is not globals():
+        if (module := frame.f_globals.get("__name__", "")).startswith("hierfl."):
+            samples[module] += 1
+            return
+        frame = frame.f_back
+
+
+def measure_turns(config: Config, profile: bool = False) -> tuple[list[float], list[float]]:
+    """Return the CPU seconds of each round but the first: of hierfl, and of the loop.
+
+    With `profile`, the caller must handle SIGPROF, which is sent during these rounds.
+    """
     data_by_node, facts = load_all_node_data(config)
     loop = BareLoop(config, data_by_node[CLOUD])
     edges = list(config.tree.clusters)
@@ -83,6 +100,9 @@ def measure_turns(config: Config) -> tuple[list[float], list[float]]:
         paused_at = time.process_time()
         own_s.append(paused_at - resumed_at)
         loop.run_steps(edges.index(edge), config.algorithm.edge_steps)
+        if profile and len(own_s) in (EDGES, EDGES * config.algorithm.rounds):
+            interval = PROFILE_INTERVAL_S if len(own_s) == EDGES else 0
+            signal.setitimer(signal.ITIMER_PROF, interval, interval)
         resumed_at = time.process_time()
         loop_s.append(resumed_at - paused_at)
 
@@ -111,6 +131,7 @@ def main() -> None:
     parser.add_argument("--devices", type=int, default=100)
     parser.add_argument("--steps", type=int, default=15)
     parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--profile", action="store_true", help="print the time by module (Unix)")
     chosen = parser.parse_args()
     edges = [f"{{name: e{edge}, devices: {chosen.devices // EDGES}}}" for edge in range(EDGES)]
     for model in chosen.model:
@@ -124,8 +145,11 @@ def main() -> None:
             f"algorithm.rounds={chosen.turns + 1}",
             "evaluate.every=1000000",
         ]
+        samples: Counter[str] = Counter()
+        if chosen.profile:
+            signal.signal(signal.SIGPROF, partial(count_innermost_module, samples))
         with use_single_thread():
-            own_s, loop_s = measure_turns(resolve_config(load_config(None, sets)))
+            own_s, loop_s = measure_turns(resolve_config(load_config(None, sets)), chosen.profile)
         ratios = [own / loop for own, loop in zip(own_s, loop_s, strict=True)]
         print(
             f"{model}: a step takes {1000 * median(own_s) / chosen.steps:.0f} ms, "
@@ -133,6 +157,8 @@ def main() -> None:
             f"{median(ratios):.2f} times ({min(ratios):.2f} to {max(ratios):.2f})",
             flush=True,
         )
+        for module, count in samples.most_common(30):
+            print(f"{count / samples.total():6.1%}  {module}")
 
 
 if __name__ == "__main__":
