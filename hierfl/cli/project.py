@@ -339,15 +339,19 @@ def docs(
 
 
 def _format_contents(pages: Mapping[str, str]) -> str:
-    """Return the name and the title of each page, in the parts that the page `index` lists."""
+    """Return the name, the part and the title of each page, in the order of the page `index`."""
+    parts = {"index": ""}
+    part = ""
+    for title, name in re.findall(r"(?m)^### (.+)$|^- \[.+?\]\(([\w-]+)\.md\)", pages["index"]):
+        part = title or part
+        if name:
+            parts[name] = f"{part}: "
     width = max(map(len, pages))
-
-    def format_row(name: str) -> str:
-        return f"{name:<{width}}  {pages[name].splitlines()[0].lstrip('# ')}"
-
-    lines = [format_row("index")]
-    for part, name in re.findall(r"(?m)^### (.+)$|^- \[.+?\]\(([\w-]+)\.md\)", pages["index"]):
-        lines.append(f"\n{part}:" if part else format_row(name))
+    # Programs take the first word of each line for a page's name.
+    lines = [
+        f"{name:<{width}}  {part}{pages[name].splitlines()[0].lstrip('# ')}"
+        for name, part in parts.items()
+    ]
     return "\n".join(lines)
 
 

@@ -64,9 +64,9 @@ def test_the_schema_accepts_every_example_and_rejects_invalid_files(hierfl: Run)
 
 def test_the_pages_can_be_read_without_a_clone(hierfl: Run) -> None:
     listed = hierfl("docs").out
-    names = re.findall(r"^(\S+)  ", listed, re.MULTILINE)
+    names = [line.split()[0] for line in listed.splitlines()]
     assert sorted(names) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
-    assert "\n\nGetting started:\ninstalling " in listed
+    assert re.search(r"\ninstalling +Getting started: Installing\n", listed)
     assert hierfl("docs", "topology").out.startswith("# The topology file\n")
     assert hierfl("docs", "accuracy").out.startswith("# Results\n")  # its former name
     assert "<!--" not in hierfl("docs", "data").out
