@@ -54,7 +54,7 @@ def clip_single_gradient(
     task.loss(model.module, batch).backward()  # type: ignore[no-untyped-call]
     model.gather_gradient()
     gradient = torch.as_tensor(model.gradient)
-    norm = torch.linalg.vector_norm(gradient, dtype=dtype).item()
+    norm: float = torch.linalg.vector_norm(gradient, dtype=dtype).item()
     if not math.isfinite(norm):
         return torch.zeros_like(gradient)
     return gradient * min(1.0, clip / max(norm, 1e-30))
@@ -175,4 +175,5 @@ def sum_clipped_with_vmap(
     gradients = torch.cat([part.reshape(len(part), -1) for part in parts], 1).to(dtype)
     norms = torch.linalg.vector_norm(gradients, dim=1)
     is_finite = norms.isfinite()
-    return (clip / norms[is_finite].clamp(min=1e-30)).clamp(max=1) @ gradients[is_finite]
+    factors: torch.Tensor = (clip / norms[is_finite].clamp(min=1e-30)).clamp(max=1)
+    return factors @ gradients[is_finite]
