@@ -17,6 +17,7 @@ import pytest
 import torch
 
 import hierfl
+from hierfl.clients.micro.held_out_blocks import RowNumbers, choose_blocks
 from hierfl.cloud.views.base import RoundEvaluated, View
 from hierfl.config import Config
 from hierfl.deploy.launcher.local import run_local
@@ -152,6 +153,8 @@ def train(
             data = load_node_data(hierfl.load_run(out).config, name)
             trained_on[name] |= _identify_rows(problem, name, data.train, data.data.columns)
             held_out[name] = _identify_rows(problem, name, data.test, data.data.columns)
+            if name in boards:
+                held_out[name] = _list_board_held_out_rows(config, rows)
         return held_out
 
     if case["start_from"] == "on":
@@ -183,6 +186,17 @@ def train(
     return Trained(problem, folder, run, runs, held_out, trained_on, cloud_rows, shares)
 
 
+def _list_board_held_out_rows(config: Config, rows: int) -> set[int]:
+    """A board holds out blocks even of rows that do not resemble their neighbours."""
+    ranges = choose_blocks(config, RowNumbers(rows), gap=0).ranges
+    return {
+        row
+        for row in range(rows)
+        for first, end, is_held_out in ranges
+        if is_held_out and first <= row < end
+    }
+
+
 def _without_least(edges: list[dict[str, Any]]) -> list[dict[str, Any]]:
     edges[0].get("edges", edges)[0].pop("least", None)
     return edges
@@ -206,7 +220,11 @@ def _identify_rows(problem: Problem, name: str, samples: Any, columns: Any) -> s
         known = np.stack([*features.values()], 1)
     distances = np.abs((found[:, None] - known) / known.std(0)).max(2)
     assert distances.min(1).max() < 1e-3, f"{name} has a sample that is not in its files"
-    return set(distances.argmin(1).tolist())
+    rows: set[int] = set()
+    for to_rows in distances:  # two pictures can be equal, and then both count
+        nearest = np.flatnonzero(to_rows == to_rows.min()).tolist()
+        rows.add(next((row for row in nearest if row not in rows), nearest[0]))
+    return rows
 
 
 class _OnRound(View):
