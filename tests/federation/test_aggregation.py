@@ -243,7 +243,7 @@ def test_scales_that_no_honest_device_has_are_refused(name: str) -> None:
 
 def test_another_way_is_none() -> None:
     sets = ["algorithm.name=ef-lion", "algorithm.options.aggregation=medain"]
-    with pytest.raises(ConfigError, match="nearest or mean, not 'medain'") as caught:
+    with pytest.raises(ConfigError, match="mean or clip-norm, not 'medain'") as caught:
         resolve_config(load_config(None, sets))
     assert caught.value.path == "algorithm.options.aggregation"
     assert caught.value.hint == "Did you mean median?"
