@@ -57,6 +57,7 @@ def test_an_edge_waits_for_a_port_that_was_taken_since_its_start(
 
     class Client:
         best = 0
+        missed_end = False
 
         def __init__(self, on_welcome: Callable[[pb.Welcome], None], **_: object) -> None:
             self.on_welcome = on_welcome
