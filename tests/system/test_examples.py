@@ -140,10 +140,8 @@ def test_the_sensors_learn_again_with_the_rows_of_each_day(tmp_path: Path) -> No
     assert float(said.split()[-1]) > 0.6
     assert (here / "ten-days.png").read_bytes().startswith(b"\x89PNG")
     facts = [load_model(here / "runs/ten-days" / day).facts for day in "123"]
-    # Each row is held out with a probability of 0.1; the tolerance is three standard deviations.
-    expected = [0.9 * 6 * 144 * day for day in (1, 2, 3)]
-    assert [one.examples for one in facts] == pytest.approx(expected, rel=0.035)
-    assert [one.examples for one in facts] == [765, 1557, 2333], "the data and the split are seeded"
+    # Of 864 rows a day, the held-out blocks and the gaps beside them are not trained on.
+    assert [one.examples for one in facts] == [666, 1332, 1728], "the data and the split are seeded"
 
 
 @pytest.mark.slow
