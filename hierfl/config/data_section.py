@@ -77,7 +77,7 @@ SizeSpread = Annotated[Float, Field(ge=0, le=10)]
 
 # The following kinds have no default for `kind`: digests omit new keys that have their default.
 class DeviceClasses(ConfigSection):
-    """Each device has `classes` classes, and each edge `edge_classes`; null: as many as possible.
+    """Each device has `classes` classes, and each edge `edge_classes` or as many as possible.
 
     A class is divided equally among its devices or, with `sigma`, as in `unbalanced`.
     """
@@ -201,54 +201,48 @@ class LongTable(ConfigSection):
 class Csv(FormerCsvKeys):
     """Reads rows of tables: CSV files and JSON Lines, also in gzip, Parquet and Excel's `.xlsx`.
 
-    How a file is written is found out from the file. `delimiter`, `decimal` and `encoding` decide
-    where it can be read in two ways.
+    The separator, the decimal sign and the encoding are detected. Set `delimiter`, `decimal` or
+    `encoding` only if a file can be read in two ways.
 
     Attributes:
-        delimiter: separates the columns.
+        delimiter: the character between the columns.
         decimal: the decimal sign.
-        encoding: such as cp1252, for files in neither UTF-8 nor UTF-16.
+        encoding: the encoding of files that are neither UTF-8 nor UTF-16, such as cp1252.
         names: the names of the columns in their order, for files whose first line has none.
-        columns: for devices whose files name columns otherwise, the common name of each, such as
-            `{pi-3: {temp_C: temperature}}`.
+        columns: renames the columns of single devices: `{pi-3: {temp_C: temperature}}`.
         files: the pattern of the files.
         target: the column or columns to predict.
-        features: the columns of the inputs; null: all except the targets, sorted by name. Columns
-            of words become one column per word.
+        features: the input columns; null: all except the targets, sorted by name.
         test: the pattern of the test files.
-        missing: what becomes of rows with missing values: `drop` leaves them out; `previous` fills
-            in a feature with its last value, and `linear` from the rows around it, but with
-            `window` like `previous`. `mean` fills in the mean of the training data, and
-            `previous-or-mean` does so where there is no last value; null: an error.
-        padding: `first`: the first rows of a series, and those after a gap, end windows too, in
-            which the earliest row is repeated. It needs `data.horizon`.
+        missing: how a missing feature is filled in: with its last value (`previous`), by
+            interpolation (`linear`), with the `mean`, or with the last value if there is one and
+            else the mean. `drop` leaves out the row; null: a missing value is an error.
+        padding: with `first`, windows at the start of a series and after a gap are filled up by
+            repeating their earliest row, so that every row gets an answer. It needs `data.horizon`.
         optional: features that a file may lack, with `missing: mean` or `previous-or-mean`.
-        missing_values: cells that stand for a missing value, too, such as `[-999, M]`.
-        missing_words: whether `missing: drop` leaves out rows that only lack a word of a feature:
-            `keep` or `drop`; null: it does.
-        na: what `NA` is in a column of words or classes: `missing`, or a `word`; null: a word
-            among codes such as `EU`, and else missing.
-        brackets: what a column has whose numbers are all in brackets: `negative` numbers, or
-            `codes` if they are whole; null: an error, as they can be standard errors.
-        categories: columns whose numbers are categories: they, too, become one column per word.
-        series: the columns that tell the series of a file apart, such as that of the station; by
-            default, they are no features. `[]`: all rows of a file are one series, whatever their
-            times say.
+        missing_values: further cells that mean a missing value, such as `[-999, M]`.
+        missing_words: with `missing: drop`, whether to `keep` or `drop` a row that lacks only a
+            feature of words; null: `drop`.
+        na: whether `NA` in a column of words or classes is a `missing` value or a `word`; null: a
+            word if the column has codes such as `EU`, else missing.
+        brackets: how to read a column whose numbers are all in brackets: as `negative` numbers, or
+            whole ones as `codes`; null: it is an error, since they could be standard errors.
+        categories: columns whose numbers are categories, such as postcodes. They are read as words.
+        series: the columns that name the series of a row, such as its station. By default they are
+            not features. With `[]`, all rows of a file are one series, whatever their times.
         dates: how 01/02/2024 is read: `day-first`, `month-first` or `year-first`; null: the whole
             column decides.
-        cycles: with `window`, makes inputs of the time of the `day`, of the `week` or of the
-            `year`, such as `[day, week]`.
-        rotated: whether `files` and `test` also match what log rotation has made of their files,
-            such as `air.csv.1` and `air.csv.2.gz`.
+        cycles: with `window`, adds the time within the `day`, `week` or `year` as inputs.
+        rotated: whether `files` and `test` also match rotated logs, such as `air.csv.2.gz`.
         sheet: the sheet of workbooks; null: the first visible one with cells.
-        long: for files with a row for each reading: makes a column of each sensor, on a grid of
-            times. The other keys then name sensors as their columns.
-        class_from: in place of `target`, each file is a recording of one class, which is the name
-            of its `folder`, its own `name`, or a part of that, such as `name:2`.
+        long: turns files with a row for each reading into a table with a column for each sensor.
+            Other keys then use the sensors' names as columns.
+        class_from: replaces `target` if each file is a recording of one class. The class is the
+            name of the file's `folder`, the file's `name`, or a part of it, such as `name:2`.
         anomaly_label: the column that marks anomalies, which files may lack. It is no input, marked
             rows are left out of training, and `hierfl evaluate` compares the alarms with it.
-        normal_labels: its values in normal rows; null: 0, false, no, none, normal, ok, good,
-            healthy and benign, in any case.
+        normal_labels: the values of `anomaly_label` in normal rows; null: 0, false, no, none,
+            normal, ok, good, healthy and benign, in upper or lower case.
     """
 
     files: NonEmptyText = "*.csv"
@@ -335,7 +329,7 @@ class Images(ConfigSection):
     """Reads image files.
 
     Attributes:
-        folder: has one subfolder per class, with the name of the class.
+        folder: the folder with a subfolder for each class, which is named after the class.
         test: such a folder with the test images.
     """
 
@@ -369,8 +363,8 @@ class Sound(FormerReaderKeys):
             such as `name:2`; null: there are no classes.
         seconds: the length of a sample, rounded to 0.02. Shorter clips are padded, and longer
             ones are divided.
-        levels: `absolute`, or null: as recorded. `relative`: without the gain and the tilt of each
-            piece, which depend on the microphone.
+        levels: `relative` removes the microphone's gain and its emphasis of low or high tones from
+            each sample; null: `absolute`, as recorded.
         bands: the number of bands of frequency.
         max_frequency: the upper end of the highest band, in Hz; at most half the sample rate.
         cache: whether the features are kept on disk for later runs.
@@ -390,8 +384,8 @@ class Dataset(ConfigSection):
     """The name of a built-in data set, `module:function`, or a reader with its keys.
 
     Attributes:
-        name: a built-in data set or `module:function`; a plain text in place of the mapping means
-            this key.
+        name: a built-in data set or `module:function`. `dataset: digits` is short for
+            `dataset: {name: digits}`.
         format: the reader of another file format, such as the `module:Class` of your own.
         options: the options of the reader that `format` names, or arguments of `module:function`.
     """
@@ -467,34 +461,30 @@ class Data(FormerDataKeys):
     """The data set and its partition.
 
     Attributes:
-        root: the folder of a node's data; {name}, {edge} and {role} are replaced by the node's
-            values.
+        root: the folder of a node's data, in which `{name}`, `{edge}` and `{role}` are replaced.
         partition: how a data set that all nodes have is divided among the devices.
         validation: the share of the training samples that is held out, and used for evaluation
             instead of the test set: at the cloud or, with `partition: {kind: own}`, on each device.
-        split: which samples `validation` holds out. `groups`, or null: whole series, recordings or
-            blocks of time. `latest`: the newest series or rows, for logs that lose their oldest
-            ones.
-        standardize: with whose mean and deviation inputs are standardized; null: `federation` for
+        split: which samples `validation` holds out: whole series, recordings or blocks of time
+            (`groups`), or the newest series or rows (`latest`), for logs that lose their oldest
+            rows; null: `groups`.
+        standardize: whose mean and deviation standardize the inputs; null: `federation` for
             readers and images of bytes, `none` for your own code.
         transforms: torchvision's transforms for all samples.
-        augment: those for training samples only.
-        max_examples: limits the weight of a device in means, whatever number of samples it
-            reports; null: 3 times the median of its cluster, and in the same way for edges at the
-            cloud.
-        homes: the tree by which the data is partitioned, if devices have moved to other edges
-            since.
+        augment: further transforms, for training samples only.
+        max_examples: the largest number of samples for which a device counts in a weighted mean;
+            null: 3 times the median of its cluster, and edges are limited likewise.
+        homes: the tree by which the data is partitioned, after `hierfl assign` has moved devices.
         max_damaged_share: the share of files that may be damaged or empty. They are left out with a
-            warning; with several and a larger share, there is an error.
+            warning. A larger share is an error, unless it is a single file.
         encoder: a pretrained network, which turns each picture or text into a vector before the
             training: a name on Hugging Face's hub such as `timm/resnet18.a1_in1k`, a folder with a
             model from there, or `module:function`. The model learns from these vectors.
-        window: each CSV file is a series, and the last so many rows predict the target of a later
-            one; without a target, they are a sample.
-        stride: a window begins every so many rows. With classes, a window then has the class of
-            its own rows, and never spans a change of class; null: a window begins at each row.
-        horizon: how many rows after a window's last row its target is; null: 1, or 0 for the
-            classes of `stride` and `class_from`.
+        window: the number of consecutive rows of a series that make one input.
+        stride: the number of rows from the start of one window to that of the next. With classes, a
+            window then has the class of its own rows; null: a window begins at each row.
+        horizon: the number of rows from a window's last row to its target; null: 1, or 0 for
+            classes with `stride` or `class_from`.
     """
 
     dataset: Dataset = Dataset(name="fashion-mnist")

@@ -38,8 +38,8 @@ class Cloud(ConfigSection):
 
     Attributes:
         address: where the cloud listens; port 0: any free port.
-        min_edges: the number of edges with which a run begins and goes on, if others are absent;
-            all edges are started and expected. null: all are needed.
+        min_edges: how many edges suffice to begin and continue a run. All are still started; null:
+            all are needed.
         least: `hierfl run` starts only this number of edges, the first ones; the others may join.
             Without `min_edges`, it is also the number that a run needs.
     """
@@ -85,12 +85,10 @@ class Edge(ConfigSection):
             `any` stands for `devices: 100` and `least: 1`.
         capacity: the maximum number of devices that `hierfl assign` may give the edge; null: its
             current number.
-        min_devices: the number of devices with which the edge begins and goes on, if others are
-            absent; all devices are started and expected. null: all are needed.
+        min_devices: how many devices suffice to begin and continue a run. All are still started;
+            null: all are needed.
         min_edges: the same for the edges of a region.
-        least: `hierfl run` starts only this number of children (devices, or a region's edges), the
-            first ones; the others may join. Without `min_devices` or `min_edges`, it is also the
-            number that the node needs.
+        least: like `cloud.least`, for the devices of an edge or the edges of a region.
         edges: the edges of a region.
         rounds: the number of rounds that a region runs with its edges in each round of its parent.
         uplink: the codec with which a region reports its model's change; null: `rounding` with 4

@@ -39,23 +39,37 @@ edges:
 For completion and checks in an editor, run `hierfl schema > hierfl.schema.json`, and begin the file
 with `# yaml-language-server: $schema=hierfl.schema.json`.
 
+Keys are optional unless a table says *required*, and `null` unsets a value that has no default.
+[Upgrading](upgrading.md) has the keys that occur only in stored runs.
+
 | I want to | key |
 |---|---|
 | train on my own files | [`data`](#data): `root`, `dataset`, `partition`, `validation` |
-| train longer, or stop early | `algorithm.rounds`; [`evaluate.patience`](#evaluate) |
-| use several machines | `cloud.address`, the `address` of each [edge](#edge), `security.certs` |
-| not wait for slow devices | [`quorum.devices`](#quorum), the share of them that suffices |
+| train longer, or stop early | [`algorithm.rounds`](#algorithm); [`evaluate.patience`](#evaluate) |
+| use several machines | `cloud.address`, the `address` of each [edge](#edges), `security.certs` |
+| not wait for slow devices | [`quorum.devices`](#quorum) |
 | send fewer bytes | [`algorithm.name: ef-fedavg`](algorithms.md#choosing-an-algorithm) |
 | compress the model's change otherwise | [`downlink.codec`](algorithms.md#codecs) |
 | hide the votes from the edge | [`privacy`](#privacy) |
-| go on from a model, or train each night | `start_from`; `repeat.at` |
-| look up a key of a stored run that is not on this page | [Upgrading](upgrading.md) |
+| go on from a model, or train each night | [`start_from`; `repeat.at`](#several-runs) |
 """
+
+TOPICS = {
+    "General": "name seed folder",
+    "Nodes and machines": "edges cloud security proxy runtime device hosts machines",
+    "Model and data": "task model loss data evaluate personal adapt app",
+    "Training": "algorithm weights downlink uplink overlap privacy report_loss",
+    "Several runs": "start_from start_matching repeat",
+    "Slow and lost nodes": "quorum restart failover allowed_edges allow_differences",
+    "Monitoring": "notify metrics meter watts",
+    "Experiments": "links speeds radio_watts mobility channel faults",
+}
+"""The top-level keys under each heading of the page. Those not named go under the first one."""
 
 MAX_INLINE_SECTION_KEYS = 5
 """A section with at most this many keys is listed in its parent's table: `security.certs`."""
 
-ROOT_SECTION_TITLE = "Keys of the file"
+TABLE_HEADER = "| key | value | default | meaning |\n|---|---|---|---|"
 
 SchemaNode = dict[str, Any]
 """The JSON schema of a section or of a value."""
@@ -68,23 +82,104 @@ def render_reference_page() -> str:
     splits = definitions["Data"]["properties"]["split"]["anyOf"][0]
     splits["enum"] = [one for one in splits["enum"] if one not in get_args(FormerSplit)]
     partition = definitions["Data"]["properties"]["partition"]
-    partitions = [definitions.pop(one["$ref"].rpartition("/")[2]) for one in partition["oneOf"]]
+    partitions = [definitions.pop(_get_definition_name(one)) for one in partition["oneOf"]]
     definitions["Data"]["properties"]["partition"] = partition | {"$ref": "Partition"}
     definitions = {name: _get_mapping_schema(kind) for name, kind in definitions.items()}
     definitions = {name: kind for name, kind in definitions.items() if "properties" in kind}
     for section in (schema, *definitions.values()):  # docs/upgrading.md lists the hidden keys
         keys = section["properties"].items()
         section["properties"] = {key: value for key, value in keys if "doNotSuggest" not in value}
-    sections = {"Partition": _render_partition_table(partitions)}
-    for name, kind in definitions.items():
-        if not _is_inline_section(name, definitions):
-            sections[name] = _render_section(kind, definitions)
-    parts = [PAGE_INTRODUCTION, f"## {ROOT_SECTION_TITLE}\n", *_render_section(schema, definitions)]
-    for name in sorted(sections):
-        parts += [f"## {name}\n", *sections[name]]
-    page = "\n".join(parts)
-    # A description that already stands beside a key is not repeated above the key's section.
-    return "\n".join(part for part in parts if not part or f"| {part.strip()} |" not in page)
+    renderer = ReferenceRenderer(definitions, partitions)
+    parts = [PAGE_INTRODUCTION]
+    for title, topic_keys in _group_by_topic(schema["properties"]).items():
+        properties = {key: schema["properties"][key] for key in topic_keys}
+        parts += [f"## {title}\n", *renderer.render_tables(schema | {"properties": properties})]
+    return "\n".join(parts)
+
+
+def _group_by_topic(keys: Iterable[str]) -> dict[str, list[str]]:
+    groups = {title: names.split() for title, names in TOPICS.items()}
+    named = {key for group in groups.values() for key in group}
+    next(iter(groups.values())).extend(key for key in keys if key not in named)
+    return groups
+
+
+class ReferenceRenderer:
+    """Renders the tables of the page. A section that several keys share is described once.
+
+    Args:
+        sections: the schema of each section, by its name in the JSON schema.
+        partitions: the schemas of the kinds of `data.partition`.
+    """
+
+    def __init__(self, sections: Mapping[str, SchemaNode], partitions: list[SchemaNode]) -> None:
+        self._sections = sections
+        self._partitions = partitions
+        # By section, the key under which it is described. Uplinks have the keys of the downlink.
+        self._paths = {"Uplink": "downlink"}
+
+    def render_tables(self, section: SchemaNode, path: str = "") -> Iterator[str]:
+        """Yield the table of the section at a dotted path, then those of its large sections."""
+        known = set(self._paths)
+        yield TABLE_HEADER
+        yield from self._render_rows(section, path, "")
+        yield ""
+        for name in [name for name in self._paths if name not in known]:
+            if self._is_inline(name):
+                continue
+            yield f"### `{self._paths[name]}`\n"
+            if name == "Partition":
+                yield from _render_partition_table(self._partitions)
+                continue
+            # The first paragraph stands beside the key.
+            _, *details = self._sections[name]["description"].split("\n\n")
+            yield from (f"{paragraph}\n" for paragraph in details)
+            yield from self.render_tables(self._sections[name], f"{self._paths[name]}.")
+
+    def _render_rows(self, section: SchemaNode, path: str, prefix: str) -> Iterator[str]:
+        for key, value in section["properties"].items():
+            name = self._find_section_name(value)
+            own_path = f"{path}{prefix}{key}"
+            first_path = self._paths.setdefault(name, own_path) if name else ""
+            if not self._is_inline(name):
+                mapping = f"[mapping](#{first_path.replace('.', '')})"
+            else:
+                mapping = "mapping" if first_path == own_path else f"like `{first_path}`"
+            cells = (
+                f"`{prefix}{key}`",
+                _describe_value_type(value, mapping),
+                "required" if key in section.get("required", []) else _format_default(value),
+                self._describe_key(value, name),
+            )
+            yield "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
+            if self._is_inline(name) and first_path == own_path:
+                yield from self._render_rows(self._sections[name], path, f"{prefix}{key}.")
+
+    def _is_inline(self, name: str) -> bool:
+        section = self._sections.get(name)
+        return section is not None and len(section["properties"]) <= MAX_INLINE_SECTION_KEYS
+
+    def _find_section_name(self, value: SchemaNode) -> str:
+        """Return the name of the section that a key's value can be or list; "" if there is none."""
+        if "$ref" in value:
+            return _get_definition_name(value)
+        parts = [value["items"]] if "items" in value else value.get("anyOf", [])
+        return next(filter(None, map(self._find_section_name, parts)), "")
+
+    def _describe_key(self, value: SchemaNode, section_name: str) -> str:
+        """Return a key's description, or else that of the section that is its value."""
+        text = value.get("description", "")
+        if not text and section_name in self._sections:
+            text = self._sections[section_name]["description"]
+            if not self._is_inline(section_name):
+                text = text.partition("\n\n")[0]
+        if not _format_default(value):
+            text = re.sub(r"[;.] null: ", ". If unset: ", text)
+        return " ".join(text.split())
+
+
+def _get_definition_name(reference: SchemaNode) -> str:
+    return str(reference["$ref"]).rpartition("/")[2]
 
 
 def _get_mapping_schema(kind: SchemaNode) -> SchemaNode:
@@ -92,88 +187,45 @@ def _get_mapping_schema(kind: SchemaNode) -> SchemaNode:
     return next((one for one in kind.get("anyOf", ()) if "properties" in one), kind)
 
 
-def _is_inline_section(name: str, kinds: Mapping[str, SchemaNode]) -> bool:
-    return name in kinds and len(kinds[name]["properties"]) <= MAX_INLINE_SECTION_KEYS
-
-
-def _get_section_name(value: SchemaNode) -> str:
-    """Return the name of the section that a key can have as its value; "" if there is none."""
-    link = re.search(r"\[(\w+)\]", _describe_value_type(value))
-    return link[1] if link else ""
-
-
 def _render_partition_table(kinds: Iterable[SchemaNode]) -> Iterator[str]:
     """Yield one table for all kinds of partitions, which have few keys."""
-    yield "| `kind` | other keys | samples |\n|---|---|---|"
+    yield "| `kind` | other keys, with defaults | samples |\n|---|---|---|"
     for kind in kinds:
         keys = dict(kind["properties"])
         name = keys.pop("kind")["const"]
-        defaults = {key: _format_default(value) or "required" for key, value in keys.items()}
-        others = ", ".join(f"`{key}` ({default})" for key, default in defaults.items())
+        defaults = {
+            key: "required" if key in kind.get("required", []) else _format_default(value)
+            for key, value in keys.items()
+        }
+        others = ", ".join(f"`{key}` ({default or 'unset'})" for key, default in defaults.items())
         yield f"| `{name}` | {others} | {' '.join(kind['description'].split())} |"
     yield ""
 
 
-def _render_section(kind: SchemaNode, kinds: Mapping[str, SchemaNode]) -> Iterator[str]:
-    yield from (f"{part}\n" for part in kind["description"].split("\n\n"))
-    yield "| key | value | default | meaning |\n|---|---|---|---|"
-    yield from _render_key_rows(kind, kinds)
-    yield ""
-
-
-def _render_key_rows(
-    kind: SchemaNode, kinds: Mapping[str, SchemaNode], prefix: str = ""
-) -> Iterator[str]:
-    required = kind.get("required", [])
-    for key, value in kind["properties"].items():
-        part = _get_section_name(value)
-        is_small = _is_inline_section(part, kinds)
-        default = "required" if key in required else _format_default(value)
-        words = (
-            _describe_value_type(value).replace(_format_section_link(part), "mapping")
-            if is_small
-            else _describe_value_type(value)
-        )
-        cells = f"`{prefix}{key}`", words, default, _get_key_description(value, kinds)
-        yield f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
-        if is_small and part != "Uplink":  # it has the keys of `downlink`
-            yield from _render_key_rows(kinds[part], kinds, f"{prefix}{key}.")
-
-
-def _get_key_description(value: SchemaNode, kinds: Mapping[str, SchemaNode]) -> str:
-    """Return a key's description, or else the description of the section that is its value."""
-    if "description" in value:
-        return str(value["description"])
-    section = _get_section_name(value)
-    if section not in kinds:
-        return ""
-    description = str(kinds[section]["description"])
-    return (
-        " ".join(description.split())
-        if _is_inline_section(section, kinds)
-        else description.partition("\n")[0]
-    )
-
-
 def _format_default(value: SchemaNode) -> str:
-    if "default" not in value or isinstance(value["default"], dict):
+    default = value.get("default")
+    if default is None or isinstance(default, dict):
         return ""
-    return f"`{json.dumps(value['default'])}`"
+    is_word = isinstance(default, str) and re.fullmatch(r"[\w-]+", default)
+    return f"`{default if is_word else json.dumps(default)}`"
 
 
-def _describe_value_type(value: SchemaNode) -> str:
-    """Describe the values of a key."""
+def _describe_value_type(value: SchemaNode, mapping: str) -> str:
+    """Describe the values of a key; `mapping` is the text for a section among them."""
     if "$ref" in value:
-        return _format_section_link(value["$ref"])
+        return mapping
     if several := value.get("anyOf") or value.get("oneOf"):
-        return " or ".join(dict.fromkeys(_describe_value_type(one) for one in several))
+        if value.get("default") is None:  # the introduction says that null unsets a key
+            several = [one for one in several if one.get("type") != "null"]
+        return " or ".join(dict.fromkeys(_describe_value_type(one, mapping) for one in several))
     if "const" in value:
         return f"`{value['const']}`"
     if "enum" in value:
         return ", ".join(f"`{one}`" for one in value["enum"])
     kind = value.get("type")
     if kind == "array":
-        return f"list of {_describe_value_type(value['items'])}" if "items" in value else "list"
+        items = value.get("items")
+        return f"list of {_describe_value_type(items, mapping)}" if items else "list"
     if kind == "object":
         return "mapping"
     return f"{JSON_TYPE_NAMES.get(str(kind), 'any')}{_format_range(value)}"
@@ -183,20 +235,25 @@ JSON_TYPE_NAMES = {
     "integer": "integer",
     "number": "number",
     "string": "text",
-    "boolean": "`true` or `false`",
+    "boolean": "boolean",
     "null": "`null`",
 }
 
 
 def _format_range(value: SchemaNode) -> str:
-    signs = {"minimum": ">=", "exclusiveMinimum": ">", "maximum": "<=", "exclusiveMaximum": "<"}
-    limits = [f"{sign} {value[key]}" for key, sign in signs.items() if key in value]
-    return f" {' and '.join(limits)}" if limits else ""
+    """Return the limits of a number as an interval, or as a comparison if it has only one."""
+    signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
+    limits = [(sign, _format_limit(value[key])) for key, sign in signs.items() if key in value]
+    if len(limits) < 2:
+        return "".join(f" {sign} {limit}" for sign, limit in limits)
+    (low_sign, low), (high_sign, high) = limits
+    return f" in {'[' if low_sign == '≥' else '('}{low}, {high}{']' if high_sign == '≤' else ')'}"
 
 
-def _format_section_link(reference: str) -> str:
-    name = reference.rpartition("/")[2]
-    return f"[{name}](#{name.lower()})"
+def _format_limit(limit: float) -> str:
+    if isinstance(limit, int) and limit > 10**6 and limit.bit_count() == 1:
+        return f"2^{limit.bit_length() - 1}"
+    return f"{limit:g}"
 
 
 if __name__ == "__main__":

@@ -65,11 +65,11 @@ class Evaluate(ConfigSection):
         patience: the run stops after this number of evaluations without an improvement of the
             metric.
         keep_best: saves the best model as best.safetensors.
-        prefer_best: with `keep_best`, all commands take the best model unless the last is asked
-            for, and a run that cannot evaluate has only the last one instead of being refused.
+        prefer_best: with `keep_best`, all commands take the best model by default. A run that
+            cannot evaluate is then allowed, and keeps only its last model.
         false_alarms: for `reconstruction`, the share of normal samples that may raise the alarm,
-            such as 0.01. Each device then fits the score to its training samples, and the threshold
-            to its held-out ones; null: it is the error that 1% of the training samples exceed.
+            such as 0.01. Each device then sets its own threshold; null: the threshold is the error
+            that 1% of the training samples exceed.
     """
 
     at: Literal["cloud", "devices"] | None = None
@@ -132,8 +132,8 @@ class Algorithm(FormerAlgorithmKeys):
     Attributes:
         name: a built-in algorithm, or your own, `module:class`.
         lr: the learning rate; null: the algorithm's default.
-        adapt_lr: whether the cloud lowers `lr` if it is too high for the model; null: only if `lr`
-            is null.
+        adapt_lr: whether the cloud lowers `lr` if it is too high for the model; null: true unless
+            `lr` is set.
         schedule: how the learning rate falls: `cosine`, `linear`, `step`, `constant`, or a function
             of your own, `module:function`.
         momentum: beta in the moving average m = beta m + (1 - beta) g of the gradients g.
@@ -391,22 +391,23 @@ class Privacy(ConfigSection):
             devices; with `sign-dp`, each device adds all the noise itself, and sends signs.
         epsilon: the privacy budget of the whole run, at least 0.01; with `secure-sum`, 0 means no
             noise.
-        delta: should be well below 1 / the number of samples of a device; 0.00001 if only
-            `epsilon` is set.
+        delta: the guarantee's delta, which should be well below 1/n for a device with n samples. It
+            is 0.00001 if only `epsilon` is set.
         sample_rate: the probability with which a sample is in a step's minibatch;
             `algorithm.batch_size` is not used.
         clip: the maximum norm of a sample's gradient.
         noise_multiplier: the standard deviation of the noise in units of `clip`; null: the smallest
             sufficient value, whose computation needs the extra `privacy`.
-        noise: with `secure-sum`, each device of an edge adds a share of the noise (`shared`, as
-            with null), or all of the noise (`own`).
+        noise: with `secure-sum`, whether each device of an edge adds a share of the noise
+            (`shared`) or all of it (`own`); null: `shared`.
         total_epsilon: the limit of what a device's samples spend in all runs together. A device
             takes no part in a run that would exceed it, and the cloud begins none; null: no limit.
-        ranges: the usual lowest and highest value of each column, and of `*` for all others, by
-            which devices' own data are scaled; null: devices estimate the scale, with noise.
+        ranges: the usual lowest and highest value of each column (`*`: of all others), which scale
+            the devices' own data; null: devices estimate the scale, with noise.
         statistics_noise: the noise multiplier of these estimates and of the counts of classes;
             null: they get a fixed share of the budget if they are needed.
-        metrics_noise: the noise multiplier of all evaluations of a device together; null: likewise.
+        metrics_noise: the noise multiplier of all evaluations of a device together; null: they get
+            a fixed share of the budget.
     """
 
     kind: Literal["sign-dp", "secure-sum"] = "sign-dp"
@@ -491,8 +492,8 @@ class Loss(FormerLossKeys):
     Attributes:
         balance: with `task: classification`, weights the classes so that rare ones count as much as
             frequent ones; the samples of all devices are counted.
-        error: what `task: regression` minimizes. `squared`, or null, predicts the mean of what can
-            happen, and `absolute` its median, which spikes move less.
+        error: the error that `task: regression` minimizes. With `squared` the model predicts the
+            mean, and with `absolute` the median, which spikes affect less; null: `squared`.
     """
 
     balance: Bool = False
