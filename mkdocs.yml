@@ -3,7 +3,8 @@ site_description: Hierarchical federated learning on real machines, one bit per 
 docs_dir: docs
 site_dir: build/site
 exclude_docs: '*.py'
-hooks: [docs/mathml.py]
+use_directory_urls: false      # links also work when the site is opened as files
+hooks: [docs/mathml.py, docs/repository_pages.py]
 extra_css: [site.css]
 theme:
   name: material
@@ -25,8 +26,7 @@ plugins:
             show_root_heading: true
             show_source: false
 markdown_extensions: [admonition, attr_list, tables, toc, pymdownx.highlight, pymdownx.superfences]
-# Pages link to files of the repository, too; tests/unit/test_documents.py checks those links.
-validation: {links: {not_found: info, anchors: warn, unrecognized_links: info}}
+validation: {links: {not_found: warn, anchors: warn, unrecognized_links: warn}}
 nav:
   - First steps: index.md
   - Getting started:
