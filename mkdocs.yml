@@ -67,6 +67,7 @@ nav:
       - Topology file: topology.md
       - Python API: api.md
       - Rules for data: data-rules.md
+      - Rules for models: model-rules.md
       - Files and metrics of a run: run-files.md
       - Rules for Flower apps: flower-rules.md
       - What works together: conflicts.md
