@@ -30,8 +30,15 @@ SERIAL_POLL_S = 0.5
 SERIAL_NUDGE_S = 2.0
 """Seconds of silence after which a serial port gets a line break, or its greeting again."""
 
-SERIAL_PART_BYTES = 144
-"""The bytes of a frame in one line; a busy ESP32 keeps only 259 characters."""
+SERIAL_PART_BYTES = 42
+"""The bytes of a frame in one line, which then has 60 characters with its two line breaks.
+
+A busy Arduino keeps only 63, which may include the line breaks after two silences.
+"""
+
+REFUSAL_TIMEOUT_S = 60.0
+REFUSAL_LINGER_S = 1.0
+"""Seconds within which a board takes all parts of a refusal, and then has to read the last one."""
 
 MAX_SERIAL_LINE_BYTES = 2 * MAX_BODY_BYTES
 
@@ -91,10 +98,9 @@ class BoardConnection(ABC):
 
     def refuse(self, reason: str) -> None:
         """Tell the board why it takes no part, and end the connection."""
-        with suppress(BoardLost):  # a board does not reply to this
-            self.request(
-                MessageKind.ERROR, reason.encode()[:1000].decode(errors="ignore").encode(), 1
-            )
+        body = reason.encode()[:1000].decode(errors="ignore").encode()
+        with suppress(BoardLost):
+            self.request(MessageKind.ERROR, body, REFUSAL_TIMEOUT_S)
         self.end()
 
     def end(self) -> None:
@@ -111,6 +117,8 @@ class BoardConnection(ABC):
         """Send a frame, and return the next reply that is not BUSY."""
         deadline = time.monotonic() + timeout
         self._send(request, deadline)
+        if request.kind == MessageKind.ERROR:  # a board does not reply to this
+            deadline = time.monotonic() + REFUSAL_LINGER_S
         while True:
             reply = self._receive(request, min(deadline, time.monotonic() + self.silence_limit_s))
             if reply.kind != MessageKind.BUSY:
@@ -248,16 +256,16 @@ class SerialConnection(BoardConnection):
         self._port = port
         # Replies to an earlier connection may still be on their way, and must not match.
         self._sequence = int.from_bytes(os.urandom(2))
+        self._nudge_at = math.inf
 
     def _send(self, request: BoardFrame, deadline: float) -> None:
         data = request.to_bytes()
-        # The first line break ends a line that a killed gateway has left unfinished.
         while self.revision >= REVISION and len(data) > SERIAL_PART_BYTES:
-            self._write(b"\n#+" + binascii.b2a_base64(data[:SERIAL_PART_BYTES]), deadline)
+            self._write_line(b"#+", data[:SERIAL_PART_BYTES], deadline)
             data = data[SERIAL_PART_BYTES:]
             limit = min(deadline, time.monotonic() + self.silence_limit_s)
             self._wait_for_line(b"#.", request, limit)
-        self._write(b"\n#>" + binascii.b2a_base64(data), deadline)
+        self._write_line(b"#>", data, deadline)
 
     def _receive(self, request: BoardFrame, deadline: float) -> BoardFrame:
         while True:
@@ -272,19 +280,27 @@ class SerialConnection(BoardConnection):
     def _wait_for_line(self, prefix: bytes, request: BoardFrame, deadline: float) -> bytes:
         """Return the rest of the next line with a prefix."""
         is_greeting = request.kind == MessageKind.HELLO
-        nudge_at = time.monotonic() + SERIAL_NUDGE_S
+        # A board that is booting loses its input, so it is greeted until its revision is known.
+        # Repeated heartbeats would still be in its buffer when the next request comes.
+        repeats_greeting = is_greeting and self.revision < REVISION
         while True:
             line = self._port.read_line(self._count_poll_seconds(deadline)) or b""
             if line.startswith(prefix):
                 return line.removeprefix(prefix)
-            if line.startswith(b"#!") and not is_greeting:
+            has_restarted = line.startswith(b"#!")
+            if has_restarted and not is_greeting:
                 raise ConnectionError("it has restarted")
-            if line.startswith(b"#!") or time.monotonic() > nudge_at:
-                nudge_at = time.monotonic() + SERIAL_NUDGE_S
-                if is_greeting:  # a board that is booting loses its input
-                    self._send(request, deadline)
-                else:  # the board waits for the end of a line, if that was lost
-                    self._write(b"\n", deadline)
+            is_silent = time.monotonic() > self._nudge_at
+            if has_restarted or (is_silent and repeats_greeting):
+                self._send(request, deadline)
+            elif is_silent:  # the board waits for the end of a line, if that was lost
+                self._nudge_at = math.inf  # more would pile up at a board that computes
+                self._write(b"\n", deadline)
+
+    def _write_line(self, prefix: bytes, part: bytes, deadline: float) -> None:
+        # The first line break ends a line that a killed gateway has left unfinished.
+        self._write(b"\n" + prefix + binascii.b2a_base64(part), deadline)
+        self._nudge_at = time.monotonic() + SERIAL_NUDGE_S
 
     def _write(self, data: bytes, deadline: float) -> None:
         while data:

@@ -231,7 +231,7 @@ class BoardListener:
     def _serve_port(self, name: str, path: str, port: SerialPort) -> None:
         try:
             with closing(SerialConnection(port)) as connection:
-                hello = self._greet(connection)
+                hello = self._greet_at_port(connection)
                 other = f"its name is {quote_peer_name(hello.name)}, not {name}"
                 self._admit(connection, hello, "" if hello.name == name else other)
                 log.info("%s is connected at %s", name, path)
@@ -244,11 +244,21 @@ class BoardListener:
         time.sleep(SERIAL_RETRY_S)
 
     def _greet(self, connection: BoardConnection) -> BoardHello:
+        """Return a board's greeting, and adapt the connection to its revision."""
         try:
             reply = connection.request(MessageKind.HELLO, GREETING, self._timeout)
-            return BoardHello.model_validate_json(reply)
+            hello = BoardHello.model_validate_json(reply)
         except ValidationError:
             raise BoardLost("it sent a malformed greeting") from None
+        connection.revision = hello.revision
+        if hello.revision >= REVISION:
+            connection.silence_limit_s = self._timeout
+        return hello
+
+    def _greet_at_port(self, connection: SerialConnection) -> BoardHello:
+        """Greet twice: the second reply shows that the board has read all repeats of the first."""
+        self._greet(connection)
+        return self._greet(connection)
 
     def _admit(self, connection: BoardConnection, hello: BoardHello, problem: str) -> None:
         """Put a connection into its slot; if there is a problem, refuse it and raise BoardLost."""
@@ -259,9 +269,6 @@ class BoardListener:
         if problem:
             connection.refuse(problem)
             raise BoardLost(problem)
-        connection.revision = hello.revision
-        if hello.revision >= REVISION:
-            connection.silence_limit_s = self._timeout
         self.slots[hello.name].put(connection, hello)
 
     def _keep_alive(self, connection: BoardConnection) -> None:

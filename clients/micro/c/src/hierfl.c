@@ -107,6 +107,8 @@ static hierfl_status receive(hierfl_board *board, uint32_t now_ms) {
     if (is_whole) {
         board->phase = HIERFL_COMPUTING;
         board->work = hierfl_begin_request;
+    }
+    if (status == HIERFL_WORKING) { /* also for a part: with rare polls, a frame takes long */
         board->active_at = now_ms;
     }
     return status;

@@ -229,7 +229,7 @@ struct hierfl_board {
 
     hierfl_phase phase;
     bool has_finished;  /* a run has ended, and the owner has not been told yet */
-    uint32_t active_at; /* the time of the last frame in either direction, or of disconnecting */
+    uint32_t active_at; /* the time of the last frame or part of one, or of disconnecting */
     uint32_t delay_ms;  /* from disconnecting to the next attempt */
     uint32_t paused_at;
     uint32_t pause_ms;

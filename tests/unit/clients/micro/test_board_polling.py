@@ -143,6 +143,15 @@ def test_a_poll_handles_one_sample_and_a_slow_board_says_that_it_is_busy(
     assert client.runs == 1 and client.model.labels == ["dry", "fine", "wet"]
 
 
+def test_the_parts_of_a_frame_end_a_silence(gateway: ScriptedGateway) -> None:
+    client = hierfl_micro.Client()
+    gateway.requests.extend([b""] * 100)
+    while gateway.requests:
+        client.poll()
+        gateway.sleep(1)
+    assert len(gateway.connected_at) == 1
+
+
 def test_a_board_stays_away_for_its_pause(gateway: ScriptedGateway) -> None:
     client = hierfl_micro.Client()
     gateway.ask(MessageKind.PAUSE, struct.pack("<I", 600))
@@ -300,4 +309,4 @@ def test_serial_lines_are_short_and_a_cut_one_is_noticed(
                 connection.request(MessageKind.SETUP, setup, 60)
         else:
             assert connection.request(MessageKind.SETUP, setup, 60) == b""
-    assert max(map(len, lines)) < 200
+    assert max(map(len, lines)) < 60

@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
+import binascii
 import ctypes as c
 import json
 import re
 import struct
 import subprocess
+from contextlib import suppress
 from dataclasses import replace
 from enum import IntEnum
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from zlib import crc32
 
 import numpy as np
 import pandas as pd
 import pytest
 
+from hierfl.clients.micro import connection as connection_module
 from hierfl.clients.micro.board_data import summarize_board_data
 from hierfl.clients.micro.c_folder import LIBRARY_FOLDER
-from hierfl.clients.micro.connection import BoardFailed
+from hierfl.clients.micro.connection import BoardFailed, BoardLost, SerialConnection
 from hierfl.clients.micro.frames import BaseSource, BoardFrame, MessageKind
 from hierfl.clients.micro.held_out_blocks import FIRST_LOG_NUMBER, MAX_RANGES
-from hierfl.clients.micro.listener import GREETING
+from hierfl.clients.micro.listener import GREETING, BoardListener
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.config import Config, make_config
 from hierfl.planning.plan import resolve_config
@@ -133,6 +138,12 @@ class BoardOwner:
         self._size = size
         self.reboot()
 
+    def use_serial_port(self) -> None:
+        self._settings.is_serial = True
+        self._callbacks.connect = CALLBACKS["connect"]()
+        self._settings.token = b""
+        self.reboot()
+
     def reboot(self) -> None:
         self._buffer = c.create_string_buffer(b"\xa5" * self._size, self._size)
         arguments = c.c_size_t(self._size), c.byref(self._settings), c.byref(self._callbacks)
@@ -237,6 +248,27 @@ class BoardOwner:
         return True
 
 
+class ArduinoPort:
+    """A `SerialPort` in the owner's time, whose far end drops what exceeds 63 unread characters."""
+
+    def __init__(self, owner: BoardOwner) -> None:
+        self.owner = owner
+        self.lost_bytes = 0
+
+    def write(self, data: bytes, seconds: float) -> int:
+        self.owner.input += data
+        self.lost_bytes += len(self.owner.input[63:])
+        del self.owner.input[63:]
+        return len(data)
+
+    def read_line(self, seconds: float) -> bytes | None:
+        if b"\n" not in self.owner.output:
+            self.owner.poll()
+            return None
+        line, _, self.owner.output = self.owner.output.partition(b"\n")
+        return bytes(line)
+
+
 @pytest.fixture(scope="module")
 def object_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     file = tmp_path_factory.mktemp("plain") / "hierfl.o"
@@ -261,6 +293,24 @@ def config(tmp_path: Path) -> Config:
 @pytest.fixture
 def owner(library: c.CDLL, config: Config, tmp_path: Path) -> BoardOwner:
     return BoardOwner(library, pd.read_csv(tmp_path / "b-1/rows.csv"))
+
+
+@pytest.fixture
+def port(owner: BoardOwner, monkeypatch: pytest.MonkeyPatch) -> ArduinoPort:
+    """The port of a board that is polled once a second."""
+    owner.use_serial_port()
+    owner.poll_ms = 1000
+    clock = SimpleNamespace(monotonic=lambda: owner.now_ms / 1000)
+    monkeypatch.setattr(connection_module, "time", clock)
+    return ArduinoPort(owner)
+
+
+def admit_board(config: Config, port: ArduinoPort, federation: str = "demo") -> SerialConnection:
+    config = config.model_copy(update={"name": federation})
+    listener = BoardListener(config, "shed", config.tree.find("shed").node.gateway)
+    connection = SerialConnection(port)
+    listener._admit(connection, listener._greet_at_port(connection), "")
+    return connection
 
 
 def read_macros(folder: Path) -> dict[str, int]:
@@ -415,6 +465,41 @@ def test_a_poll_handles_one_sample_and_long_work_is_announced(
     assert owner.most_reads == 2  # a sample's number and its values
     assert owner.busy_frames >= 2 * len(owner.rows) * owner.poll_ms // 5000 - 2
     assert owner.statuses == [Status.FINISHED]
+
+
+def test_a_small_serial_buffer_loses_nothing_between_rare_polls(
+    port: ArduinoPort, config: Config
+) -> None:
+    connection = admit_board(config, port)
+
+    def request(kind: MessageKind, body: bytes) -> bytes:
+        connection.request(MessageKind.HELLO, GREETING, 30)  # a heartbeat
+        return connection.request(kind, body, 600)
+
+    run_alone(config, request)
+    assert not port.lost_bytes
+    assert set(port.owner.statuses) <= {Status.FINISHED}
+
+
+def test_a_long_refusal_passes_a_small_serial_buffer(port: ArduinoPort, config: Config) -> None:
+    with pytest.raises(BoardLost, match="another federation"):
+        admit_board(config, port, "other")
+    port.owner.deliver()
+    assert port.owner.message == "refused: it belongs to another federation: 'demo'"
+
+
+def test_a_serial_board_returns_after_its_buffer_has_overflowed(
+    port: ArduinoPort, config: Config
+) -> None:
+    for sequence in range(15):  # the greetings that a sleeping board has missed
+        frame = BoardFrame(MessageKind.HELLO, sequence, GREETING).to_bytes()
+        port.write(b"\n#>" + binascii.b2a_base64(frame), 0)
+    for _ in range(3):
+        with suppress(BoardLost):
+            connection = admit_board(config, port)
+            run_alone(config, partial(connection.request, timeout=600))
+            break
+    assert port.lost_bytes and port.owner.files["MODEL_0"]
 
 
 def test_a_refused_board_waits_longer_and_longer(owner: BoardOwner) -> None:
