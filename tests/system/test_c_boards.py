@@ -45,6 +45,33 @@ SENSOR = """
 """
 """Fills the log with points of a line, and reads the value 4 once there is a model."""
 
+BUSY_OWNER = """
+extern volatile unsigned long timer0_millis;
+
+ISR(TIMER1_OVF_vect) {
+  timer0_millis += 4;
+}
+
+void setup() {
+  TCCR1A = 0;
+  TCCR1B = 1 << CS10;
+  TIMSK1 = 1 << TOIE1;
+  set_up_sketch();
+}
+
+void loop() {
+  for (uint32_t start = millis(); Serial.available() && millis() - start < 20;) {
+  }
+  run_sketch();
+}
+"""
+"""Drives `millis` with timer 1, since QEMU lacks timer 0, and is busy whenever bytes arrive.
+
+QEMU has no baud rate. At 115200 baud, 230 characters arrive in these 20 ms, so a real port would
+also have to keep all that the gateway sends without an answer. The timer also wakes QEMU 7.2, which
+can otherwise leave an interrupt pending for ever, and then delivers no further byte.
+"""
+
 
 class FirmwareSite(Site):
     def start_firmware(
@@ -191,7 +218,7 @@ def test_bare_metal_code_for_a_cortex_m0_learns_digits(
 def test_the_sketch_learns_a_line_on_an_arduino_mega(
     site: FirmwareSite, terminal: tuple[int, str]
 ) -> None:
-    """The Mega has 8 kB of RAM, and an `int` of 16 bits."""
+    """The Mega has 8 kB of RAM, an `int` of 16 bits, and a port that keeps 63 characters."""
     require_programs("arduino-builder", "qemu-system-avr")
     if not (ARDUINO_HARDWARE / "arduino/avr").exists():
         pytest.skip("the sketch is not tested without Debian's arduino-core-avr")
@@ -203,8 +230,10 @@ def test_the_sketch_learns_a_line_on_an_arduino_mega(
     folder = write_c_folder(site.config, site.home / "mcu", "mcu", log_rows=32)
     sketch = folder / "examples/sensor_node/sensor_node.ino"
     text = sketch.read_text().replace("  (void)values;\n  return false;\n", SENSOR)
-    text = text.replace("PERIOD_MS = 10000", "PERIOD_MS = 0")  # QEMU lacks the timer of `millis`
-    sketch.write_text(f"#define HIERFL_BUFFER_BYTES 2800\n{text}")
+    text = text.replace("PERIOD_MS = 10000", "PERIOD_MS = 0")
+    text = text.replace("void setup(", "void set_up_sketch(")
+    text = text.replace("void loop(", "void run_sketch(")
+    sketch.write_text(f"#define HIERFL_BUFFER_BYTES 2800\n{text}{BUSY_OWNER}")
 
     (site.home / "libraries").mkdir()
     (site.home / "libraries/hierfl").symlink_to(folder)
@@ -222,6 +251,8 @@ def test_the_sketch_learns_a_line_on_an_arduino_mega(
     run_build("arduino-builder", "-fqbn=arduino:avr:mega:cpu=atmega2560", *options, sketch)
     emulator = "qemu-system-avr -M mega2560 -display none -serial stdio"
     emulator += " -bios build/sensor_node.ino.elf"
+    with open(terminal[1], "wb") as port:
+        port.write(b"\n#>AAAA\n")  # the board must recover from a damaged frame
     site.start_firmware("mcu", emulator.split(), terminal[0])
     site.finish(site.start("cloud", "cloud"), site.start("edge", "shed", "--launched"))
 
