@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -57,7 +58,9 @@ SCENARIOS: dict[str, dict[str, Any]] = {
 def require_programs(*names: str) -> None:
     """Skip the test unless these programs are installed."""
     if missing := [name for name in names if not shutil.which(name)]:
-        pytest.skip(f"the C library is not tested without {', '.join(missing)}")
+        reason = f"the C library is not tested without {', '.join(missing)}"
+        warnings.warn(reason, stacklevel=1)  # pytest shows the reason of a skip only with -rs
+        pytest.skip(reason)
 
 
 def run_build(*command: str | Path, cwd: Path | None = None) -> str:
