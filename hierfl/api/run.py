@@ -11,7 +11,8 @@ from hierfl.api.notebook import render_html_plot, render_html_table
 from hierfl.api.topology import Topology, convert_to_topology, describe_federation
 from hierfl.cloud.views.base import View
 from hierfl.config import Config
-from hierfl.errors import ConfigError
+from hierfl.config.conflicts import list_runtime_modes
+from hierfl.config.features import RunMode
 from hierfl.process.flower_log import silence_flower_log
 from hierfl.runs import results
 from hierfl.runs.folder import claim_run_folder, is_run_finished
@@ -144,16 +145,18 @@ def run(
     from hierfl.cloud.views.factory import open_api_view
     from hierfl.cloud.views.state import RunState
     from hierfl.deploy.launcher.job import find_requeued_run
+    from hierfl.planning.command_conflicts import load_with_all_conflicts
     from hierfl.planning.plan import resolve_config
 
-    given_topology = convert_to_topology(topology)
-    if runtime is not None:
-        given_topology = given_topology.replace(f"runtime={runtime}")
-    config = resolve_config(given_topology.config)
-    if config.app is not None:
-        raise ConfigError(
-            "app", "a Flower app can only be run from the command line", "See `hierfl run --help`."
-        )
+    def load() -> Config:
+        given_topology = convert_to_topology(topology)
+        if runtime is not None:
+            given_topology = given_topology.replace(f"runtime={runtime}")
+        return resolve_config(given_topology.config)
+
+    config = load_with_all_conflicts(
+        load, lambda config: [RunMode.PYTHON_RUN, *list_runtime_modes(config)]
+    )
     folder = None if out is None else Path(out)
     if (earlier := find_requeued_run(config, folder)) and is_run_finished(config, earlier):
         return load_run(earlier)

@@ -138,15 +138,11 @@ def start_gateway(
     click.get_current_context().with_resource(supervise_gateway(arguments))
 
 
-def run_board(config: Config, devices: Sequence[str], state: Path, bench: bool) -> None:
+def run_board(config: Config, name: str, state: Path) -> None:
     """Run `hierfl device` for a board: its client is then a process on this machine."""
     from hierfl.clients.micro.board_folder import run_local_board
     from hierfl.runs.folder import lock_node_state
 
-    if bench:
-        raise ConfigError("--bench", "does not support boards")
-    if len(devices) > 1:
-        raise ConfigError("--name", f"{len(devices)} devices, and a board needs its own process")
     state = state.absolute()
-    with lock_node_state(state, devices[0]):
-        run_local_board(config, devices[0], state, os.environ.get(RUN_SECRET_VARIABLE, ""))
+    with lock_node_state(state, name):
+        run_local_board(config, name, state, os.environ.get(RUN_SECRET_VARIABLE, ""))

@@ -242,9 +242,10 @@ def plan(
 
     Example: hierfl plan topology.yaml --devices 1000000 --link up=1mbit,down=10mbit,rtt=40ms
     """
+    from hierfl.config.features import RunMode
     from hierfl.planning.cost_command import print_cost_estimate, read_scenario
 
-    config = load_resolved_config(topology, sets)
+    config = load_resolved_config(topology, sets, RunMode.PLAN)
     configure_torch()
     scenario = read_scenario(config, devices, edges, link, edge_link, gradient, price)
     print_cost_estimate(config, scenario, sys.stdout)

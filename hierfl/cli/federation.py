@@ -98,11 +98,11 @@ def run(
     with ExitStack() as stack:
         # The fork server imports torch while this process reads the configuration.
         processes = stack.enter_context(ProcessManager())
-        config = load_resolved_config(topology, sets)
+        config = _load_runnable_config(topology, sets, on_testbed=bool(testbed), resume=resume)
         from hierfl.deploy.launcher.job import find_requeued_run
         from hierfl.runs.folder import is_run_finished
 
-        _check_runtime(config, on_testbed=testbed is not None, resume=resume)
+        _check_certificates(config)
         _warn_of_unstarted_nodes(config)
         if config.repeat is not None and not resume:
             stack.close()  # the pause between two runs can be long
@@ -181,14 +181,25 @@ def _wait_for_next_run(
     return next_run.config, next_run.folder
 
 
-def _check_runtime(config: Config, *, on_testbed: bool, resume: bool) -> None:
-    """Check that the runtime supports the options, and that all nodes have valid certificates."""
-    from hierfl.config.conflicts import check_conflicts, list_runtime_modes
+def _load_runnable_config(
+    topology: Path | None, sets: list[str], *, on_testbed: bool = False, resume: bool = False
+) -> Config:
+    """Load and resolve a topology whose runtime supports it and the options of `hierfl run`."""
+    from hierfl.config.conflicts import list_runtime_modes
     from hierfl.config.features import RunMode
-    from hierfl.tls.policy import load_identity
+    from hierfl.planning.command_conflicts import load_with_all_conflicts
 
     modes = [RunMode.TESTBED] * on_testbed + [RunMode.RESUME] * resume
-    check_conflicts(config, *modes, *list_runtime_modes(config))
+    return load_with_all_conflicts(
+        lambda: load_resolved_config(topology, sets),
+        lambda config: [*modes, *list_runtime_modes(config)],
+    )
+
+
+def _check_certificates(config: Config) -> None:
+    """Check that all nodes that run as processes have valid certificates."""
+    from hierfl.tls.policy import load_identity
+
     for name in config.tree.roles if config.runtime == "process" else ():
         load_identity(config, name)
 
@@ -198,7 +209,7 @@ def validate(topology: TopologyArgument, sets: OverridesOption = []) -> None:  #
 
     Example: hierfl validate topology.yaml
     """
-    config = load_resolved_config(topology, sets)
+    config = _load_runnable_config(topology, sets)
     _warn_of_unstarted_nodes(config)
     if config.app is not None:
         from hierfl.deploy.flower_app.app import describe_app_topology

@@ -128,9 +128,12 @@ def up_local(
     Example: hierfl flower up local --home .hierfl/flower
     """
     from hierfl.config import load_config
+    from hierfl.config.features import RunMode
     from hierfl.deploy.flower.up import run_local_engine
+    from hierfl.planning.command_conflicts import load_with_all_conflicts
 
-    run_local_engine(load_config(topology, sets), home)
+    config = load_with_all_conflicts(lambda: load_config(topology, sets), [RunMode.LOCAL_ENGINE])
+    run_local_engine(config, home)
 
 
 @up.command("cloud")

@@ -96,11 +96,11 @@ def replay(
     if not file.is_file():
         raise make_no_run_error(run)
     from hierfl.config import load_config
-    from hierfl.config.conflicts import check_conflicts
     from hierfl.config.features import RunMode
+    from hierfl.planning.command_conflicts import load_with_all_conflicts
 
     # Before `runtime` is replaced: a conflict with that would name a key that the user has not set.
-    check_conflicts(load_config(file, sets), RunMode.REPLAY)
+    load_with_all_conflicts(lambda: load_config(file, sets), [RunMode.REPLAY])
     config = load_resolved_config(file, [*sets, "runtime=memory"])
     silence_flower_log()
     configure_torch()

@@ -39,6 +39,7 @@ from hierfl.process.flower_log import silence_flower_log
 if TYPE_CHECKING:
     from hierfl.cloud.views.page.endpoint import HttpEndpoint
     from hierfl.config import Config
+    from hierfl.config.features import RunMode
 
 log = logging.getLogger(__name__)
 
@@ -262,25 +263,17 @@ def device(
     from hierfl.config.boards import list_boards
     from hierfl.config.hosts import resolve_device_names
     from hierfl.config.stored_reading import inherit_reader_settings
+    from hierfl.planning.command_conflicts import load_with_all_conflicts
 
     setup_node_logging()
-    config = load_resolved_config(topology, sets)
+    config = load_with_all_conflicts(
+        lambda: load_resolved_config(topology, sets),
+        lambda config: _list_device_modes(config, names, bench),
+    )
     devices = resolve_device_names(config, names)
     if {*devices} & {*list_boards(config.tree)}:
-        run_board(config, devices, get_state_folder(config, state), bench)
+        run_board(config, devices[0], get_state_folder(config, state))
         return
-    if len(devices) > 1 and (bench or config.app is not None):
-        raise ConfigError(
-            "--name",
-            f"{len(devices)} devices are named, but "
-            + (
-                "--bench measures only one"
-                if bench
-                else "a Flower app needs a process for each device"
-            ),
-        )
-    if config.app is not None and bench:
-        raise ConfigError("--bench", "does not support Flower apps")
     if bench:
         configure_torch()
         from hierfl.clients.bench import run_benchmark
@@ -297,6 +290,21 @@ def device(
 
             wait(config, devices, folder)
         _run_devices(config, devices, state, keep=not launched or config.has_device_models)
+
+
+def _list_device_modes(config: Config, names: list[str], bench: bool) -> list[RunMode]:
+    """Return the ways of running that the options of `hierfl device` choose."""
+    from hierfl.config.boards import list_boards
+    from hierfl.config.features import RunMode
+    from hierfl.config.hosts import resolve_device_names
+
+    devices = resolve_device_names(config, names)
+    modes = {
+        RunMode.BENCH: bench,
+        RunMode.SEVERAL_DEVICES: len(devices) > 1,
+        RunMode.BOARD_DEVICE: not {*devices}.isdisjoint(list_boards(config.tree)),
+    }
+    return [mode for mode, is_chosen in modes.items() if is_chosen]
 
 
 def join(

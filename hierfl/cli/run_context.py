@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from hierfl.cloud.views.page.server import NodeControls
     from hierfl.cloud.views.state import RunState
     from hierfl.config import Config
+    from hierfl.config.features import RunMode
     from hierfl.runs.repeated import NextRun
 
 log = logging.getLogger(__name__)
@@ -41,16 +42,20 @@ CLOUD_RETRY_DELAY_S = 60.0
 """With `repeat`, the maximum number of seconds until the cloud continues a failed run."""
 
 
-def load_resolved_config(topology: Path | None, overrides: list[str]) -> Config:
+def load_resolved_config(topology: Path | None, overrides: list[str], *modes: RunMode) -> Config:
     """Load a topology with `--set` overrides, and fill in the algorithm's defaults.
 
-    A warning is printed if the file still has a question of `hierfl init`.
+    One error has all conflicts, also those with `modes`, the ways in which the command runs the
+    topology. A warning is printed if the file still has a question of `hierfl init`.
     """
     from hierfl.config import load_config
+    from hierfl.planning.command_conflicts import load_with_all_conflicts
     from hierfl.planning.plan import resolve_config
     from hierfl.scaffold.open_question import describe_open_question
 
-    config = resolve_config(load_config(topology, overrides))
+    config = load_with_all_conflicts(
+        lambda: resolve_config(load_config(topology, overrides)), modes
+    )
     if warning := describe_open_question(topology):
         print(f"warning: {warning}", file=sys.stderr, flush=True)
     return config

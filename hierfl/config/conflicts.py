@@ -17,7 +17,7 @@ from hierfl.config import features as f
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.error_report import CONFLICT_ERROR_TYPE
 from hierfl.config.features import AlgorithmTrait as Trait
-from hierfl.config.features import Feature, KeyChanges, RunMode, RunSetup
+from hierfl.config.features import Feature, KeyChanges, RunMode, RunSetup, UserCodeTrait
 from hierfl.config.features import make_algorithm_feature as algorithms
 from hierfl.config.features import make_mode_feature as mode
 from hierfl.errors import ConfigError
@@ -59,20 +59,22 @@ class Conflict:
         second: the feature that is kept, unless another remedy needs the first one.
         reason: why, as a clause.
         is_fundamental: whether the pair is impossible in principle, and not only not built.
+        key: the key or option that the error names; empty: the one that the remedy changes.
     """
 
     first: Feature
     second: Feature
     reason: str
     is_fundamental: bool
+    key: str = ""
 
 
-def _impossible(first: Feature, second: Feature, reason: str) -> Conflict:
-    return Conflict(first, second, reason, is_fundamental=True)
+def _impossible(first: Feature, second: Feature, reason: str, key: str = "") -> Conflict:
+    return Conflict(first, second, reason, is_fundamental=True, key=key)
 
 
-def _not_built(first: Feature, second: Feature, reason: str) -> Conflict:
-    return Conflict(first, second, reason, is_fundamental=False)
+def _not_built(first: Feature, second: Feature, reason: str, key: str = "") -> Conflict:
+    return Conflict(first, second, reason, is_fundamental=False, key=key)
 
 
 def _list_conflicts_of_moves(moves: Feature) -> list[Conflict]:
@@ -108,6 +110,8 @@ _CSV_KEYS_THAT_BOARDS_LACK = (
 )
 
 _CLASSIFICATION_ONLY = f.make_other_task_feature("classification")
+_USER_TASK_WITHOUT_CLASSES = f.make_user_task_feature(UserCodeTrait.TASK_WITHOUT_CLASSES)
+_USER_TOKEN_TASK = f.make_user_task_feature(UserCodeTrait.TOKEN_TASK)
 
 CONFLICTS: dict[str, list[Conflict]] = {
     "Flower apps": [
@@ -260,9 +264,23 @@ CONFLICTS: dict[str, list[Conflict]] = {
         ),
         _impossible(f.ROUND_TIME, algorithms(Trait.NEEDS_EQUAL_STEPS), "faster edges take more"),
     ],
+    "Codecs": [
+        _impossible(
+            f.VECTOR_UPLINK, algorithms(Trait.TALLY_REPORTS), "only a tally encodes them exactly"
+        ),
+        _impossible(f.TALLY_UPLINK, algorithms(Trait.NO_TALLY_REPORTS), "a tally needs counts"),
+        _impossible(
+            f.BIASED_UPLINK,
+            algorithms(Trait.NO_RESIDUAL),
+            "the errors of a biased codec would add up; `float32` and `qsgd` are unbiased",
+        ),
+    ],
     "Tasks and data": [
         _impossible(f.BALANCE, _CLASSIFICATION_ONLY, "it weights the classes of samples"),
-        _impossible(f.LABEL_FLIP, _CLASSIFICATION_ONLY, "it changes the classes of samples"),
+        *(
+            _impossible(f.LABEL_FLIP, task, "it changes the classes of samples")
+            for task in (_CLASSIFICATION_ONLY, _USER_TASK_WITHOUT_CLASSES)
+        ),
         _impossible(
             f.FALSE_ALARMS,
             f.make_other_task_feature("reconstruction"),
@@ -284,7 +302,10 @@ CONFLICTS: dict[str, list[Conflict]] = {
             "in each step",
         ),
         _impossible(f.TRANSFORMS, f.RECORDINGS, "they are for pictures"),
-        _impossible(f.STANDARDIZING, f.NEXT_TOKEN, "tokens cannot be standardized"),
+        *(
+            _impossible(f.STANDARDIZING, task, "tokens cannot be standardized")
+            for task in (f.NEXT_TOKEN, _USER_TOKEN_TASK)
+        ),
         _impossible(
             f.SERIES, f.LONG_TABLE, "that makes one series; add the column to `long.sensor`"
         ),
@@ -366,10 +387,85 @@ CONFLICTS: dict[str, list[Conflict]] = {
             "`later`",
         ),
     ],
+    "Commands and their options": [
+        _not_built(mode(RunMode.BENCH), f.APP, "it measures the steps of hierfl's own devices"),
+        _not_built(mode(RunMode.BENCH), mode(RunMode.BOARD_DEVICE), "it measures PyTorch's steps"),
+        *(
+            _not_built(mode(RunMode.SEVERAL_DEVICES), other, reason, "--name")
+            for other, reason in (
+                (mode(RunMode.BENCH), "`--bench` measures only one"),
+                (f.APP, "a Flower app needs a process for each device"),
+                (mode(RunMode.BOARD_DEVICE), "a board needs its own process"),
+            )
+        ),
+        _impossible(
+            mode(RunMode.ASSIGN),
+            f.APP,
+            "the data of a Flower app's devices are not known to hierfl",
+            "app",
+        ),
+        _not_built(
+            mode(RunMode.ASSIGN),
+            f.OWN_DATA,
+            "the data of each device are not known here; it needs one data set that a partition "
+            "divides",
+            "data.partition",
+        ),
+        _not_built(
+            mode(RunMode.ASSIGN),
+            f.REGIONS,
+            "devices can be assigned to the cloud's own edges, not to those of regions",
+            "edges",
+        ),
+        _impossible(
+            mode(RunMode.PLAN),
+            f.APP,
+            "the traffic of a Flower app is not known before it runs",
+            "app",
+        ),
+        _impossible(
+            mode(RunMode.OTHER_SPLITS),
+            f.OWN_DATA,
+            "each device has its own data, which cannot be partitioned differently",
+            "--splits",
+        ),
+        _not_built(
+            mode(RunMode.PYTHON_RUN),
+            f.APP,
+            "a Flower app can only be run from the command line",
+            "app",
+        ),
+    ],
 }
 """The conflicts by topic. Remedies apply in this order, so those that remove most are first."""
 
 ALL_CONFLICTS = [conflict for rows in CONFLICTS.values() for conflict in rows]
+
+_ADVICE_BY_MODE = {
+    RunMode.SEVERAL_DEVICES: "Name one device in each command.",
+    RunMode.OTHER_SPLITS: "Use --splits topology.",
+    RunMode.PYTHON_RUN: "Use the command `hierfl run`.",
+}
+
+
+class ConflictError(ConfigError):
+    """Features exclude each other; the error has all conflicts of a setup, and their remedy.
+
+    Attributes:
+        setup: what was checked.
+        advice: the part of the hint that has the remedy.
+    """
+
+    def __init__(self, setup: RunSetup) -> None:
+        found = [_describe_conflict(row, setup.config) for row in find_conflicts(setup)]
+        self.setup = setup
+        self.advice = _describe_remedy(*resolve_conflicts(setup))
+        if len(found) == 1:
+            super().__init__(*found[0], self.advice)
+            return
+        lines = [f"  {key}: {problem}" for key, problem in found]
+        message = "\n".join([f"{len(found)} conflicts between keys", *lines])
+        super().__init__("", message, self.advice)
 
 
 def check_key_conflicts(config: Any) -> None:
@@ -409,18 +505,8 @@ def check_conflicts(config: Any, *modes: RunMode, traits: frozenset[Trait] | Non
     if traits is None:
         traits = f.get_built_in_traits(config.algorithm.name) - f.OPTION_TRAITS
     setup = RunSetup(config, traits, frozenset(modes))
-    found = [_describe_conflict(conflict, config) for conflict in find_conflicts(setup)]
-    if not found:
-        return
-    options = format_set_options(resolve_conflicts(setup))
-    hint = "All conflicts: `hierfl docs conflicts`."
-    if options:
-        command = format_shell_command(*(word for one in options for word in ("--set", one)))
-        hint = f"Make these changes in the topology, or add: {command}\n{hint}"
-    if len(found) == 1:
-        raise ConfigError(*found[0], hint)
-    lines = [f"  {key}: {problem}" for key, problem in found]
-    raise ConfigError("", "\n".join([f"{len(found)} conflicts between keys", *lines]), hint)
+    if find_conflicts(setup):
+        raise ConflictError(setup)
 
 
 def find_conflicts(setup: RunSetup) -> list[Conflict]:
@@ -429,22 +515,26 @@ def find_conflicts(setup: RunSetup) -> list[Conflict]:
     return [row for row in ALL_CONFLICTS if is_on(row.second) and is_on(row.first)]
 
 
-def resolve_conflicts(setup: RunSetup) -> KeyChanges:
-    """Return changes after which no conflict is left; none if changing keys does not suffice.
+def resolve_conflicts(setup: RunSetup) -> tuple[KeyChanges, list[RunMode]]:
+    """Return the changes of keys, and the ways of running to give up, that leave no conflict.
 
     A remedy can remove other conflicts or cause new ones, so they are looked for after each. No
-    key is changed twice: the other feature of the row then gives way.
+    key is changed twice: the other feature of the row then gives way. If neither can, the result
+    is empty.
     """
     changes: dict[str, object] = {}
+    given_up: list[RunMode] = []
     while conflicts := find_conflicts(setup):
         config = setup.config
         sides = [conflicts[0].first, conflicts[0].second]
-        if sides[0].mode in (RunMode.RESUME, RunMode.REPLAY):  # a stored run keeps its keys
-            return {}
+        if (way := sides[0].mode) and way is not RunMode.ONE_PROCESS:  # no key chooses it
+            given_up.append(way)
+            setup = replace(setup, modes=setup.modes - {way})
+            continue
         remedies = (side.switch_off(config) for side in sides)
         remedy = next((one for one in remedies if one and changes.keys().isdisjoint(one)), None)
         if remedy is None:
-            return {}
+            return {}, []
         changes = {
             key: value for key, value in changes.items() if key.partition(".")[0] not in remedy
         } | dict(remedy)
@@ -454,7 +544,12 @@ def resolve_conflicts(setup: RunSetup) -> KeyChanges:
         if "runtime" in remedy:
             modes = setup.modes - {RunMode.ONE_PROCESS} | list_runtime_modes(setup.config)
             setup = replace(setup, modes=modes)
-    return changes
+    return changes, given_up
+
+
+def describe_mode_remedy(run_mode: RunMode) -> str:
+    """Return the sentence that advises to give up a way of running."""
+    return _ADVICE_BY_MODE.get(run_mode, f"Do without `{run_mode.value}`.")
 
 
 def format_set_options(changes: KeyChanges) -> list[str]:
@@ -466,6 +561,14 @@ def list_refused_keys(run_mode: RunMode) -> dict[str, str]:
     """Return the reason for each top-level key that a way of running does not support."""
     rows = (row for row in ALL_CONFLICTS if row.second.mode is run_mode)
     return {row.first.name.strip("`"): row.reason for row in rows}
+
+
+def _describe_remedy(changes: KeyChanges, given_up: list[RunMode]) -> str:
+    lines = [*map(describe_mode_remedy, given_up), "All conflicts: `hierfl docs conflicts`."]
+    if options := format_set_options(changes):
+        command = format_shell_command(*(word for one in options for word in ("--set", one)))
+        lines.insert(0, f"Make these changes in the topology, or add: {command}")
+    return "\n".join(lines)
 
 
 def _format_value(value: object) -> str:
@@ -482,7 +585,10 @@ def _describe_conflict(conflict: Conflict, config: Any) -> tuple[str, str]:
         for side in (conflict.first, conflict.second)
     )
     key, value = next(iter(conflict.first.switch_off(config).items()), (first, None))
-    if conflict.first.trait:
+    if conflict.key:
+        key = conflict.key
+        problem = f"{first} does not work with {second}"
+    elif conflict.first.trait:
         problem = f"{first}, does not work with {second}"
     elif first == f"`{key}`":
         is_unset = value is None or isinstance(value, BaseModel | dict | tuple)

@@ -19,9 +19,8 @@ Two features work together unless they are in one row of this page. An error lis
 a topology, and the `--set` options that resolve them together. The remedy is to do without the
 feature in the first column, or without the second one if another remedy needs the first.
 
-The conflicts of a command's options and of your own algorithm are reported once the keys agree with
-each other. Whether a task, a model or an evaluation fits the data shows when they are loaded, which
-`hierfl validate` does.
+Whether a task, a model or an evaluation fits the data shows when they are loaded, which `hierfl
+validate` does.
 """
 
 

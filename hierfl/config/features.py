@@ -6,6 +6,7 @@ because `Config` calls them while it validates itself.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -33,6 +34,13 @@ class RunMode(Enum):
     ENGINE = "Flower's engine"
     LOCAL_ENGINE = "hierfl flower up local"
     FLOWER_LINK = "link = flower"
+    BENCH = "--bench"
+    SEVERAL_DEVICES = "several devices in --name"
+    BOARD_DEVICE = "a board in --name"
+    ASSIGN = "hierfl assign"
+    PLAN = "hierfl plan"
+    OTHER_SPLITS = "a partition in --splits"
+    PYTHON_RUN = "hierfl.run"
 
 
 class AlgorithmTrait(Enum):
@@ -49,6 +57,17 @@ class AlgorithmTrait(Enum):
     NO_PLAIN_MAJORITY = "whose edges do not take a plain majority of signs"
     CODED_BALLOTS = "whose ballots have neither a sign nor a float32 for each coordinate"
     COMMON_SCALES = "whose masked ballots are integers with common scales"
+    TALLY_REPORTS = "whose reports are counts of votes"
+    NO_TALLY_REPORTS = "whose reports are not counts of votes"
+    NO_RESIDUAL = "whose edges keep no residual"
+
+
+class UserCodeTrait(Enum):
+    """What only the code of a user's task or codec shows; the values describe it."""
+
+    TOKEN_TASK = "a subclass of `hierfl.NextToken`"
+    TASK_WITHOUT_CLASSES = "a task of your own whose `targets` are no classes"
+    BIASED_UPLINK = "a biased uplink codec of your own"
 
 
 OPTION_TRAITS = frozenset(
@@ -57,29 +76,43 @@ OPTION_TRAITS = frozenset(
 """The traits that can depend on `algorithm.options`; the others follow from the class."""
 
 BUILT_IN_TRAITS: Mapping[str, str] = {
-    "hier-signsgd": ("NO_FLOAT_MEAN"),
-    "dc-hier-signsgd": ("NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_AVERAGE NO_FLOAT_MEAN"),
-    "hier-sgd": ("NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_PLAIN_MAJORITY"),
-    "ef-lion": ("NO_PLAIN_SIGNS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES"),
-    "ef-signsgd": (
-        "NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES"
+    "hier-signsgd": "NO_FLOAT_MEAN TALLY_REPORTS",
+    "dc-hier-signsgd": "NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_AVERAGE NO_FLOAT_MEAN TALLY_REPORTS",
+    "hier-sgd": (
+        "NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_PLAIN_MAJORITY NO_TALLY_REPORTS"
     ),
-    "tally-corrected": ("NO_SHARED_NOISE NEEDS_AVERAGE NEEDS_EQUAL_STEPS NO_FLOAT_MEAN"),
-    "sparse-signsgd": ("NO_SHARED_NOISE NO_FLOAT_MEAN NO_PLAIN_MAJORITY CODED_BALLOTS"),
+    "ef-lion": "NO_PLAIN_SIGNS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES TALLY_REPORTS",
+    "ef-signsgd": (
+        "NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES "
+        "NO_TALLY_REPORTS"
+    ),
+    "tally-corrected": (
+        "NO_SHARED_NOISE NEEDS_AVERAGE NEEDS_EQUAL_STEPS NO_FLOAT_MEAN TALLY_REPORTS"
+    ),
+    "sparse-signsgd": "NO_SHARED_NOISE NO_FLOAT_MEAN NO_PLAIN_MAJORITY CODED_BALLOTS TALLY_REPORTS",
     "hier-qsgd": (
         "NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY "
-        "CODED_BALLOTS"
+        "CODED_BALLOTS NO_TALLY_REPORTS NO_RESIDUAL"
     ),
-    "hier-fedavg": ("NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_PLAIN_MAJORITY"),
-    "ef-fedavg": ("NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES"),
-    "distributed-lion": ("NO_SHARED_NOISE NO_FLOAT_MEAN"),
-    "distributed-lion-mean": ("NO_SHARED_NOISE NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY"),
-    "z-signfedavg": ("NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY"),
-    "sto-signsgd": ("NO_SHARED_NOISE NO_FLOAT_MEAN"),
-    "signsgd-fv": ("NO_SHARED_NOISE SINGLE_BALLOTS NO_FLOAT_MEAN NO_PLAIN_MAJORITY"),
+    "hier-fedavg": (
+        "NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_PLAIN_MAJORITY NO_TALLY_REPORTS"
+    ),
+    "ef-fedavg": (
+        "NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY COMMON_SCALES "
+        "NO_TALLY_REPORTS"
+    ),
+    "distributed-lion": "NO_SHARED_NOISE NO_FLOAT_MEAN TALLY_REPORTS",
+    "distributed-lion-mean": (
+        "NO_SHARED_NOISE NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY NO_TALLY_REPORTS"
+    ),
+    "z-signfedavg": (
+        "NO_PLAIN_SIGNS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY NO_TALLY_REPORTS"
+    ),
+    "sto-signsgd": "NO_SHARED_NOISE NO_FLOAT_MEAN TALLY_REPORTS",
+    "signsgd-fv": "NO_SHARED_NOISE SINGLE_BALLOTS NO_FLOAT_MEAN NO_PLAIN_MAJORITY TALLY_REPORTS",
     "sparseloco": (
         "NO_PLAIN_SIGNS SINGLE_BALLOTS NEEDS_EQUAL_STEPS NO_FLOAT_MEAN NO_PLAIN_MAJORITY "
-        "CODED_BALLOTS"
+        "CODED_BALLOTS NO_TALLY_REPORTS"
     ),
 }
 """The names of each built-in algorithm's traits with its default options.
@@ -89,6 +122,13 @@ copy, which a test keeps equal, one error has the conflicts of keys and those of
 """
 
 
+BIASED_CODECS = frozenset(
+    {"drive", "factored-sign", "random-k", "rounding", "sign", "ternary"}
+    | {"topk", "topk-2bit", "topk-sign"}
+)
+"""The built-in codecs that are not `unbiased`; a test keeps this copy equal, too."""
+
+
 def get_built_in_traits(algorithm: str) -> frozenset[AlgorithmTrait]:
     """Return the traits of a built-in algorithm; none for any other name."""
     return frozenset(AlgorithmTrait[name] for name in BUILT_IN_TRAITS.get(algorithm, "").split())
@@ -96,11 +136,12 @@ def get_built_in_traits(algorithm: str) -> frozenset[AlgorithmTrait]:
 
 @dataclass(frozen=True)
 class RunSetup:
-    """A `Config`, the traits of its algorithm, and the ways in which it is run."""
+    """A `Config`, the traits of its algorithm and of the user's code, and its ways of running."""
 
     config: Any
     traits: frozenset[AlgorithmTrait] = frozenset()
     modes: frozenset[RunMode] = frozenset()
+    user_traits: frozenset[UserCodeTrait] = frozenset()
 
 
 @dataclass(frozen=True, eq=False)
@@ -179,9 +220,21 @@ def make_algorithm_feature(trait: AlgorithmTrait) -> Feature:
 
 def make_mode_feature(mode: RunMode) -> Feature:
     """Return the feature that a command runs the topology in some way."""
-    name = mode.value if mode in (RunMode.ENGINE, RunMode.SLURM) else f"`{mode.value}`"
+    is_prose = mode in (
+        RunMode.ENGINE,
+        RunMode.SLURM,
+        RunMode.SEVERAL_DEVICES,
+        RunMode.BOARD_DEVICE,
+        RunMode.OTHER_SPLITS,
+    )
+    name = re.sub(r"--\w+", r"`\g<0>`", mode.value) if is_prose else f"`{mode.value}`"
     off = {"runtime": "process"} if mode is RunMode.ONE_PROCESS else {}
     return Feature(name, lambda setup: mode in setup.modes, lambda config: off, mode=mode)
+
+
+def make_user_task_feature(trait: UserCodeTrait) -> Feature:
+    """Return the feature that the user's own task has a trait."""
+    return Feature(trait.value, lambda setup: trait in setup.user_traits)
 
 
 def make_other_task_feature(task: str) -> Feature:
@@ -328,6 +381,29 @@ SINGLE_BALLOT_OPTIONS = Feature(
     },
 )
 
+# -- codecs ----------------------------------------------------------------------------------------
+
+
+def _reset_uplink(config: Any) -> KeyChanges:
+    return {f"uplink.{key}": None for key, value in config.uplink if value is not None}
+
+
+def _has_biased_uplink(setup: RunSetup) -> bool:
+    codec = setup.config.uplink.codec
+    is_own_and_biased = codec is not None and UserCodeTrait.BIASED_UPLINK in setup.user_traits
+    return codec in BIASED_CODECS or is_own_and_biased
+
+
+TALLY_UPLINK = Feature(
+    "the uplink codec `tally`", lambda setup: setup.config.uplink.codec == "tally", _reset_uplink
+)
+VECTOR_UPLINK = Feature(
+    "an uplink codec other than `tally`",
+    lambda setup: setup.config.uplink.codec not in (None, "tally"),
+    _reset_uplink,
+)
+BIASED_UPLINK = Feature("a biased uplink codec", _has_biased_uplink, _reset_uplink)
+
 # -- data ------------------------------------------------------------------------------------------
 
 ENCODER = make_key_feature("data.encoder")
@@ -348,6 +424,7 @@ RECORDINGS = _make_feature(
     "sound, `data.stride` or `class_from`", lambda c: c.data.has_recordings or c.data.dataset.sound
 )
 SHARED_DATA = _make_feature("a partition other than `own`", lambda c: not c.data.is_own)
+OWN_DATA = _make_feature("the partition `own`", lambda c: c.data.is_own)
 NEW_ROWS_TRIGGER = _make_feature(
     "`repeat.when`", lambda c: c.repeat and c.repeat.when, {"repeat": None}
 )

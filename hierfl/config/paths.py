@@ -79,13 +79,7 @@ def resolve_config_paths(config: Config, file: Path | None, option_keys: Collect
         option_keys: the dotted keys that were set with options.
     """
     cwd = Path.cwd()
-    folder = file.parent.resolve() if file is not None else cwd
-    if config.folder is not None:
-        folder = (
-            (cwd if _is_set_by_option("folder", option_keys) else folder) / config.folder
-        ).resolve()
-    if file is not None or config.folder is not None:
-        loader.add_search_folder(folder)
+    folder = register_config_folder(config, file, option_keys)
     if folder != cwd or config.folder is not None:
         paths = {
             key: cwd / path
@@ -99,6 +93,22 @@ def resolve_config_paths(config: Config, file: Path | None, option_keys: Collect
     if prefers_best_model(config.start_from):
         return replace_config_values(config, {"start_from": config.start_from / BEST_MODEL_FILE})
     return replace_config_values(config, {"start_from": resolve_model_file(config.start_from)})
+
+
+def register_config_folder(config: Config, file: Path | None, option_keys: Collection[str]) -> Path:
+    """Let modules be found in a configuration's folder, and return that folder.
+
+    The arguments are those of `resolve_config_paths`.
+    """
+    cwd = Path.cwd()
+    folder = file.parent.resolve() if file is not None else cwd
+    if config.folder is not None:
+        folder = (
+            (cwd if _is_set_by_option("folder", option_keys) else folder) / config.folder
+        ).resolve()
+    if file is not None or config.folder is not None:
+        loader.add_search_folder(folder)
+    return folder
 
 
 def make_paths_absolute(config: Config) -> Config:

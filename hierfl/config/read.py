@@ -13,6 +13,7 @@ import yaml
 from pydantic import ValidationError
 
 from hierfl.config.addresses import is_address
+from hierfl.config.conflicts import ConflictError
 from hierfl.config.error_report import convert_validation_error
 from hierfl.config.formats import (
     RUN_FORMAT_VERSION,
@@ -20,7 +21,7 @@ from hierfl.config.formats import (
     find_ignorable_keys,
     upgrade_config,
 )
-from hierfl.config.paths import resolve_config_paths
+from hierfl.config.paths import register_config_folder, resolve_config_paths
 from hierfl.config.renamed_keys import find_name_in_use
 from hierfl.config.schema import Config
 from hierfl.config.stored_reading import inherit_reader_settings
@@ -104,6 +105,7 @@ def make_config(
         IncompatibleReleaseError: if only a later release can read the configuration.
     """
     name = None if source is None else str(source)
+    file = source if isinstance(source, Path) else None
     is_stored = "format" in tree
     release = tree.get("release", __version__)
     tree = upgrade_config(tree, name or "the configuration")
@@ -118,10 +120,12 @@ def make_config(
                 drop_invalid_keys(tree, details) | {"format": RUN_FORMAT_VERSION}, source, given
             )
         problem = convert_validation_error(error, name, dict(given or {}), Config)
+        if isinstance(problem, ConflictError):  # the user's modules can have more conflicts
+            register_config_folder(problem.setup.config, file, given or {})
         if release != __version__:
             problem.hint = f"{problem.hint or ''}\nhierfl {release} has written it.".strip()
         raise problem from None
-    config = resolve_config_paths(config, source if isinstance(source, Path) else None, given or {})
+    config = resolve_config_paths(config, file, given or {})
     if config.start_from is None or is_stored:
         return config
     # The initial model's columns and classes depend on how its data were read.

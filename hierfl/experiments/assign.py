@@ -17,11 +17,13 @@ import numpy.typing as npt
 import yaml
 
 from hierfl.config import Config, load_config
+from hierfl.config.features import RunMode
 from hierfl.config.secrets import write_topology_file
 from hierfl.config.yaml_dialect import TopologyDumper
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.statistics import read_class_labels
 from hierfl.learning.training.node_data import load_node_data, partition_node_data
+from hierfl.planning.command_conflicts import load_with_all_conflicts
 from hierfl.units import format_count
 
 CountArray = npt.NDArray[np.int64]
@@ -67,19 +69,7 @@ def assign_devices(topology: Path, overrides: Sequence[str], out: Path | None) -
     """
     if out is not None and out.exists():
         raise ConfigError("--out", f"{out} exists already", "Give another file.")
-    config = load_config(topology, overrides)
-    if config.app is not None:
-        raise ConfigError("app", "the data of a Flower app's devices are not known to hierfl")
-    if config.data.is_own:
-        raise ConfigError(
-            "data.partition",
-            "with kind own, the data of each device are not known here",
-            "`hierfl assign` needs one data set that a partition divides.",
-        )
-    if config.tree.has_regions:
-        raise ConfigError(
-            "edges", "devices can be assigned to the cloud's own edges, not to those of regions"
-        )
+    config = load_with_all_conflicts(lambda: load_config(topology, overrides), [RunMode.ASSIGN])
     devices, before = build_assignment_problem(config)
     after = optimize_assignment(devices, before)
     for line in format_assignment_report(config, devices, before, after):

@@ -13,6 +13,7 @@ from hierfl.api.notebook import render_html_plot, render_html_table
 from hierfl.api.run import Run, load_run
 from hierfl.api.topology import Topology, convert_to_topology, get_import_reference
 from hierfl.config import Config, load_config
+from hierfl.config.features import RunMode
 from hierfl.errors import ConfigError, DataError
 from hierfl.experiments.figure import PLOT_FILE, write_experiment_plot
 from hierfl.experiments.reference_rows import add_reference_rows, train_missing_references
@@ -40,6 +41,7 @@ from hierfl.experiments.trials import (
 from hierfl.learning.data.statistics import read_class_labels
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.node_data import require_facts as known_facts
+from hierfl.planning.command_conflicts import load_with_all_conflicts
 from hierfl.planning.plan import check_options
 from hierfl.process import slurm
 from hierfl.process.manager import ProcessManager
@@ -306,9 +308,11 @@ def plan_trials(
         ConfigError: if a combination is not possible.
         DataError: if the data set is missing.
     """
-    partition_by_split = resolve_partitions(
-        load_config(topology, overrides), [TOPOLOGY_SPLIT] if splits is None else splits
+    is_partitioned = any(isinstance(one, str) and one in BUILT_IN_SPLITS for one in splits or ())
+    config = load_with_all_conflicts(
+        lambda: load_config(topology, overrides), [RunMode.OTHER_SPLITS] * is_partitioned
     )
+    partition_by_split = resolve_partitions(config, [TOPOLOGY_SPLIT] if splits is None else splits)
     if not (algorithms and partition_by_split and seeds):
         raise ConfigError("", "a comparison needs an algorithm, a split and a seed")
     shown_names = hide_variant_secrets(algorithms)
@@ -358,12 +362,6 @@ def resolve_partitions(
                 f"Known splits: {', '.join([*BUILT_IN_SPLITS, TOPOLOGY_SPLIT])}.",
             )
     if not {*names} <= {*known}:
-        if config.data.is_own:
-            raise ConfigError(
-                "--splits",
-                "each device has its own data, which cannot be partitioned differently",
-                f"Use --splits {TOPOLOGY_SPLIT}.",
-            )
         edges = config.data.homes or config.edges
         classes = _count_classes(config) if {*names} - {*known, "iid"} else 0
         known |= {

@@ -43,11 +43,8 @@ def read_scenario(
     of its `speeds`.
 
     Raises:
-        ConfigError: if an option is invalid, if there are more edges than devices, or if the
-            configuration is for a Flower app.
+        ConfigError: if an option is invalid, or if there are more edges than devices.
     """
-    if config.app is not None:
-        raise ConfigError("app", "the traffic of a Flower app is not known before it runs")
     clusters = config.tree.clusters
     device_count = devices or sum(map(len, clusters.values()))
     if devices is None and edges is None:

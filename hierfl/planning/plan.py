@@ -21,10 +21,15 @@ from hierfl.algorithms.schedule import LearningRateSchedule, adapt_lr_to_steepne
 from hierfl.codecs import CODECS, AnyCodec, halve_zeros, make_codec, share_out, try_codec
 from hierfl.codecs.rounding import Rounding
 from hierfl.config import Config, Hop
-from hierfl.config.conflicts import check_conflicts, list_runtime_modes
+from hierfl.config.conflicts import (
+    ConflictError,
+    check_conflicts,
+    find_conflicts,
+    list_runtime_modes,
+)
 from hierfl.config.digest import ConfigDigest, compute_config_digest
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.features import AlgorithmTrait
+from hierfl.config.features import AlgorithmTrait, RunSetup, UserCodeTrait
 from hierfl.config.types import get_spec_name, get_spec_options
 from hierfl.errors import ConfigError
 from hierfl.link.frames import compute_frame_limit
@@ -295,7 +300,8 @@ def resolve_config(config: Config) -> Config:
     if config.is_masked and config.data.is_own:  # devices do not reveal their number of samples
         defaults["weights"] = "equal"
     resolved = replace_config_values(config, defaults)
-    check_conflicts(config, traits=_find_algorithm_traits(resolved, algorithm_type))
+    if find_conflicts(setup := find_run_setup(config)):
+        raise ConflictError(setup)
     resolved = resolve_privacy_noise(resolved)
     load_move_plan(config)
     if config.algorithm.selection is not None:
@@ -310,13 +316,29 @@ def resolve_config(config: Config) -> Config:
     return resolved
 
 
-def _find_algorithm_traits(config: Config, kind: type[Algorithm]) -> frozenset[AlgorithmTrait]:
-    """Return the traits of the configured algorithm, as far as a conflict can depend on them."""
+def find_run_setup(config: Config) -> RunSetup:
+    """Return a configuration with those traits of its algorithm and codec that can conflict.
+
+    Raises:
+        ConfigError: if the algorithm, the codec or one of their options does not exist.
+    """
+    kind = load_algorithm_class(config.algorithm.name)
     traits = find_class_traits(kind)
     if config.is_masked or config.channel is not None or config.faults.colluding:
-        plain = replace_config_values(config, {"privacy": None, "channel": None})
-        traits |= find_instance_traits(_make_algorithm(plain, PLACEHOLDER_LAYOUT, 1))
-    return traits
+        plain = {"privacy": None, "channel": None, "uplink": Hop(codec=kind.uplink)}
+        algorithm = _make_algorithm(replace_config_values(config, plain), PLACEHOLDER_LAYOUT, 1)
+        traits |= find_instance_traits(algorithm)
+    uplink = config.uplink
+    if uplink.codec == kind.uplink and not _get_codec_parameters(uplink):
+        # An algorithm encodes its default itself, whatever kind of codec it declares.
+        traits -= {AlgorithmTrait.TALLY_REPORTS, AlgorithmTrait.NO_RESIDUAL}
+    is_biased = (
+        AlgorithmTrait.NO_RESIDUAL in traits
+        and ":" in str(uplink.codec)
+        and not _make_configured_codec(uplink, "uplink", PLACEHOLDER_LAYOUT).unbiased
+    )
+    user_traits = frozenset({UserCodeTrait.BIASED_UPLINK} if is_biased else ())
+    return RunSetup(config, traits, user_traits=user_traits)
 
 
 def collect_config_notes(config: Config, steepness: float) -> list[str]:
@@ -420,8 +442,7 @@ def _make_uplink_codec(
     """Return the codec of an algorithm's reports, or None for the algorithm's default.
 
     Raises:
-        ConfigError: if the codec or a parameter does not exist, or if the algorithm cannot use it
-            for reports.
+        ConfigError: if the codec or a parameter does not exist, or if the residual would grow.
     """
     codec_config = config.uplink
     kind = algorithm_type.uplink_kind
@@ -430,26 +451,15 @@ def _make_uplink_codec(
         return None
     if codec_config.codec == TALLY_CODEC_NAME == algorithm_type.uplink:
         raise ConfigError(f"uplink.{parameters[0]}", "a tally has no such parameter")
-    if codec_config.codec == TALLY_CODEC_NAME:
-        reason = "its reports are not counts of votes, which a tally needs"
-    elif ":" not in str(codec_config.codec) and codec_config.codec not in CODECS:
-        reason = "there is no such codec"
-    elif kind == TALLY_CODEC_NAME:
-        reason = "its reports are counts of votes, which only a tally encodes exactly"
-    elif kind == "contraction":
-        return _make_contracting_codec(codec_config, "uplink", layout)
-    elif (codec := _make_configured_codec(codec_config, "uplink", layout)).unbiased:
-        return codec
-    else:
-        reason = "its edges keep no residual, and this codec is biased"
-    names = ", ".join(name for name, one in CODECS.items() if kind == "contraction" or one.unbiased)
-    suitable = (
-        TALLY_CODEC_NAME
-        if kind == TALLY_CODEC_NAME
-        else f"{names}, or your own codec with the same property"
-    )
-    problem = f"{config.algorithm.name} cannot report with {codec_config.codec!r}: {reason}"
-    raise ConfigError("uplink.codec", problem, f"Suitable: {suitable}.")
+    if ":" not in str(codec_config.codec) and codec_config.codec not in CODECS:
+        names = (name for name, one in CODECS.items() if kind == "contraction" or one.unbiased)
+        raise ConfigError(
+            "uplink.codec",
+            f"there is no such codec: {codec_config.codec!r}",
+            f"Suitable: {', '.join(names)}, or your own codec with the same property.",
+        )
+    make = _make_contracting_codec if kind == "contraction" else _make_configured_codec
+    return make(codec_config, "uplink", layout)
 
 
 def _make_contracting_codec(codec_config: Hop, section: str, layout: Layout) -> AnyCodec:

@@ -26,6 +26,9 @@ def find_class_traits(kind: type[Algorithm]) -> frozenset[AlgorithmTrait]:
         AlgorithmTrait.NO_RENEWAL: any(overrides(a) and not overrides(b) for a, b in renewals),
         AlgorithmTrait.NO_FLOAT_MEAN: not kind.over_the_air,
         AlgorithmTrait.COMMON_SCALES: kind in SECURE_SUM_VARIANTS,
+        AlgorithmTrait.TALLY_REPORTS: kind.uplink_kind == "tally",
+        AlgorithmTrait.NO_TALLY_REPORTS: kind.uplink != "tally",
+        AlgorithmTrait.NO_RESIDUAL: kind.uplink_kind == "unbiased",
     }
     return frozenset(trait for trait, has_it in traits.items() if has_it)
 

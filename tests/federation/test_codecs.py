@@ -83,7 +83,7 @@ def test_crashes_change_no_bit(codec: str) -> None:
         (["algorithm.name=hier-signsgd", "uplink.codec=sign"], "uplink.codec", "counts of votes"),
         (["algorithm.name=ef-lion", "uplink.codec=float32"], "uplink.codec", "counts of votes"),
         (["algorithm.name=hier-sgd", "uplink.codec=tally"], "uplink.codec", "not counts of votes"),
-        (["algorithm.name=hier-qsgd", "uplink.codec=sign"], "uplink.codec", "residual, .* biased"),
+        (["algorithm.name=hier-qsgd", "uplink.codec=sign"], "uplink.codec", "residual: .* biased"),
         (["algorithm.name=hier-sgd", "uplink.codec=sing"], "uplink.codec", "no such codec"),
         (["uplink.bits=4"], "uplink.bits", "a tally has no such parameter"),
         (

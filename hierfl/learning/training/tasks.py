@@ -15,6 +15,8 @@ from torch import nn
 from torch.nn import functional
 
 from hierfl.config import Config
+from hierfl.config.conflicts import ConflictError, find_conflicts
+from hierfl.config.features import RunSetup, UserCodeTrait
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
 from hierfl.learning.data.datasets import load_configured_dataset
@@ -435,9 +437,6 @@ class NextToken(Task):
 
     def form(self, facts: Facts) -> ModelShapes:
         """Return the model's input and output shapes, with one output per token and position."""
-        # The table of conflicts cannot know that a user's task is a subclass of this one.
-        if self.config.data.standardize not in (None, "none"):
-            raise ConfigError("data.standardize", "should be none: tokens cannot be standardized")
         if facts.highest is None or facts.shape is None or len(facts.shape) != 1:
             what = facts.dtype or "no tensors"
             raise ConfigError(
@@ -474,9 +473,24 @@ def make_task(config: Config, facts: Facts | None = None) -> Task:
     """Return the task of a configuration, with the summary of all nodes' data if it is known.
 
     Raises:
+        ConfigError: if there is no such task, if it is not a `Task`, or if it conflicts with a key.
+    """
+    task = load_task(config.task)
+    task.config = config
+    task.facts = facts or task.facts
+    if is_user_reference(config.task):
+        setup = RunSetup(config, user_traits=find_task_traits(task))
+        if find_conflicts(setup) != find_conflicts(RunSetup(config)):
+            raise ConflictError(setup)
+    return task
+
+
+def load_task(name: str) -> Task:
+    """Return the task that the key `task` names, without a configuration.
+
+    Raises:
         ConfigError: if there is no such task, or if it is not a `Task`.
     """
-    name = config.task
     task: Any = BUILTIN_TASKS.get(name)
     if is_user_reference(name):
         task = import_user_object(name, TASK_KEY)
@@ -487,9 +501,16 @@ def make_task(config: Config, facts: Facts | None = None) -> Task:
             task = task()
     if not isinstance(task, Task):
         raise ConfigError(TASK_KEY, f"{name} is a {type(task).__name__}, not a hierfl.Task")
-    task.config = config
-    task.facts = facts or task.facts
     return task
+
+
+def find_task_traits(task: Task) -> frozenset[UserCodeTrait]:
+    """Return the traits of a user's task that the table of conflicts asks about."""
+    traits = {
+        UserCodeTrait.TOKEN_TASK: isinstance(task, NextToken),
+        UserCodeTrait.TASK_WITHOUT_CLASSES: task.targets in ("values", "none"),
+    }
+    return frozenset(trait for trait, has_it in traits.items() if has_it)
 
 
 def _get_batch_inputs(batch: Batch) -> torch.Tensor:

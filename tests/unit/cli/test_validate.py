@@ -109,7 +109,7 @@ def test_validate_warns_of_links_too_slow_for_the_heartbeat(hierfl: Run, topolog
         (["model=resnet18x"], "did you mean resnet18?"),
         (["data.dataset=fashion"], "did you mean fashion-mnist?"),
         (["algorithm.name=hier-sdg"], "did you mean hier-sgd?"),
-        (["uplink.codec=float32"], "cannot report with 'float32'"),
+        (["uplink.codec=float32"], "only a tally encodes them exactly"),
         (["downlink.codec=topk", "downlink.fraction=2.0"], "downlink.fraction"),
     ],
 )

@@ -180,7 +180,7 @@ def test_a_codecs_parameters_are_those_of_its_constructor(own: str) -> None:
 def test_an_algorithms_uplink_requirements_apply_to_own_codecs(own: str) -> None:
     for algorithm, codec, why in (
         ("hier-signsgd", "Sound", "counts of votes"),
-        ("hier-qsgd", "Biased", "keep no residual, and this codec is biased"),
+        ("hier-qsgd", "Biased", "keep no residual: the errors of a biased codec"),
         ("hier-sgd", "Growing", "would grow"),
     ):
         sets = [f"algorithm.name={algorithm}", f"uplink.codec={own}:{codec}"]

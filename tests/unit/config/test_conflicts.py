@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import shlex
-from itertools import combinations
+from copy import deepcopy
+from functools import cache
 
 import pytest
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Settings
 from hierfl.algorithms.hier_signsgd import HierSignSGD
+from hierfl.codecs import CODECS
 from hierfl.config import features as f
-from hierfl.config import load_config
-from hierfl.config.conflicts import ALL_CONFLICTS, check_conflicts, list_runtime_modes
+from hierfl.config import load_config, read
+from hierfl.config.conflicts import (
+    ALL_CONFLICTS,
+    ConflictError,
+    describe_mode_remedy,
+    list_runtime_modes,
+)
 from hierfl.config.conflicts_page import build_conflicts_page
-from hierfl.config.features import AlgorithmTrait, RunMode
+from hierfl.config.features import AlgorithmTrait, RunMode, UserCodeTrait
 from hierfl.errors import ConfigError
+from hierfl.planning.command_conflicts import load_with_all_conflicts
 from hierfl.planning.plan import PLACEHOLDER_LAYOUT, resolve_config
 from hierfl.planning.traits import find_class_traits, find_instance_traits
 from tests.manual.pages import ROOT
@@ -24,9 +32,9 @@ from tests.manual.pages import ROOT
 BUDGET = "epsilon: 4, delta: 0.00001, noise_multiplier: 20"
 OWN = "data.partition={kind: own}"
 TABLES = "data.dataset={csv: {target: y}}"
-REGIONS = (
-    "edges=[{name: r, edges: [{name: a, devices: 3}]}, {name: s, edges: [{name: b, devices: 3}]}]"
-)
+EDGES = "{name: east, devices: 3}, {name: west, devices: 3}"
+REGIONS = f"edges=[{EDGES}, {{name: r, edges: [{{name: a, devices: 3}}]}}]"
+USER_CODE = "tests.unit.config.user_code"
 BOARDS = ["model=mlp", TABLES, OWN, "edges.0.gateway={devices: [east-0]}"]
 CSV_VALUES = {
     "target": "y",
@@ -96,15 +104,13 @@ SETTINGS = {
     "`faults.label_flip`": ["faults.label_flip=[east-0]"],
     "a task other than `classification`": ["task=regression"],
     "a task other than `reconstruction`": [],
-    f.EDGE_UPLINK.name: [
-        "edges=[{name: r, uplink: {codec: sign}, edges: [{name: a, devices: 3}]}]"
-    ],
+    f.EDGE_UPLINK.name: [REGIONS, "edges.2.uplink={codec: sign}"],
     f.APP_WITHOUT_EDGES.name: ["app=some-app", "edges=[{name: a}, {name: b}]"],
     f.MEMORY.name: ["runtime=memory"],
     f.PROCESSES.name: [],
     f.REGIONS.name: [REGIONS],
     f.LEAST.name: ["edges.0.least=3"],
-    f.FOREIGN_EDGES.name: [REGIONS, "allowed_edges={a-0: [a, b]}"],
+    f.FOREIGN_EDGES.name: [REGIONS, "allowed_edges={a-0: [a, east]}"],
     f.MOBILITY_ALONE.name: ["mobility={probability: 0.1}"],
     f.OPTIONAL_NODES.name: ["cloud.min_edges=1"],
     f.SMALL_CLUSTER.name: ["edges.1.devices=2"],
@@ -138,10 +144,7 @@ SETTINGS = {
         "data.dataset.csv.padding=first",
     ],
     "`data.horizon`": [*CSV_WINDOWS, "data.horizon=2"],
-    "`data.homes`": [
-        "edges=[{name: east, devices: 3, gateway: {devices: [east-0]}}]",
-        "data.homes={east: [east-0, east-1, east-2]}",
-    ],
+    "`data.homes`": ["data.homes={all: [east-0, east-1, east-2, west-0, west-1, west-2]}"],
     "`data.max_damaged_share`": ["data.max_damaged_share=0"],
     "`data.split`": ["data.split=latest"],
     "`data.standardize`": ["data.standardize=federation"],
@@ -182,6 +185,12 @@ SETTINGS = {
     f.WINDOW_WITHOUT_STRIDE.name: [TABLES, "data.window=3"],
     f.LATER_TARGET.name: [TABLES, "task=regression", "data.window=3"],
     f.MASKED_ERROR_FEEDBACK.name: ["privacy={kind: secure-sum}", "algorithm.name=ef-lion"],
+    f.TALLY_UPLINK.name: ["uplink.codec=tally"],
+    f.VECTOR_UPLINK.name: ["uplink={codec: qsgd, bits: 6}"],
+    f.BIASED_UPLINK.name: ["uplink={codec: topk, fraction: 0.1}"],
+    f.OWN_DATA.name: [OWN],
+    UserCodeTrait.TOKEN_TASK.value: [f"task={USER_CODE}:OwnTokens"],
+    UserCodeTrait.TASK_WITHOUT_CLASSES.value: [f"task={USER_CODE}:OwnRegression"],
 }
 """For each feature's name, options that switch it on in the default federation."""
 
@@ -196,6 +205,10 @@ class UnusualAlgorithm(HierSignSGD):
         pass
 
 
+class AlgorithmWithFloatReports(HierSignSGD):
+    uplink = "float32"
+
+
 def switch_on(feature):
     if feature.mode is not None:
         return ["runtime=memory"] if feature.mode is RunMode.ONE_PROCESS else []
@@ -205,9 +218,36 @@ def switch_on(feature):
     return [f"algorithm.name={names[-1] if names else f'{__name__}:UnusualAlgorithm'}"]
 
 
-def validate(sets, modes=(), file=None):
-    config = resolve_config(load_config(file, sets))
-    check_conflicts(config, *modes, *list_runtime_modes(config))
+def list_options(*rows):
+    """Return the options and the ways of running that switch on both features of each row."""
+    sides = [side for row in rows for side in (row.first, row.second)]
+    # The topology of boards comes first, so that the other features change it.
+    sides.sort(key=lambda side: side is not f.BOARDS)
+    sets = [option for side in sides for option in switch_on(side)]
+    sets.sort(key=lambda option: option.partition("=")[0].count("."))  # sections before their keys
+    return sets, {side.mode for side in sides} - {None, RunMode.ONE_PROCESS}
+
+
+def validate(sets, modes=(), resolve=resolve_config):
+    """Check a topology as a command does before it loads data."""
+    config = load_with_all_conflicts(
+        lambda: resolve(load_config(None, sets)),
+        lambda config: [*modes, *list_runtime_modes(config)],
+    )
+    if ":" in config.task:
+        from hierfl.learning.training.tasks import make_task
+
+        make_task(config)
+
+
+def follow_advice(error, sets, modes):
+    """Return the options and the ways of running after all that an error advises."""
+    kept = {mode for mode in modes if describe_mode_remedy(mode) not in error.hint}
+    return [*sets, *read_remedy(error)], kept
+
+
+def name_row(row):
+    return f"{row.first.name}+{row.second.name}"
 
 
 def read_remedy(error):
@@ -216,43 +256,110 @@ def read_remedy(error):
     return shlex.split(command.splitlines()[0])[1::2] if found else []
 
 
-@pytest.mark.parametrize(
-    "row", ALL_CONFLICTS, ids=lambda row: f"{row.first.name}+{row.second.name}"
-)
+@pytest.mark.parametrize("row", ALL_CONFLICTS, ids=name_row)
 def test_each_conflict_is_reported_and_its_remedy_validates(row):
-    # The topology of boards comes first, so that the other feature changes it.
-    sides = sorted((row.first, row.second), key=lambda side: side is not f.BOARDS)
-    sets = [option for side in sides for option in switch_on(side)]
-    modes = {row.first.mode, row.second.mode} - {None, RunMode.ONE_PROCESS}
+    sets, modes = list_options(row)
     if any(one.startswith(("channel", "faults.coll")) for one in sets):
         sets += [] if row.first is f.PROCESSES or row.second is f.APP else ["runtime=memory"]
-    with pytest.raises(ConfigError) as refusal:
+    with pytest.raises(ConflictError) as refusal:
         validate(sets, modes)
     assert row.reason.replace("`", "") in refusal.value.message
     if modes & {RunMode.RESUME, RunMode.REPLAY}:  # a stored run keeps its keys
         assert not read_remedy(refusal.value)
-        modes = ()
-    validate([*sets, *read_remedy(refusal.value)], modes)
+    validate(*follow_advice(refusal.value, sets, modes))
+
+
+parse_once = cache(read.parse_yaml)
+resolved_by_json = {}
+
+
+def resolve_once(config):
+    """Resolve each distinct topology once: the remedies of many pairs lead to the same one."""
+    key = config.model_dump_json()
+    if key not in resolved_by_json:
+        resolved_by_json[key] = resolve_config(config)
+    return resolved_by_json[key]
 
 
 @pytest.mark.slow
-def test_one_set_of_changes_resolves_any_two_conflicts_of_keys():
-    rows = [row for row in ALL_CONFLICTS if not (row.first.mode or row.second.mode)]
-    # Without boards, the plan refuses that uplink for the default algorithm.
-    rows = [row for row in rows if row.second is not f.APP and row.first is not f.OTHER_UPLINK]
+@pytest.mark.parametrize("row", ALL_CONFLICTS[1:], ids=name_row)
+def test_one_set_of_changes_resolves_any_two_conflicts_of_keys(row, monkeypatch):
+    monkeypatch.setattr(read, "parse_yaml", lambda *args: deepcopy(parse_once(*args)))
     resolved = 0
-    for one, other in [*combinations(rows, 2)][::7]:
-        sides = (one.first, one.second, other.first, other.second)
-        sets = [option for side in sides for option in switch_on(side)]
-        if any("Unusual" in option for option in sets):
-            continue
+    unresolved = []
+    for other in ALL_CONFLICTS[: ALL_CONFLICTS.index(row)]:
+        sets, modes = list_options(other, row)
         try:
-            validate(sets)
-        except ConfigError as error:
-            if "docs conflicts" in str(error.hint):  # otherwise the options contradict each other
-                validate([*sets, *read_remedy(error)])
+            validate(sets, modes, resolve_once)
+        except ConflictError as error:
+            try:
+                validate(*follow_advice(error, sets, modes), resolve_once)
                 resolved += 1
-    assert resolved > 50
+            except ConfigError as second_error:
+                unresolved.append(f"{name_row(other)}: {sets}: {error.hint}: {second_error}")
+        except ConfigError:
+            pass  # the options make no topology: one names a node or a key that another removes
+    assert not unresolved, "\n".join(unresolved)
+    assert resolved >= ALL_CONFLICTS.index(row) / 2
+
+
+APP = ["app=some-app"]
+COMMANDS = [
+    ("device --name east-0 --bench", APP, "--bench", RunMode.BENCH),
+    ("device --name east-0 --bench", BOARDS, "--bench", RunMode.BENCH),
+    ("device --name east-0 --name east-1 --bench", [], "--name", RunMode.SEVERAL_DEVICES),
+    ("device --name east-0 --name east-1", APP, "--name", RunMode.SEVERAL_DEVICES),
+    ("device --name east-0 --name east-1", BOARDS, "--name", RunMode.SEVERAL_DEVICES),
+    ("assign", APP, "app", RunMode.ASSIGN),
+    ("assign", [OWN], "data.partition", RunMode.ASSIGN),
+    ("assign", [REGIONS], "edges", RunMode.ASSIGN),
+    ("plan", APP, "app", RunMode.PLAN),
+    ("compare --algorithms hier-signsgd --splits iid", [OWN], "--splits", RunMode.OTHER_SPLITS),
+]
+
+
+@pytest.mark.parametrize(("command", "sets", "key", "mode"), COMMANDS)
+def test_a_command_reports_its_conflict_alone_and_with_those_of_keys(
+    hierfl, tmp_path, command, sets, key, mode
+):
+    (tmp_path / "t.yaml").write_text(f"edges: [{EDGES}]")
+    arguments = [*command.split(), "t.yaml", *(f"--set={option}" for option in sets)]
+    alone = hierfl(*arguments)
+    assert alone.code == 2 and f"error: {key}: " in alone.err
+    both = hierfl(*arguments, "--set=evaluate.false_alarms=0.01")
+    assert both.code == 2 and f"  {key}: " in both.err and "evaluate.false_alarms: " in both.err
+    assert "This is in t.yaml" in both.err and "or add: --set " in both.err
+    assert describe_mode_remedy(mode) in alone.err and describe_mode_remedy(mode) in both.err
+
+
+def test_the_python_function_refuses_an_app_together_with_its_keys():
+    from hierfl import run
+
+    with pytest.raises(ConfigError, match="only be run from the command line") as refusal:
+        run({"app": "some-app"})
+    assert refusal.value.path == "app"
+    with pytest.raises(ConfigError, match=r"seed: .*\n  app: .*only be run from the command line"):
+        run({"app": "some-app", "seed": 2})
+
+
+def test_the_conflicts_of_code_beside_the_topology_are_reported_with_the_others(hierfl, tmp_path):
+    folder = tmp_path / "project"
+    folder.mkdir()
+    (folder / "conflicting_code.py").write_text(f"from {USER_CODE} import OwnSigns, OwnTokens")
+    (folder / "t.yaml").write_text(
+        f"edges: [{EDGES}]\ntask: conflicting_code:OwnTokens\ndata: {{standardize: federation}}\n"
+        "uplink: {codec: 'conflicting_code:OwnSigns'}\noverlap: {rounds: 1}\n"
+        "algorithm: {name: hier-qsgd, adapt_lr: true}"
+    )
+    code, _, err = hierfl("validate", folder / "t.yaml")
+    assert code == 2 and "3 conflicts" in err
+    assert "--set algorithm.adapt_lr=false --set uplink.codec=null --set data.standardize=" in err
+
+
+def test_an_algorithm_may_name_a_default_codec_of_another_kind():
+    class_name = f"{__name__}:AlgorithmWithFloatReports"
+    config = resolve_config(load_config(None, [f"algorithm.name={class_name}"]))
+    assert resolve_config(config).uplink.codec == "float32"  # as when a stored run is read
 
 
 def test_all_conflicts_are_in_one_error_and_privacy_stays():
@@ -286,6 +393,10 @@ def test_the_listed_traits_are_those_of_the_classes():
         assert of_instance <= f.OPTION_TRAITS
         assert find_class_traits(kind) | of_instance == f.get_built_in_traits(name), name
     assert AlgorithmTrait.NO_RENEWAL in find_class_traits(UnusualAlgorithm)
+
+
+def test_the_listed_biased_codecs_are_those_of_the_classes():
+    assert {name for name, kind in CODECS.items() if not kind.unbiased} == f.BIASED_CODECS
 
 
 def test_the_page_is_generated_from_the_table():

@@ -212,8 +212,8 @@ def test_votes_of_edges_that_see_all_classes_learn_more(hierfl: Run, inter: Path
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("app: mine", "app: the data of a Flower app's devices are not known"),
-        ("data: {partition: {kind: own}}", "data.partition: with kind own"),
+        ("app: mine", "with app: the data of a Flower app's devices are not known"),
+        ("data: {partition: {kind: own}}", "with the partition own: the data of each device"),
     ],
 )
 def test_unknown_data_are_not_taken_into_account(
