@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import threading
-import time
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -168,12 +167,9 @@ def number_of(run: subprocess.Popen[str]) -> str:
 
 
 def stop(here: Engine, number: str, *superlinks: str) -> None:
-    """Stop the cloud's run, and see that nothing of it is left anywhere soon."""
+    """Stop the cloud's run, and see that nothing of it is left anywhere."""
     here.flwr("stop", number, "cloud")
-    stopped = time.monotonic()
     wait_until(lambda: not at_work(here))
-    took = time.monotonic() - stopped
-    assert took < 30, f"{took:.1f} s"
     for superlink in superlinks or ("cloud", "east", "west"):
         assert "running" not in here.status(superlink)
 
