@@ -6,6 +6,8 @@ The merged summary goes to the parent, and the parent's summary of all nodes' da
 from __future__ import annotations
 
 import logging
+import math
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -18,7 +20,6 @@ from hierfl.edge.forwarding import ProgressForwarder
 from hierfl.edge.hosting import release_while_cut_off
 from hierfl.errors import NodeSkipsRun
 from hierfl.learning.inference.model_folder import read_model_facts
-from hierfl.link import link_pb2 as pb
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.listener import ParentListener
@@ -101,8 +102,8 @@ def enrol_cluster(
 
     with enrolment, ExitStack() as stack:
         parent_reply = client.query_parent()
-        initial_reply = pb.EnrolReply(common=parent_reply.common, key=parent_reply.key)
-        enrolment.set_initial_reply(initial_reply)
+        # With the summary, if there is one: an edge that asks now must not believe in a new run.
+        enrolment.set_initial_reply(parent_reply)
         # The parent already has the result if this node has restarted or is late.
         if parent_reply.facts:
             log.info("all nodes have enrolled before")
@@ -111,14 +112,16 @@ def enrol_cluster(
             if config.failover is not None and client.name in config.tree.clusters:
                 after = config.failover.after
                 stack.enter_context(release_while_cut_off(client, enrolment.listener, after))
+            if config.moves_devices and client.name in config.tree.clusters:
+                enrolment.run_not_begun_at = -math.inf  # another edge may hear of the run first
             enrolment.is_new_run = True
             is_repeated = config.repeat is not None
             collector = EnrolmentCollector(
-                enrolment, children, is_repeated, previous_facts, initial_reply.common
+                enrolment, children, is_repeated, previous_facts, parent_reply.common
             )
             if config.failover is not None:
                 collector.get_stand_ins = guests.merge_by_edge
-            collector.is_over = lambda: bool(client.query_parent().facts)
+            collector.is_over = lambda: _has_run_begun(client, enrolment)
             with client.report_progress(make_progress_reports):
                 try:
                     child_facts = collector.collect_facts(attendance)
@@ -133,6 +136,15 @@ def enrol_cluster(
                     global_facts = Facts.from_bytes(client.query_parent().facts)
         publish_facts(enrolment, global_facts)
     return enrolment, attendance
+
+
+def _has_run_begun(client: EnrolmentClient, enrolment: EnrolmentServer) -> bool:
+    """Ask the parent whether the run has begun; if it has not, note the time in `enrolment`."""
+    asked_at = time.monotonic()
+    if client.query_parent().facts:
+        return True
+    enrolment.run_not_begun_at = max(enrolment.run_not_begun_at, asked_at)
+    return False
 
 
 def _enrol_at_parent(

@@ -33,6 +33,8 @@ class ChildEnrolmentState:
         refused: when (seconds since 1970) and why the child was refused; None if it was not, or
             has enrolled since.
         is_dismissed: whether the child was sent the goodbye of `EnrolmentServer.dismiss_children`.
+        streaming_process: the id of the process that has last opened a stream; None: none has.
+        first_stream_at: the monotonic time of that process's first stream.
     """
 
     request: pb.EnrolRequest | None = None
@@ -40,6 +42,14 @@ class ChildEnrolmentState:
     reporting: Future[pb.EnrolReply] | None = None
     refused: tuple[float, str] | None = None
     is_dismissed: bool = False
+    streaming_process: str | None = None
+    first_stream_at: float = 0.0
+
+    def note_stream(self, process: str, now: float) -> None:
+        """Note that a process of the child opens a stream while there is no run."""
+        if process != self.streaming_process:
+            self.streaming_process = process
+            self.first_stream_at = now
 
     def answer(self, reply: pb.EnrolReply) -> None:
         """Reply to the open call in which the child sent its data summary, if there is one."""

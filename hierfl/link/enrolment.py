@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -51,6 +52,9 @@ class EnrolmentServer:
         methods: the gRPC handlers of enrolment, which are also served during the run.
         is_new_run: whether no child can be in this run yet. A child that opens a stream has then
             missed the end of an earlier run, and gets a goodbye with that reason.
+        run_not_begun_at: the last monotonic time at which the new run had certainly not begun. A
+            child whose first stream came later may have enrolled in this run at another parent,
+            and is asked to call again.
     """
 
     def __init__(
@@ -62,6 +66,7 @@ class EnrolmentServer:
     ) -> None:
         self.listener = listener
         self.is_new_run = False
+        self.run_not_begun_at = math.inf
         self._extra_methods = extra_methods or {}
         self._goodbye: tuple[pb.Goodbye.Code, str] | None = None
         self.methods: RpcHandlers = {
@@ -193,7 +198,8 @@ class EnrolmentServer:
         if self._goodbye is not None:
             child.enrolment.is_dismissed = True
             return self._goodbye
-        if self.is_new_run and not self.merged_summary:
+        is_too_early = child.enrolment.first_stream_at < self.run_not_begun_at
+        if self.is_new_run and not self.merged_summary and is_too_early:
             reason = f"the run has ended without {child.name}, and the next run is starting"
             if child.refused is None:
                 log.warning("%s is still in an earlier run, and must be started again", child.name)

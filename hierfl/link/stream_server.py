@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -179,6 +180,7 @@ class StreamServer:
             self._refuse_stream(number, refusal)
             return
         if not isinstance(self._handler, StreamHandler):
+            child.enrolment.note_stream(hello.instance, time.monotonic())
             self._send_goodbye(number, *self._handler(child))
             return
         stream = self._admitted[number] = _AdmittedStream(
