@@ -482,11 +482,19 @@ class ParentMembership:
         return [name for name in unable if name in self.policy.needs and name not in awaited]
 
     def list_children_without_model(self, round_: int, now: float) -> list[str]:
-        """Return the children that lack a round's starting model, and are likely to ask for it."""
+        """Return the children that are likely to ask for the run's model, the base of a round.
+
+        They lack it, or may miss the goodbye, without which they cannot tell which base it is.
+        """
+
+        def will_have_model(member: MemberState) -> bool:
+            is_up_to_date = member.bases.stop > self._base.round
+            return round_ in member.bases and member.is_connected and is_up_to_date
+
         return [
             name
             for name, member in self.members.items()
-            if round_ not in member.bases and self._may_call(member, now)
+            if not will_have_model(member) and self._may_call(member, now)
         ]
 
     def _may_call(self, member: MemberState, now: float) -> bool:

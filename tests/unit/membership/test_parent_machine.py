@@ -121,6 +121,14 @@ def test_a_device_that_came_after_the_best_round_lacks_that_model():
     assert edge.list_children_without_model(2, 50) == ["east-1"]
 
 
+def test_a_device_with_the_best_model_that_may_miss_the_goodbye_is_offered_it():
+    edge = make_machine("east")
+    for name, last in {"east-0": 3, "east-1": 2, "east-2": 3}.items():
+        play(edge, 1, *(events.BaseAcknowledged(name, round_) for round_ in range(1, last + 1)))
+    play(edge, 1, events.BaseChosen(3, "final", True), events.ChildDisconnected("east-2"))
+    assert edge.list_children_without_model(2, 5) == ["east-1", "east-2"]
+
+
 def test_a_record_takes_the_fields_of_earlier_releases():
     child = ChildRecord("a", 1, lost_at=4.0, is_awaited=False, is_member=False, missed=2)
     assert (child.lost_at, child.is_awaited, child.has_left, child.missed) == (4, False, False, 2)
