@@ -22,6 +22,7 @@ from hierfl.edge.cluster import EdgeCluster
 from hierfl.errors import HierflError
 from hierfl.rounds.runner import RoundRunner
 from hierfl.rounds.state import RoundResult
+from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from tests.simulator.federation import Federation, Machine
 from tests.simulator.scheduler import EPOCH_S, Process
 from tests.simulator.schedules import REPEAT_PERIOD_S, ROUNDS
@@ -280,9 +281,9 @@ class Referee:
             return bool(runs)
         if of_any_cloud:
             runs += self._cloud.former_folders
-        model = _read_json(self._machines[name].folder / f"{name}.model" / "model.json")
-        hashes = {_read_json(run / "summary.json").get("model_sha256") for run in runs}
-        return model.get("model_sha256", "") in hashes
+        folder = self._machines[name].folder / f"{name}.model"
+        model = _read_json(folder / "common.model/model.json") or _read_json(folder / "model.json")
+        return model.get("model_sha256", "") in map(_read_result_hash, runs)
 
     def _check_models(self) -> None:
         must_finish = self.federation.schedule.must_finish
@@ -290,8 +291,18 @@ class Referee:
             needs_model = machine.exit_code == 0 or name in must_finish
             if needs_model and not self._has_final_model(name, name not in must_finish):
                 raise Violation(f"model: {name} lacks it, and its exit code is {machine.exit_code}")
+            if needs_model and self._config.adapt and name in self._tree.devices:
+                model = _read_json(machine.folder / f"{name}.model" / "model.json")
+                if ADAPTATION_KEY not in model:
+                    raise Violation(f"model: {name} has not adapted it")
             if machine.exit_code == 2:
                 raise Violation(f"end: {name} blames the configuration: {machine.error}")
+
+
+def _read_result_hash(run: Path) -> str | None:
+    """Return the hash of the model that nodes must keep; None if the run is not finished."""
+    summary = _read_json(run / "summary.json")
+    return (summary and (_read_json(run / "best.json") or summary)).get("model_sha256")
 
 
 def _read_json(file: Path) -> dict[str, Any]:

@@ -213,13 +213,14 @@ class Federation:
 def _complete_topology(keys: dict[str, Any]) -> dict[str, Any]:
     """Return a schedule's topology with the task, the algorithm and addresses."""
     task = "TinySharedTask" if "data" in keys else "TinyTask"
+    algorithm = {"rounds": ROUNDS, "edge_steps": 2, "batch_size": 4, "momentum": 0.9}
     topology = {
         "model": "linear",
         "task": f"hierfl.simulated_tasks:{task}",
         "data": {"partition": {"kind": "own"}},
-        "algorithm": {"rounds": ROUNDS, "edge_steps": 2, "batch_size": 4, "momentum": 0.9},
         "cloud": {},
         **copy.deepcopy(keys),
+        "algorithm": {**algorithm, **keys.get("algorithm", {})},
     }
     parents = [topology["cloud"], *topology["edges"]]
     for port, parent in enumerate(parents, start=4700):

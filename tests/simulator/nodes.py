@@ -49,6 +49,11 @@ def _make_samples(name: str, count: int = 16) -> tuple[torch.Tensor, torch.Tenso
     return torch.randn(count, 6, generator=generator), torch.arange(count) % 2
 
 
+def stay_at_edge(*, last: str, **_: object) -> str:
+    """A hook for `mobility`, with which devices call all of their edges."""
+    return last
+
+
 def run_command(role: str, name: str, topology: Path, folder: Path, stays: bool) -> None:
     """Run `hierfl cloud`, `edge` or `device`, with `folder` as --out or --state."""
     if role == "cloud":
@@ -75,7 +80,7 @@ def cache_pure_functions() -> None:
     """Let the nodes share results that all of them compute alike, and that take half the time."""
 
     def describe_data(config: Config, name: str = "cloud", *_: object) -> Hashable:
-        return name, config.task, config.is_masked, config.repeat is None
+        return id(config), name  # the result has a task, which keeps the configuration
 
     get_tree = _memoize(Config.tree.fget, lambda config: (id(config.edges), id(config.cloud)))
     Config.tree = property(get_tree)

@@ -14,6 +14,8 @@ REPEAT_PERIOD_S = 300
 
 FAULT_KINDS = ("kill", "power cut", "crash loop", "pause", "cut", "late start", "lost disk")
 
+_KEEP_BEST = {"keep_best": True, "prefer_best": True}
+
 
 @dataclass(frozen=True)
 class Fault:
@@ -78,7 +80,28 @@ def draw_schedule(seed: int) -> Schedule:
     topology = _draw_topology(draw)
     delay_s = draw.choice([0.002, 0.1, 0.1, 0.4])
     faults = [_draw_fault(draw, topology, delay_s) for _ in range(draw.choice([1, 1, 2, 2, 3, 4]))]
-    return Schedule(topology, faults, seed, delay_s, is_deployed=draw.random() < 0.5)
+    is_deployed = draw.random() < 0.5
+    if draw.random() < 0.6:
+        topology |= _draw_project_keys(draw, topology)
+    return Schedule(topology, faults, seed, delay_s, is_deployed)
+
+
+def _draw_project_keys(draw: random.Random, topology: dict[str, Any]) -> dict[str, Any]:
+    """Return what `hierfl init` writes besides the tree."""
+    evaluate = {**_KEEP_BEST, "every": draw.choice([1, 1, 2])}
+    # `replay` refuses an ef- algorithm with secure sums.
+    name = "hier-signsgd" if "privacy" in topology else "ef-lion"
+    # The seed and the high learning rate let each round be the best one in some schedules.
+    keys = {
+        "seed": draw.randrange(100),
+        "algorithm": {"name": name, "lr": 0.3},
+        "evaluate": evaluate,
+    }
+    if "data" in topology:  # a cloud has samples only of a shared data set
+        evaluate["at"] = draw.choice(["devices", "cloud"])
+    elif draw.random() < 0.5:
+        keys["adapt"] = {"steps": 2, "alone": draw.random() < 0.25}  # `alone` is costly
+    return keys
 
 
 def _draw_topology(draw: random.Random) -> dict[str, Any]:
@@ -180,6 +203,13 @@ NAMED_SCHEDULES = {
         is_deployed=True,
         must_finish=("e1", "w1"),
     ),
+    "new-run-with-failover": Schedule(
+        {**_FAILOVER, "edges": _SMALL_EDGES},
+        [Fault("new run", "cloud", 3, after_round=1), Fault("kill", "east", 3, after_round=1)],
+        is_deployed=True,
+        must_finish=("e1", "w1"),
+        must_vote=("e1", "w1"),
+    ),
     "edge-below-minimum": Schedule(
         {"cloud": {"min_edges": 1}, "edges": [make_edge("east", 2, min_devices=2), _TWO_EDGES[1]]},
         [Fault("kill", "e2", after_round=1)],
@@ -252,6 +282,25 @@ NAMED_SCHEDULES = {
     "region-crashes-after-it-has-lost-its-disk": Schedule(
         {"edges": [_SMALL_REGION]},
         [Fault("lost disk", "region", 0.1, after_round=1), Fault("crash loop", "region", 8, 1)],
+    ),
+    "edge-has-the-best-model-but-misses-the-end": Schedule(
+        {"cloud": {"min_edges": 1}, "edges": _SMALL_EDGES, "evaluate": _KEEP_BEST},
+        [Fault("cut", "east", 14, after_round=2, delay_s=0.3, peer="cloud")],
+        must_finish=("east", "e1"),
+    ),
+    "region-and-edge-start-again-together": Schedule(
+        {"edges": [_SMALL_REGION]},
+        # The edge's query is open when the region reaches the cloud.
+        [
+            *(Fault("kill", one, 1, after_round=1) for one in ("region", "east")),
+            Fault("pause", "cloud", 4, after_round=1, delay_s=0.5),
+        ],
+        must_finish=("e1",),
+    ),
+    "device-calls-an-edge-that-still-enrols": Schedule(
+        {"edges": _SMALL_EDGES, "mobility": "hierfl.simulated_tasks:stay_at_edge"},
+        [Fault("cut", "cloud", 3, delay_s=6, peer="west"), Fault("late start", "e1", 7)],
+        must_finish=("e1", "w1"),
     ),
 }
 """Faults that hierfl has had, by name."""
