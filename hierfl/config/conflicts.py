@@ -441,6 +441,9 @@ CONFLICTS: dict[str, list[Conflict]] = {
 
 ALL_CONFLICTS = [conflict for rows in CONFLICTS.values() for conflict in rows]
 
+_COMMAND_MODES = frozenset(RunMode) - {RunMode.ONE_PROCESS}
+"""The ways of running that a command chooses, so that no change of keys ends them."""
+
 _ADVICE_BY_MODE = {
     RunMode.SEVERAL_DEVICES: "Name one device in each command.",
     RunMode.OTHER_SPLITS: "Use --splits topology.",
@@ -527,12 +530,15 @@ def resolve_conflicts(setup: RunSetup) -> tuple[KeyChanges, list[RunMode]]:
     while conflicts := find_conflicts(setup):
         config = setup.config
         sides = [conflicts[0].first, conflicts[0].second]
-        if (way := sides[0].mode) and way is not RunMode.ONE_PROCESS:  # no key chooses it
+        remedies = (side.switch_off(config) for side in sides)
+        remedy = next((one for one in remedies if one and changes.keys().isdisjoint(one)), None)
+        first_way, second_way = (
+            side.mode if side.mode in _COMMAND_MODES else None for side in sides
+        )
+        if way := first_way or (second_way if remedy is None else None):
             given_up.append(way)
             setup = replace(setup, modes=setup.modes - {way})
             continue
-        remedies = (side.switch_off(config) for side in sides)
-        remedy = next((one for one in remedies if one and changes.keys().isdisjoint(one)), None)
         if remedy is None:
             return {}, []
         changes = {
@@ -549,7 +555,7 @@ def resolve_conflicts(setup: RunSetup) -> tuple[KeyChanges, list[RunMode]]:
 
 def describe_mode_remedy(run_mode: RunMode) -> str:
     """Return the sentence that advises to give up a way of running."""
-    return _ADVICE_BY_MODE.get(run_mode, f"Do without `{run_mode.value}`.")
+    return _ADVICE_BY_MODE.get(run_mode, f"Do without {mode(run_mode).name}.")
 
 
 def format_set_options(changes: KeyChanges) -> list[str]:

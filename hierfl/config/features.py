@@ -255,6 +255,11 @@ def _reset_edge_uplinks(config: Any) -> KeyChanges:
     return {f"{key}.uplink": default for key, *_, one in config.tree.inner if one.uplink != default}
 
 
+def _remove_app(config: Any) -> KeyChanges:
+    """Return the change that removes the app; none if the tree is one that only an app can have."""
+    return {} if any(node.is_device for *_, node in config.tree.inner) else {"app": None}
+
+
 def _remove_least(config: Any) -> KeyChanges:
     return {f"{config.tree.key_of(name)}.least": None for name in config.tree.least}
 
@@ -306,7 +311,7 @@ def _make_channel_feature(name: str, is_on: Callable[[Any], object]) -> Feature:
 
 # -- the tree and its processes --------------------------------------------------------------------
 
-APP = make_key_feature("app")
+APP = Feature("`app`", lambda setup: setup.config.app is not None, _remove_app)
 APP_WITHOUT_EDGES = _make_feature(
     "`app` without edges that have devices",
     lambda c: c.app and not any(c.tree.clusters.values()),

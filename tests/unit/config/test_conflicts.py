@@ -303,6 +303,20 @@ def test_one_set_of_changes_resolves_any_two_conflicts_of_keys(row, monkeypatch)
     assert resolved >= ALL_CONFLICTS.index(row) / 2
 
 
+@pytest.mark.parametrize(
+    ("sets", "mode"),
+    [
+        (["channel={kind: errors}"], RunMode.TESTBED),
+        (["app=some-app", "edges=[{name: a}, {name: b}]"], RunMode.ENGINE),
+    ],
+)
+def test_a_way_of_running_is_given_up_if_no_change_of_keys_suits_it(sets, mode):
+    with pytest.raises(ConflictError) as refusal:
+        validate(sets, {mode})
+    assert describe_mode_remedy(mode) in refusal.value.hint
+    validate(*follow_advice(refusal.value, sets, {mode}))
+
+
 APP = ["app=some-app"]
 COMMANDS = [
     ("device --name east-0 --bench", APP, "--bench", RunMode.BENCH),
