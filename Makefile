@@ -53,9 +53,10 @@ demo: $(STAMP)
 # With `make -j2`, lint runs beside the tests.
 test: lint pytest
 
-# Three test files at a time, even on two cores: tests mostly wait for processes and disks.
+# Three test files at a time, even on two cores: tests mostly wait for processes and disks. In their
+# own order, the short unit tests come last, so that no long file runs alone at the end.
 pytest: $(STAMP)
-	$(BIN)/python -m pytest -m "not slow and not containers" -n 3 --dist loadfile
+	$(BIN)/python -m pytest -m "not slow and not containers" -n 3 --dist loadfile --no-loadscope-reorder
 
 # Before a commit: style, types, import contracts, and the tests that take a minute.
 check: lint

@@ -12,6 +12,7 @@ import pkgutil
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from multiprocessing import get_context
@@ -24,6 +25,7 @@ from tests.released.names import attributes
 
 HERE = Path(__file__).parent
 PROGRAMS = sorted(file.parent for file in HERE.glob("*/*/run.sh"))
+QUICK_PROGRAM = HERE / "01ac878/07-stored-run"
 
 NOT_KEPT = (
     # What `grid.steps()` returns lacks two methods that only the link called.
@@ -38,9 +40,12 @@ NOT_KEPT = (
 
 
 @pytest.mark.system
-@pytest.mark.some(1)
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parent.name}/{path.name}")
+@pytest.mark.parametrize(
+    "program",
+    [pytest.param(one, marks=() if one == QUICK_PROGRAM else pytest.mark.slow) for one in PROGRAMS],
+    ids=lambda path: f"{path.parent.name}/{path.name}",
+)
 def test_a_program_of_a_release_works(program: Path) -> None:
     python = Path(sys.executable)
     environment = {**os.environ, "PYTHON": str(python), "HIERFL": str(python.with_name("hierfl"))}
@@ -88,12 +93,19 @@ def is_kept(line: str) -> bool:
     return False
 
 
+@pytest.fixture(scope="module")
+def other_process() -> Iterator[ProcessPoolExecutor]:
+    """A former name warns only once in a process, and other tests expect that warning."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as process:
+        yield process
+
+
 @pytest.mark.parametrize("release", sorted(file.parent.name for file in HERE.glob("*/names.txt")))
-def test_the_public_names_of_a_release_are_kept(release: str) -> None:
-    """In a new process: a former name warns only once, and other tests expect that warning."""
+def test_the_public_names_of_a_release_are_kept(
+    release: str, other_process: ProcessPoolExecutor
+) -> None:
     lines = (HERE / release / "names.txt").read_text().splitlines()
     lines = [line for line in lines if not line.startswith(NOT_KEPT)]
-    with ProcessPoolExecutor(1, get_context("spawn")) as process:
-        kept = process.map(is_kept, lines, chunksize=len(lines))
-        lost = [line for line, holds in zip(lines, kept, strict=True) if not holds]
+    kept = other_process.map(is_kept, lines, chunksize=len(lines))
+    lost = [line for line, holds in zip(lines, kept, strict=True) if not holds]
     assert lines and not lost, "\n".join(lost)

@@ -122,13 +122,8 @@ NOISE = {"kind": "sign-dp", "epsilon": 8, "delta": 1e-4, "sample_rate": 0.1, "cl
 
 
 @pytest.mark.timeout(600)  # with noise, each sample has a gradient of its own
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=() if name == "trend" else pytest.mark.slow)
-        for name in (*VARIANTS, "secure-sum", "sign-dp")
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [*VARIANTS, "secure-sum", "sign-dp"])
 def test_later_rows_are_forecast_nearly_as_well_as_is_possible(name, monkeypatch):
     seed_noise(monkeypatch)
     logs = [VARIANTS.get(name, dict)(make_log(seed)) for seed in range(3)]
