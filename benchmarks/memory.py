@@ -1,0 +1,102 @@
+"""Measures the peak memory of each role, and what a large model adds to it. Needs Linux.
+
+    python -m benchmarks.memory [--algorithms hier-signsgd ef-lion hier-sgd]
+
+The cloud, one edge and two devices are started as on separate machines, so they share no memory.
+An algorithm's row has multiples of the model's size: the peak with a large `mlp` on digits less
+that with a tiny one, and in brackets what `hierfl plan` estimates.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from hierfl.config import Role, load_config
+from hierfl.process.ports import PortReservations
+
+CHILDREN_BY_ROLE: dict[Role, int] = {"device": 1, "edge": 2, "cloud": 1}
+EDGES = "[{name: e, devices: [a, b]}]"
+SHORT_RUN = ("algorithm.rounds=3", "algorithm.edge_steps=3")
+TINY_MODEL = "model={mlp: {hidden: [8]}}"
+LARGE_MODEL = "model={mlp: {hidden: [3000, 3000]}}"
+
+
+def measure_peak_bytes(overrides: Sequence[str]) -> dict[Role, int]:
+    """Run the default topology with some changes; return the largest resident set of each role."""
+    nodes: list[tuple[Role, list[str]]] = [
+        ("cloud", ["--out", "run"]),
+        ("edge", ["--name", "e"]),
+        ("device", ["--name", "a"]),
+        ("device", ["--name", "b"]),
+    ]
+    with tempfile.TemporaryDirectory() as folder, PortReservations() as ports, ExitStack() as stack:
+        Path(folder, "topology.yaml").write_text(f"edges: {EDGES}\n")
+        keys = ("cloud.address", "edges.0.address")
+        addresses = [f"{key}={ports.reserve_port(key, '127.0.0.1:0')}" for key in keys]
+        options = [f"--set={text}" for text in (*SHORT_RUN, *overrides, *addresses)]
+        processes = []
+        for role, arguments in nodes:
+            command = [sys.executable, "-m", "hierfl", role, "topology.yaml", *arguments, *options]
+            log = stack.enter_context(tempfile.TemporaryFile("w+"))
+            process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
+            stack.callback(process.kill)
+            processes.append((role, process, log))
+        peaks: dict[Role, int] = {}
+        for role, process, log in processes:
+            _, status, usage = os.wait4(process.pid, 0)
+            process.returncode = os.waitstatus_to_exitcode(status)
+            if process.returncode:
+                log.seek(0)
+                sys.exit(f"the {role} has failed:\n{log.read()[-2000:]}")
+            peaks[role] = max(peaks.get(role, 0), usage.ru_maxrss * 1024)
+    return peaks
+
+
+def estimate_copies(overrides: Sequence[str]) -> tuple[int, dict[Role, float]]:
+    """Return the model's bytes, and the multiples of them that `hierfl plan` expects."""
+    from hierfl.planning.describe import build_configured_model
+    from hierfl.planning.memory import estimate_model_memory
+    from hierfl.planning.plan import make_plan, resolve_config
+
+    config = resolve_config(load_config(None, [f"edges={EDGES}", *SHORT_RUN, *overrides]))
+    model = build_configured_model(config)
+    plan = make_plan(config, model.layout, model.buffer_layout.d)
+    size = 4 * model.layout.d
+    return size, {
+        role: estimate_model_memory(plan, role, children) / size
+        for role, children in CHILDREN_BY_ROLE.items()
+    }
+
+
+def main() -> None:
+    """Print a row for the demo, and one for each algorithm."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--algorithms", nargs="+", default=["hier-signsgd", "ef-lion", "hier-sgd"])
+    names = parser.parse_args().algorithms
+    changes = {name: ["data.dataset=digits", f"algorithm.name={name}"] for name in names}
+    # A child's peak is at least its parent's size at the fork: PyTorch is imported only after this.
+    demo = measure_peak_bytes([])
+    tiny = measure_peak_bytes([*changes[names[0]], TINY_MODEL])
+    large = {name: measure_peak_bytes([*changes[name], LARGE_MODEL]) for name in names}
+
+    print("", *CHILDREN_BY_ROLE, sep=" | ")
+    for title, peaks in (("the demo", demo), ("a tiny model", tiny)):
+        print(title, *(f"{peaks[role] / 1e6:.0f} MB" for role in CHILDREN_BY_ROLE), sep=" | ")
+    for name in names:
+        size, estimates = estimate_copies([*changes[name], LARGE_MODEL])
+        cells = [
+            f"{(large[name][role] - tiny[role]) / size:.1f} ({estimates[role]:.1f})"
+            for role in CHILDREN_BY_ROLE
+        ]
+        print(f"{name}, {size / 1e6:.0f} MB", *cells, sep=" | ")
+
+
+if __name__ == "__main__":
+    main()
