@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from scipy.spatial.distance import cdist
 
 import hierfl
 from hierfl.clients.micro.held_out_blocks import RowNumbers, choose_blocks
@@ -104,8 +105,7 @@ def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) ->
     }
     if problem.task == "reconstruction":
         dotted["model"] = {"autoencoder": {"hidden": [32]}}
-        # Its loss is a mean over all outputs, so gradients are smaller.
-        dotted["algorithm.lr"] *= 3 if case["algorithm"] in ("hier-sgd", "ef-fedavg") else 1
+        dotted["algorithm.lr"] *= _choose_reconstruction_rate_factor(problem)
     for name, value in case.items():
         dotted |= FEATURES[name].values[value]
     if is_masked(case) and "mobility" in dotted:
@@ -118,6 +118,16 @@ def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) ->
         edges[0].get("edges", edges)[0]["gateway"] = {"devices": [*boards]}
         dotted["runtime"] = "process"
     return hierfl.Topology(nest_keys(dotted, case["reader"]))
+
+
+def _choose_reconstruction_rate_factor(problem: Problem) -> float:
+    algorithm = problem.case["algorithm"]
+    if algorithm == "hier-sgd":  # the loss is a mean over all outputs, so gradients are smaller
+        return 3
+    if algorithm == "ef-fedavg":  # its local steps and momenta oscillate at a higher rate
+        return 1
+    # A sign step moves each weight equally far, and a picture has each reading in eight pixels.
+    return 1 / 3 if problem.has_pictures and not problem.has_encoder else 1
 
 
 def train(
@@ -218,7 +228,7 @@ def _identify_rows(problem: Problem, name: str, samples: Any, columns: Any) -> s
     else:
         found = inputs.reshape(len(inputs), -1)
         known = np.stack([*features.values()], 1)
-    distances = np.abs((found[:, None] - known) / known.std(0)).max(2)
+    distances = cdist(found / known.std(0), known / known.std(0), "chebyshev")
     assert distances.min(1).max() < 1e-3, f"{name} has a sample that is not in its files"
     rows: set[int] = set()
     for to_rows in distances:  # two pictures can be equal, and then both count

@@ -13,6 +13,7 @@ from sklearn.decomposition import PCA
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.preprocessing import StandardScaler
 
+import hierfl
 from tests.truth.answers import (
     ExportedModel,
     get_chosen_model,
@@ -111,7 +112,36 @@ def check_shares_are_as_configured(trained: Trained) -> None:
 
 def check_reported_metrics(trained: Trained) -> None:
     """The reported metrics are those of scikit-learn for `predict` on the held-out samples."""
-    _check_metrics(trained, _get_reported_metrics(trained), _get_evaluated_rows(trained))
+    reported = _get_reported_metrics(trained)
+    rows = _get_evaluated_rows(trained)
+    problem = trained.problem
+    has_former_model = "worse_than_former" in trained.run.summary
+    if has_former_model and problem.task == "reconstruction" and problem.is_shared:
+        _check_error_in_new_units(trained, reported, rows)
+    else:
+        _check_metrics(trained, reported, rows)
+
+
+def _check_error_in_new_units(
+    trained: Trained, reported: dict[str, float], evaluated: RowsByNode
+) -> None:
+    """A run compares both models in its own deviations; `predict` uses those of the older run.
+
+    Each input's error is thus multiplied by the ratio of two variances, and their mean by a
+    factor between the least and the greatest ratio.
+    """
+    former = hierfl.load_model(trained.model_path).facts
+    new = hierfl.load_model(trained.run.folder).facts
+    ratios = np.ones(1)
+    if trained.problem.case["standardize"] != "none":
+        ratios = np.square(former.deviation / new.deviation)
+    errors = [
+        predict_with_command(trained, get_model_for(trained, name), name)[rows]
+        for name, rows in evaluated.items()
+    ]
+    error = np.concatenate(errors).mean()
+    margin = 1e-3 * error + _get_noise_margin(reported, "mse")
+    assert error * ratios.min() - margin <= reported["mse"] <= error * ratios.max() + margin
 
 
 def check_adaptation(trained: Trained) -> None:
