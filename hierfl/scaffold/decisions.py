@@ -67,8 +67,9 @@ def _describe_learning(data: DetectedData, task: str, options: dict[str, Any]) -
         inputs += f", in windows of {window} rows"
     if task == "reconstruction":
         has_choice = data.columns is not None and not data.proposal.question
+        # With `--task reconstruction`, `--target` names the column that marks anomalies.
         return f"reconstruct {inputs}, to find unusual samples" + has_choice * (
-            "; --target COLUMN predicts a column instead"
+            "; --target COLUMN without --task predicts a column instead"
         )
     if task == "next-token":
         return f"predict the next byte of {inputs}"

@@ -6,6 +6,7 @@ import gzip
 import json
 import random
 import re
+import shutil
 import sys
 from pathlib import Path
 
@@ -58,6 +59,15 @@ def make_history(names, is_sorted):
 
 def get_options(topology):
     return topology["data"]["dataset"]["csv"]
+
+
+def test_the_hint_after_a_column_of_anomalies_leads_to_a_prediction(init):
+    files = {"a.csv": make_table(busy=lambda i: int(i % 10 == 0))}
+    output, topology = init(files, "--task", "reconstruction", "--target", "busy")
+    assert get_options(topology)["anomaly_label"] == "busy"
+    assert "--target COLUMN without --task predicts a column instead" in output
+    shutil.rmtree("new")
+    assert "learns: predict `busy`" in init(files, "--target", "busy")[0]
 
 
 def test_a_clear_label_is_no_question(init):
