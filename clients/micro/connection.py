@@ -5,7 +5,7 @@ from __future__ import annotations
 import binascii
 import math
 import os
-import select
+import selectors
 import socket
 import sys
 import threading
@@ -219,13 +219,20 @@ class SerialPort:
     def write(self, data: bytes, seconds: float) -> int:
         """Return how many of some bytes the port has taken within so many seconds."""
         with self._watch_for_failure():
-            is_ready = select.select([], [self._descriptor], [], seconds)[1]
+            is_ready = self._wait_for(selectors.EVENT_WRITE, seconds)
             return os.write(self._descriptor, data) if is_ready else 0
+
+    def _wait_for(self, event: int, seconds: float) -> bool:
+        # `select` takes no descriptor above 1023, but on macOS nothing else takes a serial port.
+        is_linux = sys.platform == "linux"
+        with selectors.DefaultSelector() if is_linux else selectors.SelectSelector() as selector:
+            selector.register(self._descriptor, event)
+            return bool(selector.select(seconds))
 
     def read_line(self, seconds: float) -> bytes | None:
         """Return the next line; None if what has arrived within so many seconds is no whole one."""
         with self._watch_for_failure():
-            if b"\n" not in self._unread and select.select([self._descriptor], [], [], seconds)[0]:
+            if b"\n" not in self._unread and self._wait_for(selectors.EVENT_READ, seconds):
                 if not (part := os.read(self._descriptor, 4096)):
                     raise ConnectionError("its port is gone")
                 self._unread += part

@@ -13,7 +13,7 @@ import threading
 import tty
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from unittest.mock import Mock, create_autospec
 from zlib import crc32
@@ -30,6 +30,7 @@ from hierfl.clients.micro.gateway import compute_pause_s
 from hierfl.clients.micro.listener import GREETING
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.config import Config, make_config
+from hierfl.process.file_limits import raise_open_file_limit
 from tests.boards import BEST_COMMAND, hierfl_micro, make_topology, write_rows
 from tests.manual.pages import ROOT
 
@@ -310,3 +311,17 @@ def test_serial_lines_are_short_and_a_cut_one_is_noticed(
         else:
             assert connection.request(MessageKind.SETUP, setup, 60) == b""
     assert max(map(len, lines)) < 60
+
+
+def test_a_gateway_with_over_a_thousand_open_files_uses_a_serial_port() -> None:
+    raise_open_file_limit()
+    near, far = os.openpty()
+    with ExitStack() as stack:
+        for descriptor in (near, far, *(os.dup(near) for _ in range(1024))):
+            stack.callback(os.close, descriptor)
+        port = SerialPort(os.ttyname(far))
+        stack.callback(port.close)
+        os.write(near, b"hello\n")
+        assert port.read_line(60) == b"hello"
+        assert port.write(b"again\n", 60) == 6
+        assert os.read(near, 6) == b"again\n"
