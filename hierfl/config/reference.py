@@ -55,8 +55,10 @@ Keys are optional unless a table says *required*, and `null` unsets a value that
 | go on from a model, or train each night | [`start_from`; `repeat.at`](#several-runs) |
 """
 
+ROOT_SECTION_TITLE = "General"
+
 TOPICS = {
-    "General": "name seed folder",
+    ROOT_SECTION_TITLE: "name seed folder",
     "Nodes and machines": "edges cloud security proxy runtime device hosts machines",
     "Model and data": "task model loss data evaluate personal adapt app",
     "Training": "algorithm weights downlink uplink overlap privacy report_loss",
