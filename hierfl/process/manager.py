@@ -261,10 +261,11 @@ class ProcessManager:
 
     def _wait_for_exits(self, processes: Sequence[ManagedProcess]) -> None:
         until = time.monotonic() + STOP_TIMEOUT_S
-        while any(process.exit_code is None for process in processes) and self.wait_for_next_exit(
-            until
-        ):
-            pass
+        # An exit code is set before the exit is queued. If that exit stayed in the queue, the next
+        # run with this manager would take it for the end of one of its own processes.
+        while any(process in self._running for process in processes):
+            if self.wait_for_next_exit(until) is None:
+                return
 
     def close(self) -> None:
         """Kill all processes that still run."""

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.manager import ManagedProcess, ProcessManager, ProcessSpec
+from tests.system.harness import wait_until
 
 LIMIT_S = 60.0
 
@@ -227,3 +228,14 @@ def test_the_next_process_starts_after_the_fork_server_was_killed(tmp_path: Path
         assert end(processes).exit_code == -signal.SIGKILL
         processes.start(script(tmp_path, "print('again')"))
         assert end(processes).exit_code == 0
+
+
+def test_the_end_of_a_stopped_process_is_not_reported_to_the_next_run(
+    processes: ProcessManager, tmp_path: Path
+) -> None:
+    first = processes.start(script(tmp_path, "", "first"))
+    wait_until(lambda: first.exit_code is not None)
+    processes.stop([first])
+    assert not processes.running
+    second = processes.start(script(tmp_path, "", "second"))
+    assert end(processes) is second
