@@ -10,15 +10,19 @@ that with a tiny one, and in brackets what `hierfl plan` estimates.
 from __future__ import annotations
 
 import argparse
-import os
+import re
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
 from hierfl.config import Role, load_config
+from hierfl.planning.describe import build_configured_model
+from hierfl.planning.memory import estimate_model_memory
+from hierfl.planning.plan import make_plan, resolve_config
 from hierfl.process.ports import PortReservations
 
 CHILDREN_BY_ROLE: dict[Role, int] = {"device": 1, "edge": 2, "cloud": 1}
@@ -26,6 +30,16 @@ EDGES = "[{name: e, devices: [a, b]}]"
 SHORT_RUN = ("algorithm.rounds=3", "algorithm.edge_steps=3")
 TINY_MODEL = "model={mlp: {hidden: [8]}}"
 LARGE_MODEL = "model={mlp: {hidden: [3000, 3000]}}"
+POLL_S = 0.05
+
+
+def read_peak_bytes(pid: int) -> int:
+    """Return a process's largest resident set so far; 0 if it is ending.
+
+    `wait4` would also count the subprocess with PyTorch in which an edge saves its model.
+    """
+    peak = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(peak[1]) * 1024 if peak else 0
 
 
 def measure_peak_bytes(overrides: Sequence[str]) -> dict[Role, int]:
@@ -48,23 +62,20 @@ def measure_peak_bytes(overrides: Sequence[str]) -> dict[Role, int]:
             process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
             stack.callback(process.kill)
             processes.append((role, process, log))
-        peaks: dict[Role, int] = {}
-        for role, process, log in processes:
-            _, status, usage = os.wait4(process.pid, 0)
-            process.returncode = os.waitstatus_to_exitcode(status)
-            if process.returncode:
-                log.seek(0)
-                sys.exit(f"the {role} has failed:\n{log.read()[-2000:]}")
-            peaks[role] = max(peaks.get(role, 0), usage.ru_maxrss * 1024)
+        peaks = dict.fromkeys(CHILDREN_BY_ROLE, 0)
+        while any(process.poll() is None for _, process, _ in processes):
+            for role, process, log in processes:
+                if process.poll() is None:
+                    peaks[role] = max(peaks[role], read_peak_bytes(process.pid))
+                elif process.returncode:
+                    log.seek(0)
+                    sys.exit(f"the {role} has failed:\n{log.read()[-2000:]}")
+            time.sleep(POLL_S)
     return peaks
 
 
 def estimate_copies(overrides: Sequence[str]) -> tuple[int, dict[Role, float]]:
     """Return the model's bytes, and the multiples of them that `hierfl plan` expects."""
-    from hierfl.planning.describe import build_configured_model
-    from hierfl.planning.memory import estimate_model_memory
-    from hierfl.planning.plan import make_plan, resolve_config
-
     config = resolve_config(load_config(None, [f"edges={EDGES}", *SHORT_RUN, *overrides]))
     model = build_configured_model(config)
     plan = make_plan(config, model.layout, model.buffer_layout.d)
@@ -81,7 +92,6 @@ def main() -> None:
     parser.add_argument("--algorithms", nargs="+", default=["hier-signsgd", "ef-lion", "hier-sgd"])
     names = parser.parse_args().algorithms
     changes = {name: ["data.dataset=digits", f"algorithm.name={name}"] for name in names}
-    # A child's peak is at least its parent's size at the fork: PyTorch is imported only after this.
     demo = measure_peak_bytes([])
     tiny = measure_peak_bytes([*changes[names[0]], TINY_MODEL])
     large = {name: measure_peak_bytes([*changes[name], LARGE_MODEL]) for name in names}
