@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from hierfl.deploy.loadtest.meter import read_pss_bytes
@@ -26,3 +27,12 @@ def pss_of_commands(text: str) -> int:
         if text.encode() in command:
             total += pss(entry.name)
     return total
+
+
+def read_peak_bytes(pid: int) -> int:
+    """Return a process's largest resident set so far; 0 if it is ending.
+
+    `wait4` would also count the subprocess with PyTorch in which an edge saves its model.
+    """
+    peak = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(peak[1]) * 1024 if peak else 0

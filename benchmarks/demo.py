@@ -21,7 +21,9 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks._memory import read_peak_bytes
 from hierfl.config import Config, load_config
+from hierfl.planning.memory import BYTES_PER_MIB
 from hierfl.planning.plan import resolve_config
 
 ROUNDS = 20
@@ -42,7 +44,7 @@ def federation(out: Path) -> tuple[float, list[float]]:
     peaks: list[float] = []
     for line in run.stdout:
         if line.startswith("round") and f"{ROUNDS - 1}/{ROUNDS}" in line:
-            peaks = [peak_mb(pid) for pid in devices_of(out)]
+            peaks = [read_peak_bytes(pid) / BYTES_PER_MIB for pid in devices_of(out)]
     if run.wait() != 0:
         raise SystemExit("the federation failed")
     return float(json.loads((out / "summary.json").read_text())["steps_per_s"]), peaks
@@ -58,14 +60,6 @@ def devices_of(out: Path) -> list[int]:
             if (entry / "cmdline").read_bytes().startswith(f"hierfl device {out}/".encode()):
                 found.append(int(entry.name))
     return found
-
-
-def peak_mb(pid: int) -> float:
-    """Return the peak of a process's resident memory, in MB."""
-    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith("VmHWM"):
-            return int(line.split()[1]) / 1024
-    raise ValueError("no VmHWM")
 
 
 def alone(*more: str) -> tuple[float, list[float]]:
@@ -122,7 +116,7 @@ def worker(name: str) -> None:
         for step in range(1, config.algorithm.edge_steps + 1):
             at = Step(config.seed, name, round_, step, np.float32(0))
             trainer.compute_gradient(at.draw("minibatch"))
-    print(peak_mb(os.getpid()))
+    print(read_peak_bytes(os.getpid()) / BYTES_PER_MIB)
 
 
 def settings() -> Config:

@@ -10,7 +10,6 @@ that with a tiny one, and in brackets what `hierfl plan` estimates.
 from __future__ import annotations
 
 import argparse
-import re
 import subprocess
 import sys
 import tempfile
@@ -19,6 +18,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from benchmarks._memory import read_peak_bytes
 from hierfl.config import Role, load_config
 from hierfl.planning.describe import build_configured_model
 from hierfl.planning.memory import estimate_model_memory
@@ -31,15 +31,6 @@ SHORT_RUN = ("algorithm.rounds=3", "algorithm.edge_steps=3")
 TINY_MODEL = "model={mlp: {hidden: [8]}}"
 LARGE_MODEL = "model={mlp: {hidden: [3000, 3000]}}"
 POLL_S = 0.05
-
-
-def read_peak_bytes(pid: int) -> int:
-    """Return a process's largest resident set so far; 0 if it is ending.
-
-    `wait4` would also count the subprocess with PyTorch in which an edge saves its model.
-    """
-    peak = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(peak[1]) * 1024 if peak else 0
 
 
 def measure_peak_bytes(overrides: Sequence[str]) -> dict[Role, int]:
@@ -63,13 +54,15 @@ def measure_peak_bytes(overrides: Sequence[str]) -> dict[Role, int]:
             stack.callback(process.kill)
             processes.append((role, process, log))
         peaks = dict.fromkeys(CHILDREN_BY_ROLE, 0)
-        while any(process.poll() is None for _, process, _ in processes):
-            for role, process, log in processes:
+        while processes:
+            for role, process, log in [*processes]:
                 if process.poll() is None:
                     peaks[role] = max(peaks[role], read_peak_bytes(process.pid))
                 elif process.returncode:
                     log.seek(0)
                     sys.exit(f"the {role} has failed:\n{log.read()[-2000:]}")
+                else:
+                    processes.remove((role, process, log))
             time.sleep(POLL_S)
     return peaks
 
