@@ -65,7 +65,7 @@ class AlgorithmTrait(Enum):
 class UserCodeTrait(Enum):
     """What only the code of a user's task or codec shows; the values describe it."""
 
-    TOKEN_TASK = "a subclass of `hierfl.NextToken`"
+    TOKEN_TASK = "a subclass of `hierfl.NextToken` that keeps its `form`"
     TASK_WITHOUT_CLASSES = "a task of your own whose `targets` are no classes"
     BIASED_UPLINK = "a biased uplink codec of your own"
 

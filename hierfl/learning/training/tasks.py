@@ -437,6 +437,9 @@ class NextToken(Task):
 
     def form(self, facts: Facts) -> ModelShapes:
         """Return the model's input and output shapes, with one output per token and position."""
+        # The table of conflicts cannot know whether a subclass's own `form` calls this one.
+        if self.config.data.standardize not in (None, "none"):
+            raise ConfigError("data.standardize", "should be none: tokens cannot be standardized")
         if facts.highest is None or facts.shape is None or len(facts.shape) != 1:
             what = facts.dtype or "no tensors"
             raise ConfigError(
@@ -507,7 +510,7 @@ def load_task(name: str) -> Task:
 def find_task_traits(task: Task) -> frozenset[UserCodeTrait]:
     """Return the traits of a user's task that the table of conflicts asks about."""
     traits = {
-        UserCodeTrait.TOKEN_TASK: isinstance(task, NextToken),
+        UserCodeTrait.TOKEN_TASK: type(task).form is NextToken.form,
         UserCodeTrait.TASK_WITHOUT_CLASSES: task.targets in ("values", "none"),
     }
     return frozenset(trait for trait, has_it in traits.items() if has_it)

@@ -23,6 +23,7 @@ from hierfl.config.conflicts import (
 from hierfl.config.conflicts_page import build_conflicts_page
 from hierfl.config.features import AlgorithmTrait, RunMode, UserCodeTrait
 from hierfl.errors import ConfigError
+from hierfl.learning.training.tasks import make_task
 from hierfl.planning.command_conflicts import load_with_all_conflicts
 from hierfl.planning.plan import PLACEHOLDER_LAYOUT, resolve_config
 from hierfl.planning.traits import find_class_traits, find_instance_traits
@@ -415,3 +416,10 @@ def test_the_listed_biased_codecs_are_those_of_the_classes():
 
 def test_the_page_is_generated_from_the_table():
     assert (ROOT / "docs" / "conflicts.md").read_text() == build_conflicts_page()
+
+
+def test_a_token_task_with_a_form_of_its_own_may_standardize():
+    sets = [f"task={USER_CODE}:OwnSequences", "data.standardize=federation"]
+    assert make_task(load_config(None, sets)).config.data.standardize == "federation"
+    with pytest.raises(ConfigError, match="tokens cannot be standardized"):
+        make_task(load_config(None, [*sets, f"task={USER_CODE}:OwnTokens"]))

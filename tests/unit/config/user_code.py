@@ -16,3 +16,8 @@ class OwnRegression(hierfl.Regression):
 
 class OwnSigns(CODECS["sign"]):
     pass
+
+
+class OwnSequences(hierfl.NextToken):
+    def form(self, facts):
+        return hierfl.Regression.form(self, facts)
