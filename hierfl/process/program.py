@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
@@ -148,13 +149,22 @@ def run_in_subprocess(reference: str, *arguments: object) -> Any:
     Raises:
         HierflError: if the function raises one, or if its process is killed.
     """
-    call = pickle.dumps((get_search_folders(), reference, arguments))
+    call = (get_search_folders(), reference, arguments)
     command = [sys.executable, "-P", "-m", "hierfl.process.program"]
-    done = subprocess.run(command, input=call, stdout=subprocess.PIPE, check=False)
-    if done.returncode:
-        why = "there may be too little memory" if done.returncode < 0 else "see the lines above"
-        raise HierflError(f"a process for {reference} has ended with {done.returncode}: {why}")
-    result = pickle.loads(done.stdout)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdin is not None
+        try:
+            # Protocol 5 writes arrays, such as a model, into the pipe without copying them.
+            with suppress(OSError):  # the process has died, as its exit code shows
+                pickle.dump(call, process.stdin, protocol=5)
+            answer, _ = process.communicate()
+        except BaseException:
+            process.kill()
+            raise
+    if code := process.returncode:
+        why = "there may be too little memory" if code < 0 else "see the lines above"
+        raise HierflError(f"a process for {reference} has ended with {code}: {why}")
+    result = pickle.loads(answer)
     if isinstance(result, HierflError):
         raise result
     return result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 
 import numpy as np
@@ -19,3 +20,20 @@ def test_results_and_errors_come_back() -> None:
     assert type(error.value) is ConfigError
     with pytest.raises(HierflError, match="ended with 3"):
         run_in_subprocess("os:_exit", 3)
+
+
+def test_a_large_argument_is_sent_without_a_copy():
+    weights = np.ones(5_000_000, np.float32)
+    tracemalloc.start()
+    try:
+        assert run_in_subprocess("numpy:count_nonzero", weights) == weights.size
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < weights.nbytes / 10
+
+
+def test_a_process_that_dies_before_it_has_read_its_arguments_is_reported(monkeypatch, tmp_path):
+    monkeypatch.setenv("PYTHONHOME", str(tmp_path))  # Python cannot start
+    with pytest.raises(HierflError, match="ended with 1"):
+        run_in_subprocess("builtins:len", bytes(5_000_000))
