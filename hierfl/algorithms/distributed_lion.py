@@ -8,7 +8,7 @@ Liu et al. 2024 (arXiv 2404.00438), with b_1 = 0.9 and b_2 = 0.99. In round t at
     all in q:   w <- w - lr v
 
 At the round's end the cloud averages the edges' models, as in `hier_signsgd` and `mean_vote`; the
-paper has a single server. The weight decay is 0, as in all algorithms of hierfl. The implementation
+paper has a single server. Its weight decay is `algorithm.weight_decay` here. The implementation
 follows the paper's abstract and the authors' published optimizer.
 """
 
