@@ -25,7 +25,7 @@ FORKED_PROCESS_BYTES = {"edge": 45 * BYTES_PER_MIB, "device": 120 * BYTES_PER_MI
 CHILD_CONNECTION_BYTES = 55_000
 """Bytes of a parent for the connection of each child."""
 
-MODEL_COPIES_BY_ROLE = {"cloud": 3.1, "edge": 2.0, "device": 1.2}
+MODEL_COPIES_BY_ROLE = {"cloud": 3.1, "edge": 3.3, "device": 1.9}
 """The number of model-sized vectors that each role holds at once, with any algorithm."""
 
 STATE_AND_MESSAGE_COPIES = 3
@@ -79,10 +79,8 @@ def estimate_model_memory(plan: RunPlan, role: Role, children: int = 1) -> int:
         messages += report
     model = 4 * algorithm.layout.d + sizes.buffers
     connections = 0 if role == "device" else children * CHILD_CONNECTION_BYTES
-    return (
-        round(
-            MODEL_COPIES_BY_ROLE[role] * model
-            + STATE_AND_MESSAGE_COPIES * (measure_state_bytes(plan, role) + messages)
-        )
-        + connections
-    )
+    state = measure_state_bytes(plan, role)
+    held = round(MODEL_COPIES_BY_ROLE[role] * model) + STATE_AND_MESSAGE_COPIES * state
+    # An edge reads a checkpoint back to save its model, after the run's last messages.
+    checkpoint = model + state if role == "edge" else 0
+    return held + max(STATE_AND_MESSAGE_COPIES * messages, checkpoint) + connections

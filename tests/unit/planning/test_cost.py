@@ -163,9 +163,9 @@ def test_the_table_names_the_bottleneck() -> None:
 @pytest.mark.parametrize(
     ("algorithm", "device", "edge", "cloud"),
     [
-        ("hier-signsgd", 4.5, 3.1, 3.6),
-        ("ef-lion", 6.9, 14.0, 10.6),
-        ("hier-sgd", 13.4, 21.9, 9.8),
+        ("hier-signsgd", 5.0, 4.5, 3.9),
+        ("ef-lion", 7.1, 17.3, 12.8),
+        ("hier-sgd", 16.2, 22.4, 9.0),
     ],
 )
 def test_the_memory_is_near_what_was_measured(
