@@ -169,6 +169,8 @@ def detach_from_machine() -> None:
         "report.page.render_report": lambda runs: "",
         "runs.folder._store_config": store_dated_config,
         "runs.folder.hold_lock": lambda *arguments, **options: nullcontext(),
+        # Its holder starts a thread, which would shift the random order in the first schedule only.
+        "learning.runtime.first_call._acquire_file_lock": lambda *arguments, **options: False,
         "cloud.views.factory.open_console_view": lambda *arguments: _NoConsole(),
         "edge.trained_model.run_in_subprocess": lambda name, *args: resolve_name(name)(*args),
     }.items():
