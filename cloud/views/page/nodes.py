@@ -97,7 +97,7 @@ class NodeSerializer:
         guests = self._guests[edge.name]
         shown = [device for device in own if device.has_joined or not is_open] + guests
         awake = edge.sampled_children
-        if guests or len(own) < len(edge.children):
+        if edge.children:  # some may have moved, or not have joined yet
             participation = self._state.config.algorithm.participation
             awake = count_participants(participation, len(shown)) if shown else 0
         return {

@@ -190,7 +190,7 @@ function showRounds() {
   $("metric-name").textContent = main || "accuracy";
   $("metric").textContent = main ? figure(main, evaluated[main]) : "-";
   const best = main ? rows.map(row => row[main]).filter(v => v !== null && v !== undefined) : [];
-  const note = best.length && main === "accuracy" ? "best " + figure(main, Math.max(...best)) : "after round " + evaluated.round;
+  const note = best.length && main === "accuracy" ? "highest " + figure(main, Math.max(...best)) : "after round " + evaluated.round;
   const worst = name => WORST + name in evaluated ? ", worst device " + figure(name, evaluated[WORST + name]) : "";
   $("metric-note").textContent = note + (main ? worst(main) : "");
   $("loss").textContent = figure("loss", "loss" in evaluated ? evaluated.loss : last.train_loss);

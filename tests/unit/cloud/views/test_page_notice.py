@@ -187,3 +187,10 @@ def test_a_link_has_the_limits_of_its_role_and_its_own() -> None:
 def test_the_notice_of_a_finished_run_is_its_result() -> None:
     notice = start_training().show(finished())["notice"]
     assert notice["title"] == "Done: accuracy 87.31%, loss 0.3456 after 10 rounds"
+
+
+def test_devices_that_have_not_joined_are_not_counted_as_missing_votes():
+    run = ClockedRun(load_config(None, ["edges.0.devices=4", "edges.0.least=3"]))
+    run.show(EdgePresence("east", True), EdgeProgress("east", DevicesAttached(3, 4, ("east-3",))))
+    east, _ = run.show(TrainingStarted(FORECAST), step("east", 1, 1))["edges"]
+    assert len(east["devices"]) == east["awake"] == 3
