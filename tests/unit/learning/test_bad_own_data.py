@@ -38,7 +38,7 @@ def said(config: Config) -> tuple[str, int]:
 
 
 def put(folder: Path, text: str | bytes | Mapping[str, np.ndarray], name: str) -> None:
-    folder.mkdir(exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     if isinstance(text, Mapping):
         arrays: Any = text
         np.savez(folder / name, **arrays)
@@ -114,6 +114,13 @@ def test_samples_of_one_class_are_refused(tmp_path: Path) -> None:
         put(tmp_path / name, ROWS.replace("läuft", "aus"), "rows.csv")
     said_ = said(config_of(tmp_path, {"csv": {"target": "state"}}))[0]
     assert "all samples have the class 'aus'" in said_
+
+
+def test_the_advice_for_files_in_subfolders_works(tmp_path):
+    for device in "ab":
+        put(tmp_path / device / "may", GOOD, "rows.csv")
+    assert "use the pattern '*/*.csv'" in said(config_of(tmp_path, {"csv": {"target": "y"}}))[0]
+    perform_dry_run(config_of(tmp_path, {"csv": {"target": "y", "files": "*/*.csv"}}))
 
 
 def test_paths_that_are_not_files(tmp_path: Path) -> None:

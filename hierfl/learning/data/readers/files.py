@@ -127,10 +127,10 @@ def find_matching_files(
     if not found:
         entries = sorted(path.name + "/" * path.is_dir() for path in root.iterdir())
         listed = ", ".join(entries[:8]) + (", ..." if len(entries) > 8 else "")
-        raise DataError(
-            f"{root}: no file matches {pattern}",
-            f"It has {listed}." if entries else "The folder is empty.",
-        )
+        hint = f"It has {listed}." if entries else "The folder is empty."
+        if any(root.glob(f"*/{_ignore_suffix_case(pattern)}")):
+            hint += f" Name one of the subfolders, or use the pattern '*/{pattern}' to read all."
+        raise DataError(f"{root}: no file matches {pattern}", hint)
     return sorted(found)
 
 
