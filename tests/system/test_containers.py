@@ -311,6 +311,36 @@ links: {nodes: {a: {up: 2mbit}, east: {down: 40kbit}}}
         assert b"<html" in download(f"{DEMO_URL}/report.html")
 
 
+@with_engines(DOCKER)
+def test_from_files_to_predictions_as_a_user_that_the_image_does_not_know(engine, image, tmp_path):
+    project = Project(engine, tmp_path / "weather")
+    for number in (1, 2):
+        folder = project.folder / f"sensors/pi-{number}"
+        folder.mkdir(parents=True)
+        heats = [(37 * row) % 100 + number / 10 for row in range(100)]
+        rows = [f"{heat},{'warm' if heat > 50 else 'cold'}\n" for heat in heats]
+        (folder / "log.csv").write_text("".join(["heat,label\n", *rows]))
+    (project.folder / "new.csv").write_text("heat\n10.5\n90.5\n")
+
+    def type_as_user(arguments):
+        # The test runs as root; a user would own these files already.
+        subprocess.run(["chown", "-R", "1234:1234", project.folder], check=True)
+        user = '"$(id -u):$(id -g)"'
+        command = f'docker run --rm -u {user} -v "$PWD:$PWD" -w "$PWD" hierfl {arguments}'
+        return project.type(command, lambda text: text.replace(user, "1234:1234"))
+
+    type_as_user("init . --data sensors")
+    project.type(COMPOSE_IN_IMAGE)
+    with project.remove_afterwards():
+        project.type("docker compose up -d")
+        project.wait_for_exit("pi-1", "pi-2")
+        project.wait_for_log("cloud", "nodes that connect later are told so")
+        project.type("docker cp weather-cloud:/state/weather run")
+        project.type("docker cp weather-pi-1:/state/pi-1.model .")
+    assert (project.folder / "run/model.safetensors").exists()
+    assert re.findall("cold|warm", type_as_user("predict pi-1.model new.csv")) == ["cold", "warm"]
+
+
 def measure_download_bits_per_s(project, service):
     """Return the rate at which a container gets the cloud's page. Load can only lower it."""
     code = """
