@@ -245,6 +245,8 @@ class TrainingDevice(RoundFollower):
         return True
 
     def _continue_finished_run(self, start: Step, base: Base) -> None:
+        if base.change and base.model:
+            self.replica.apply_base(replace(base, change=b""), start)
         self._begin_round(start, replace(self.round_state, rests=base.rests, contribution=None))
 
     def _begin_round(self, start: Step, round_state: DeviceRoundState) -> None:

@@ -269,6 +269,8 @@ class EdgeCluster(InnerNodeFollower):
         return self.plan
 
     def _continue_finished_run(self, start: Step, base: Base) -> None:
+        if base.change and base.model:
+            self.model = view_finite_vector(base.model, self.model.size).copy()
         self.start = start
         self._base = replace(self._base, lr=base.lr)
         self._write_checkpoint(self._to_checkpoint())

@@ -124,6 +124,8 @@ class RegionNode(InnerNodeFollower):
         self._child_rounds: RoundRunner | None = None  # holds the region's model
         self._base = np.empty(0, np.float32)  # the parent's base; never modified in place
         self._report_residual = self._base  # r in the module's formula
+        # The children's last base before the final model, in case the run is extended.
+        self._base_before_final: np.ndarray | None = None
         self._names_below = config.tree.names_below(name)
         self._round_totals = RegionRoundTotals()
         self._requests: list[Message] = []  # the messages that start the children's round
@@ -172,6 +174,7 @@ class RegionNode(InnerNodeFollower):
             state.residual = np.zeros_like(model)
             state.change = b""
             state.sends_model = False
+            self._base_before_final = None
         else:
             assert rounds is not None, "a change of the model follows an earlier base model"
             state = rounds.state
@@ -202,18 +205,24 @@ class RegionNode(InnerNodeFollower):
     ) -> None:
         """Prepare the change that takes the children to the parent's next base, `model`."""
         state = rounds.state
+        rounds.encode_correction()
         if self._rounds_per_parent_round == 1 and self._config.algorithm.region_rule is None:
             state.change = base.change
             state.sends_model = bool(base.model)
-            rounds.encode_correction()
         else:
-            state.residual = model - state.base
-            rounds.advance_base(replace(start, round=self._to_checkpoint_round(start.round) - 1))
-            state.sends_model = self._must_be_exact(start.round)
+            is_exact = self._must_be_exact(start.round)
+            self._base_before_final = state.base if is_exact and not start.lr else None
+            self._round_children_base(rounds, start, model)
+            state.sends_model = is_exact
             if not state.sends_model:
                 return
         state.base = model
         state.residual = np.zeros_like(model)
+
+    def _round_children_base(self, rounds: RoundRunner, start: Step, model: np.ndarray) -> None:
+        """Move the children's base as close to `model` as one change of the downlink gets."""
+        rounds.state.residual = model - rounds.state.base
+        rounds.encode_change(replace(start, round=self._to_checkpoint_round(start.round) - 1))
 
     def _must_be_exact(self, round_: int) -> bool:
         """Return whether the parent's base of a round can become the run's model."""
@@ -244,6 +253,17 @@ class RegionNode(InnerNodeFollower):
         )
 
     def _continue_finished_run(self, start: Step, base: Base) -> None:
+        rounds = self._child_rounds
+        assert rounds is not None, "it has a base"
+        state = rounds.state
+        if base.change and base.model:
+            self._base = view_finite_vector(base.model, self._base.size).copy()
+            state.base = self._base
+        if self._base_before_final is not None and not self._must_be_exact(start.round):
+            state.base = self._base_before_final
+            self._round_children_base(rounds, start, self._base)
+            state.sends_model = True  # the children hold the exact model instead
+        self._base_before_final = None
         self.start = start  # the checkpoint is written when the children get the base
 
     def _to_checkpoint(
@@ -259,6 +279,8 @@ class RegionNode(InnerNodeFollower):
             **asdict(self._round_totals),
         }
         arrays = {**checkpoint.arrays, "parent": self._base, "unreported": self._report_residual}
+        if self._base_before_final is not None:
+            arrays["before_final"] = self._base_before_final
         return replace(
             checkpoint, arrays=arrays, values={**checkpoint.values, "region": region_values}
         )
@@ -290,6 +312,7 @@ class RegionNode(InnerNodeFollower):
         self._child_rounds = rounds
         self._base = base
         self._report_residual = unreported
+        self._base_before_final = checkpoint.arrays.get("before_final")
         self._round_totals = sums
         return self._enter_round(replace(self.start, round=round_, lr=lr), restored=True)
 

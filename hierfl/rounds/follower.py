@@ -298,7 +298,11 @@ class RoundFollower(ABC):
 
     @abstractmethod
     def _continue_finished_run(self, start: Step, base: Base) -> None:
-        """Begin a round from the final model of a run that is extended; write a checkpoint."""
+        """Begin a round from the final model of a run that is extended; write a checkpoint.
+
+        A model that comes with `base.change` replaces the final one. It is the rounded copy that a
+        region would have sent if the run had been longer from the start.
+        """
 
     @abstractmethod
     def _acknowledge_base(self, evaluate: bool) -> BaseAck | OutOfSync:

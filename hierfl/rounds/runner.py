@@ -357,13 +357,17 @@ class RoundRunner:
         Args:
             at: the round that has just finished.
         """
+        self.encode_change(at)
+        self.encode_correction()
+
+    def encode_change(self, at: Step) -> None:
+        """Move the base by as much of the residual as the downlink carries; see `advance_base`."""
         state = self.state
         state.change, decoded = error_feedback.encode_residual_with_rng(
             self.plan.downlink, state.residual, at.draw("downlink")
         )
         state.base = add_decoded(state.base, decoded)
         state.sends_model = False
-        self.encode_correction()
 
     def encode_correction(self) -> None:
         """In a tree with regions, compute the payload for edges that goes with the next base.

@@ -184,6 +184,7 @@ def test_a_node_that_dies_ends_the_run_and_is_named(name: str, tmp_path: Path) -
 
 
 REGION = "{name: north, rounds: 2, edges: [{name: a, devices: 1}, {name: b, devices: 1}]}"
+PLAIN_REGION = "{name: south, rounds: 1, edges: [{name: c, devices: 1}]}"
 
 
 @pytest.mark.slow
@@ -198,6 +199,7 @@ REGION = "{name: north, rounds: 2, edges: [{name: a, devices: 1}, {name: b, devi
                 "algorithm.name=ef-lion",
                 "overlap.rounds=1",
                 f"edges=[{REGION}, {{name: south, devices: 1}}]",
+                f"edges=[{{name: land, rounds: 2, edges: [{REGION}, {PLAIN_REGION}]}}]",
             )
         ),
     ],
