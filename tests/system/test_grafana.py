@@ -42,7 +42,7 @@ def asked(url: str, query: str) -> list[Any]:
 def test_every_panel_has_data_in_prometheus(tmp_path: Path) -> None:
     pytest.importorskip("prometheus_client")
     panels = {
-        target["expr"].replace("$federation", ".*")
+        target["expr"].replace("$federation", ".*").replace("$__rate_interval", "1m")
         for panel in json.loads(DASHBOARD.read_text())["panels"]
         for target in panel.get("targets", [])
     }
