@@ -32,7 +32,7 @@ from hierfl.link.base_grid import BaseGrid
 from hierfl.link.frames import REVISION_LINKS_REGIONS
 from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.layout import Layout
-from hierfl.planning.plan import count_exact_bases, make_plan
+from hierfl.planning.plan import count_exact_bases, make_plan, may_keep_earlier_model
 from hierfl.protocol.messages import Base, BaseAck, Report
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
@@ -179,11 +179,10 @@ class RegionNode(InnerNodeFollower):
             assert rounds is not None, "a change of the model follows an earlier base model"
             state = rounds.state
             buffers = vector_from_bytes(base.buffers, state.buffers.size)
-            model = add_decoded(self._base, rounds.plan.downlink.decode(base.change))
-            if base.model:
-                model = view_finite_vector(base.model, model.size).copy()
+            rounded = add_decoded(self._base, rounds.plan.downlink.decode(base.change))
+            model = view_finite_vector(base.model, rounded.size).copy() if base.model else rounded
             self._receive_correction(rounds, start, base)
-            self._move_children_base(rounds, start, base, model)
+            self._move_children_base(rounds, start, base, model, rounded)
         self._child_rounds = rounds
         self._base = model
         self._round_totals = RegionRoundTotals()
@@ -198,12 +197,16 @@ class RegionNode(InnerNodeFollower):
             # The payload of an earlier release covers only the edges among the parent's children.
             payload = base.edges if self.parent_revision >= REVISION_LINKS_REGIONS else b""
             count = self._rounds_per_parent_round
-            drift.receive(rounds.state.algorithm, payload, base.is_whole, count, start.lr)
+            lr = start.lr or self.start.lr  # the final base has none, but the run may be extended
+            drift.receive(rounds.state.algorithm, payload, base.is_whole, count, lr)
 
     def _move_children_base(
-        self, rounds: RoundRunner, start: Step, base: Base, model: np.ndarray
+        self, rounds: RoundRunner, start: Step, base: Base, model: np.ndarray, rounded: np.ndarray
     ) -> None:
-        """Prepare the change that takes the children to the parent's next base, `model`."""
+        """Prepare the change that takes the children to the parent's next base, `model`.
+
+        `rounded` is the result of the parent's change alone; it differs only below another region.
+        """
         state = rounds.state
         rounds.encode_correction()
         if self._rounds_per_parent_round == 1 and self._config.algorithm.region_rule is None:
@@ -212,7 +215,10 @@ class RegionNode(InnerNodeFollower):
         else:
             is_exact = self._must_be_exact(start.round)
             self._base_before_final = state.base if is_exact and not start.lr else None
-            self._round_children_base(rounds, start, model)
+            # Some algorithms learn from the change. If the run is extended, they must have seen
+            # the change of a longer run, in which this base would have arrived rounded.
+            is_exact_as_last = is_exact and not may_keep_earlier_model(self._config)
+            self._round_children_base(rounds, start, rounded if is_exact_as_last else model)
             state.sends_model = is_exact
             if not state.sends_model:
                 return

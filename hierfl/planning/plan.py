@@ -204,7 +204,12 @@ def count_exact_bases(config: Config) -> int:
     """
     if config.algorithm.region_rule == "separate":
         return 0
-    return config.algorithm.rounds if config.evaluate.keep_best or config.evaluate.decides else 1
+    return config.algorithm.rounds if may_keep_earlier_model(config) else 1
+
+
+def may_keep_earlier_model(config: Config) -> bool:
+    """Return whether the run's model can be that of a round before the last planned one."""
+    return bool(config.evaluate.keep_best or config.evaluate.decides)
 
 
 def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:

@@ -185,27 +185,27 @@ def test_a_node_that_dies_ends_the_run_and_is_named(name: str, tmp_path: Path) -
 
 REGION = "{name: north, rounds: 2, edges: [{name: a, devices: 1}, {name: b, devices: 1}]}"
 PLAIN_REGION = "{name: south, rounds: 1, edges: [{name: c, devices: 1}]}"
+NESTED_REGIONS = f"edges=[{{name: land, rounds: 2, edges: [{REGION}, {PLAIN_REGION}]}}]"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "key",
+    "keys",
     [
-        "algorithm.participation=0.5",
-        *(
-            pytest.param(key, marks=pytest.mark.slow)
-            for key in (
-                "algorithm.name=dc-hier-signsgd",
-                "algorithm.name=ef-lion",
-                "overlap.rounds=1",
-                f"edges=[{REGION}, {{name: south, devices: 1}}]",
-                f"edges=[{{name: land, rounds: 2, edges: [{REGION}, {PLAIN_REGION}]}}]",
-            )
-        ),
+        ["algorithm.participation=0.5"],
+        ["algorithm.name=dc-hier-signsgd"],
+        ["algorithm.name=ef-lion"],
+        ["overlap.rounds=1"],
+        [f"edges=[{REGION}, {{name: south, devices: 1}}]"],
+        [NESTED_REGIONS],
+        ["algorithm.name=ef-lion", NESTED_REGIONS],
+        ["algorithm.name=tally-corrected", NESTED_REGIONS],
+        ["algorithm.name=tally-corrected", "evaluate.keep_best=true", NESTED_REGIONS],
     ],
+    ids=" ".join,
 )
-def test_a_finished_run_goes_on_to_the_bits_of_a_longer_one(key, tmp_path):
-    sets = [*TINY, "--set", key, "--set", "algorithm.schedule=constant"]
+def test_a_finished_run_goes_on_to_the_bits_of_a_longer_one(keys, tmp_path):
+    sets = [*TINY, *(f"--set={key}" for key in keys), "--set", "algorithm.schedule=constant"]
     for rounds, out in ((2, "more"), (5, "once")):
         where = ["--set", f"algorithm.rounds={rounds}", "--out", str(tmp_path / out)]
         memory = ["--set", "runtime=memory"] * (out == "once")
