@@ -15,6 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from hierfl.cloud.views.base import Event, Problem, RunFinished, View, Waiting
+from hierfl.cloud.views.clusters import count_expected_voters, group_devices_by_edge
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.cloud.views.summary import format_metrics, format_summary_lines, format_title
 from hierfl.units import format_bytes, format_duration
@@ -73,7 +74,7 @@ class TerminalView(View):
             )
         algorithm = state.config.algorithm
         steps = None if algorithm.round_time else algorithm.edge_steps
-        return Group(head, place, _render_progress(state), _build_speed_table(state.edges, steps))
+        return Group(head, place, _render_progress(state), _build_speed_table(state, steps))
 
 
 class _ErrorIgnoringDisplay(rich.live.Live):
@@ -145,24 +146,25 @@ def _render_progress(state: RunState) -> RenderableType:
     return Group(row, Text(so_far, "green"))
 
 
-def _build_speed_table(edges: Sequence[NodeViewState], steps: int | None) -> Table:
+def _build_speed_table(state: RunState, steps: int | None) -> Table:
     table = _create_table("edge", "round", "step", "steps/s", "voters", "payload", "")
-    for edge in edges:
+    clusters = group_devices_by_edge(state)
+    for edge in state.edges:
+        devices = clusters[edge.name]
+        note = _render_missing_note(edge, devices)
         last = edge.last_step
         if last is None:
-            table.add_row(_render_edge_name(edge), *5 * "-", _render_missing_note(edge))
+            table.add_row(_render_edge_name(edge), *5 * "-", note)
             continue
+        expected = count_expected_voters(state, edge, len(devices))
         table.add_row(
             _render_edge_name(edge),
             str(last.round),
             f"{last.step}/{steps}" if steps else str(last.step),
             f"{last.steps_per_s:.1f}",
-            Text(
-                f"{last.voters}/{edge.sampled_children}",
-                "yellow" if last.voters < edge.sampled_children else "",
-            ),
+            Text(f"{last.voters}/{expected}", "yellow" if last.voters < expected else ""),
             format_bytes(last.payload),
-            _render_missing_note(edge),
+            note,
         )
     return table
 
@@ -172,10 +174,10 @@ def _render_edge_name(edge: NodeViewState) -> Text:
     return Text(edge.name, no_wrap=True, overflow="ellipsis")
 
 
-def _render_missing_note(edge: NodeViewState) -> Text:
+def _render_missing_note(edge: NodeViewState, devices: Sequence[NodeViewState]) -> Text:
     if edge.is_reachable is False:
         return Text("missing", "red")
-    missing = 0 if edge.connected_children is None else len(edge.children) - edge.connected_children
+    missing = sum(device.parent is edge and device.is_reachable is False for device in devices)
     return Text(f"{missing} missing" if missing else "", "yellow")
 
 

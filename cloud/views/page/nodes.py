@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Mapping
 from statistics import median_low
 from typing import Any, Literal
 
+from hierfl.cloud.views.clusters import (
+    count_expected_voters,
+    get_moved_devices,
+    group_devices_by_edge,
+)
 from hierfl.cloud.views.state import NodeViewState, RunPhase, RunState
-from hierfl.numerics.client_sampling import count_participants
 from hierfl.telemetry.progress import NodeCostMetrics, StepDone
 
 FINAL_PHASES = ("done", "stopped")
@@ -18,15 +22,6 @@ SLOW_RATIO = 3.0
 SLOW_MARGIN_S = 0.05
 """A device's answer or an edge's step is slow if it takes more than `SLOW_RATIO` times the median
 of its kind, and at least `SLOW_MARGIN_S` longer: on a busy machine, short times vary widely."""
-
-
-def get_moved_devices(state: RunState) -> dict[str, NodeViewState]:
-    """Return the edge of each device that last took part at another edge than its own."""
-    return {
-        name: state.nodes[node.current_edge]
-        for name, node in state.nodes.items()
-        if node.current_edge is not None and node.current_edge in state.nodes
-    }
 
 
 def get_live_costs(state: RunState) -> dict[str, NodeCostMetrics]:
@@ -54,10 +49,8 @@ class NodeSerializer:
         self._state = state
         self._phase = state.phase
         self._waits = waits
-        self._moved_devices = get_moved_devices(state)
-        self._guests = defaultdict[str, list[NodeViewState]](list)
-        for name, edge in self._moved_devices.items():
-            self._guests[edge.name].append(state.nodes[name])
+        self._clusters = group_devices_by_edge(state)
+        self._guest_counts = Counter(edge.name for edge in get_moved_devices(state).values())
         self._answer_times = {
             name: cost["answer_s"] for name, cost in costs.items() if "answer_s" in cost
         }
@@ -84,7 +77,7 @@ class NodeSerializer:
         has_lost_voters = (
             bool(edge.children)
             and edge.connected_children is not None
-            and edge.connected_children + len(self._guests[edge.name]) < step.voters
+            and edge.connected_children + self._guest_counts[edge.name] < step.voters
         )
         return None if self._waits or edge.is_reachable is False or has_lost_voters else step
 
@@ -92,14 +85,7 @@ class NodeSerializer:
         last = edge.last_step
         current = self._get_current_step(edge)
         busy = "voting" if last else "waiting"
-        is_open = edge.name in self._state.config.tree.least  # its devices need not come
-        own = [device for device in edge.children if device.name not in self._moved_devices]
-        guests = self._guests[edge.name]
-        shown = [device for device in own if device.has_joined or not is_open] + guests
-        awake = edge.sampled_children
-        if edge.children:  # some may have moved, or not have joined yet
-            participation = self._state.config.algorithm.participation
-            awake = count_participants(participation, len(shown)) if shown else 0
+        shown = self._clusters[edge.name]
         return {
             **self._serialize_inner_node(edge, busy),
             "slow": self._is_slow(edge),
@@ -107,7 +93,7 @@ class NodeSerializer:
             "missed_rounds": self._state.missed_rounds.get(edge.name, 0),
             "is_device": not edge.children,
             "devices": [self._serialize_device(device, edge, busy) for device in shown],
-            "awake": awake,
+            "awake": count_expected_voters(self._state, edge, len(shown)),
             "round": last.round if last else None,
             "step": last.step if last else None,
             "bytes": last.payload if last else None,

@@ -8,7 +8,7 @@ from itertools import pairwise
 from statistics import median_low
 from typing import Literal
 
-from hierfl.cloud.views.page.nodes import get_moved_devices
+from hierfl.cloud.views.clusters import get_moved_devices
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.cloud.views.summary import format_metrics
 from hierfl.config import CLOUD

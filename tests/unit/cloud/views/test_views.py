@@ -423,3 +423,19 @@ def test_a_view_of_ones_own_sees_a_whole_run_in_order(tmp_path: Path) -> None:
 
 def test_spaces_in_the_name_of_a_metric_stay() -> None:
     assert format_metrics({"loss": 0.5, "error  5": 0.25}) == "error  5 0.2500, loss 0.5000"
+
+
+def test_the_table_misses_a_device_that_need_not_come_only_after_it_has_joined():
+    config = load_config(None, ["edges.0.devices=4", "edges.0.least=3"])
+    view = opened(config, terminal(), Clock())
+    try:
+        view.handle(EdgePresence("east", True))
+        view.handle(EdgeProgress("east", DevicesAttached(3, 4, ("east-3",))))
+        view.handle(TrainingStarted(FORECAST))
+        view.handle(step("east", 1, 1))
+        assert drawn(view)[-2].endswith("3/3  1.23 MB")
+        view.handle(EdgeProgress("east", DevicesAttached(4, 4, ())))
+        view.handle(EdgeProgress("east", DevicesAttached(3, 4, ("east-3",))))
+        assert drawn(view)[-2].endswith("3/4  1.23 MB  1 missing")
+    finally:
+        view.close()
