@@ -183,9 +183,16 @@ def create_project(project: ProjectSettings) -> None:
         print_decisions(data, project.task, survey.errors)
     if "ranges" in privacy:
         print(f"warning: {RANGES_WARNING}")
+    _print_next_commands(folder, texts["README.md"])
+
+
+def _print_next_commands(folder: Path, readme: str) -> None:
+    """Print the commands of a first run, as the project's README has them."""
     print("next:")
-    first_run = texts["README.md"].partition("\n## Use")[0]
-    for line in (f"cd {quote_shell_path(folder)}", *re.findall("^hierfl .*", first_run, re.M)):
+    first_run = readme.partition("\n## Use")[0]
+    if folder != Path():
+        print(f"  cd {quote_shell_path(folder)}")
+    for line in re.findall("^hierfl .*", first_run, re.M):
         print(f"  {line}")
 
 
