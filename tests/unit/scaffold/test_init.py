@@ -93,6 +93,7 @@ def test_every_combination_is_valid(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", TASK_CHOICES)
+@pytest.mark.timeout(600)
 def test_each_task_learns_and_reports_metrics(task: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The figures of the model get better, on a device's own samples."""
     made(monkeypatch, *flags("own", task, "one"))

@@ -558,6 +558,7 @@ def test_predictions_find_columns_by_name_and_go_on_during_a_run(
 
 
 @pytest.mark.parametrize("seeds", [150, pytest.param(30_000, marks=pytest.mark.slow)])
+@pytest.mark.timeout(600)
 def test_the_fuzzer_finds_nothing(tmp_path: Path, sanitized_library: Path, seeds: int) -> None:
     for name in SCENARIOS:
         config = make_scenario(tmp_path / name, name)
