@@ -16,6 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 
 def arm(point: str, out: Path, victim: str) -> None:
     """Replace the function by one that kills."""
@@ -51,14 +53,10 @@ def arm(point: str, out: Path, victim: str) -> None:
 
 def pid_of(victim: str, out: Path) -> int:
     """Return the process of a node of the run in `out`."""
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                title = (entry / "cmdline").read_bytes().decode().strip("\0")
-            except OSError:  # it has ended meanwhile
-                continue
-            if f"{out / 'config.yaml'} --name {victim} " in f"{title} ":
-                return int(entry.name)
+    for process in psutil.process_iter(["cmdline"], ad_value=[]):
+        title = " ".join(process.info["cmdline"])
+        if f"{out / 'config.yaml'} --name {victim} " in f"{title} ":
+            return process.pid
     raise AssertionError(f"{victim} is not running")
 
 

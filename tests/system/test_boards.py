@@ -76,7 +76,10 @@ class Site:
         self.out = folder / "run"
         self._stack = stack
         self._ports = stack.enter_context(PortReservations())
-        self._processes = stack.enter_context(ProcessManager(environment=ENVIRONMENT))
+        with pytest.MonkeyPatch.context() as patch:
+            if os.environ.get("HIERFL_TEST_MACOS"):  # only Linux can run the fork server
+                patch.setattr(sys, "platform", "darwin")
+            self._processes = stack.enter_context(ProcessManager(environment=ENVIRONMENT))
 
     def configure(self, name: str, keys: dict[str, Any], tls: bool = False) -> None:
         """Write the topology, the data, the certificates and the boards' folders."""
