@@ -38,7 +38,8 @@ def test_neighbours_do_not_give_away_an_unrelated_target(kind, tmp_path):
 
     def score(*keys):
         node = load(tmp_path, "data.dataset={npz: {}}" if kind == "npz" else LOG, *keys)
-        (x, y), (new_x, new_y) = (part.get_batch(slice(None)) for part in (node.train, node.test))
+        x, y = map(np.asarray, node.train.get_batch(slice(None)))
+        new_x, new_y = map(np.asarray, node.test.get_batch(slice(None)))
         return KNeighborsRegressor(2).fit(x[:, -3:], y).score(new_x[:, -3:], new_y)
 
     assert score() < 0 < score("data.split=stable")
