@@ -33,7 +33,7 @@ from hierfl.link.frames import REVISION_LINKS_REGIONS
 from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.layout import Layout
 from hierfl.planning.plan import count_exact_bases, make_plan, may_keep_earlier_model
-from hierfl.protocol.messages import Base, BaseAck, Report
+from hierfl.protocol.messages import AdaptRequest, AdaptStatus, Base, BaseAck, Report
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.quantities import encode_quantities
@@ -117,7 +117,7 @@ class RegionNode(InnerNodeFollower):
         start = Step(config.seed, name, 0, 0, np.float32(0))
         super().__init__(start, config.rounds_of(name), store)
         self.placer = make_placer(config, name, grid)
-        self.poll_adaptation = AdaptationPoller(config, grid).poll
+        self._adaptation = AdaptationPoller(config, grid)
         self._grid = grid
         self._config = config
         self._rounds_per_parent_round = config.tree.find(name).node.rounds
@@ -141,6 +141,10 @@ class RegionNode(InnerNodeFollower):
             checkpoint.get_array("parent", FLOAT32_LE),
             checkpoint.get_array("buffers", FLOAT32_LE),
         )
+
+    def poll_adaptation(self, round_: int, request: AdaptRequest) -> AdaptStatus:
+        """Pass on the parent's request, with the final base's round as the children count it."""
+        return self._adaptation.poll(self._to_checkpoint_round(round_), request)
 
     def _to_checkpoint_round(self, round_: int) -> int:
         """Return the first of the children's rounds in a round of the parent."""

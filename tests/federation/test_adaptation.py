@@ -67,6 +67,14 @@ def test_each_device_counts_once(keys, topology, tmp_path):
     check_odd_device_has_its_own_model(run)
 
 
+def test_secure_sums_compare_models_below_a_region_with_several_rounds(topology, tmp_path):
+    edges = "edges=[{name: north, rounds: 2, edges: [{name: east, devices: [a, b, odd]}]}]"
+    masked = topology.replace(edges, "privacy={kind: secure-sum}", "adapt.alone=false")
+    summary = hierfl.run(masked, out=tmp_path / "run", progress=False).summary
+    assert sum(summary["adaptation"]["uses"].values()) == 3
+    assert summary["adaptation"]["samples"] == summary["evaluated_on"]["samples"]
+
+
 @pytest.mark.slow
 def test_devices_adapt_with_overlap(topology, tmp_path):
     write_rows(tmp_path / "data" / "cloud", draw_rows(7, 50, [1, 1]))
