@@ -138,6 +138,7 @@ class StartPolicy:
                 )
         target = minimum or len(children)
         grace = 0.0
+        can_spare_edge = parent not in tree.clusters and needed < len(children)
         if minimum:
             # With `least`, only enrolment waits: the data of the first nodes decide the classes.
             if parent in tree.minimums or config.data.is_own:
@@ -145,8 +146,8 @@ class StartPolicy:
         elif config.failover is not None:
             target = needed
             grace = deadlines.arrival
-        elif config.repeat is not None and _has_minimum_above(tree, parent):
-            # With `repeat` this node counts as working, so the tiers above would wait along.
+        elif (config.repeat is not None or can_spare_edge) and _has_minimum_above(tree, parent):
+            # This node counts as working with `needed`, so the tiers above would wait along.
             target = needed
             grace = DEVICE_STARTUP_S
         elif parent in tree.clusters:
