@@ -74,6 +74,7 @@ class EnrolmentServer:
         }
         self._admission = listener.admission
         self._initial_reply = initial_reply
+        listener.awaits_parent = initial_reply is None
         self._on_progress = on_progress
         self._throttle = LogThrottle()
         self._changed = threading.Condition()
@@ -127,6 +128,7 @@ class EnrolmentServer:
         """Set the reply to children that query the parent before they enrol, now or later."""
         with self._changed:
             self._initial_reply = reply
+            self.listener.awaits_parent = False
             for _, state in self._iter_states():
                 state.end_report(reply)
 

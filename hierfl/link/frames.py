@@ -42,6 +42,7 @@ REVISION_LINKS_REGIONS = 6
 ATTACH_METHOD = "/hierfl.link.v1.Link/Attach"
 ATTACH_ALL_METHOD = "/hierfl.link.v1.Link/AttachAll"
 PROBE_METHOD = "/hierfl.link.v1.Link/Ask"
+WAIT_METHOD = "/hierfl.link.v1.Pause/Wait"
 
 ALREADY_CONNECTED = "{name} is already connected"
 """The reason of a goodbye to a child while another process with its name is connected."""

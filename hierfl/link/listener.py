@@ -106,6 +106,7 @@ class ParentListener:
         admission: decides which children are admitted.
         address: "host:port" of the server, with the port that was bound last.
         loop: runs the server while the listener is open.
+        awaits_parent: whether this node has yet to hear from its own parent that there is a run.
     """
 
     def __init__(
@@ -130,6 +131,7 @@ class ParentListener:
             names, quorum, max_missed, least, restarts=True, guests=guests, policy=policy
         )
         self.admission = AdmissionPolicy(self.roster, **conditions)
+        self.awaits_parent = False
         self._server: grpc.aio.Server
         self._tasks: set[asyncio.Task[Any]] = set()  # one per open connection
         self._address_watcher: asyncio.Task[None] | None = None
@@ -151,7 +153,8 @@ class ParentListener:
         Raises:
             LinkError: if the address cannot be bound now.
         """
-        methods = dict(methods)
+        decline_wait = grpc.unary_unary_rpc_method_handler(self._decline_wait)
+        methods = {frames.WAIT_METHOD: decline_wait, **methods}
         if run is not None:
             for path, shared in ((frames.ATTACH_METHOD, False), (frames.ATTACH_ALL_METHOD, True)):
                 attach = partial(self._serve_connection, shared, run, limit)
@@ -226,6 +229,16 @@ class ParentListener:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         await StreamServer(context, shared, self.admission, run, limit).serve()
+
+    async def _decline_wait(self, _: bytes, context: CallContext) -> None:
+        """Tell a child that waits for the next run that one is going on, if that is certain.
+
+        The run of an edge that is cut off may be over. With `failover`, such an edge would end the
+        wait of all devices that may use it.
+        """
+        if self.awaits_parent or self.admission.closed_reason:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, frames.RELEASED)
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "a run is going on")
 
     async def _handle_probe(self, hello: bytes, context: CallContext) -> bytes:
         """Tell `hierfl doctor` whether a stream with this hello would be admitted."""

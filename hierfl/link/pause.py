@@ -1,7 +1,7 @@
 """Between two runs: children wait at their parent, and get the model whose run they have missed.
 
 A parent has these methods only while it has no run. So a child that does not find them takes part
-in the run that is going on.
+in the run that is going on. A parent that is cut off from its own parent lets the child call again.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from hierfl.link.connector import (
     RetryPolicy,
     format_retry_message,
 )
+from hierfl.link.frames import WAIT_METHOD
 from hierfl.link.listener import ParentListener
 from hierfl.link.options import ChildOptions
 
 log = logging.getLogger(__name__)
 
-WAIT_METHOD = "/hierfl.link.v1.Pause/Wait"
 GET_MODEL_METHOD = "/hierfl.link.v1.Pause/Model"
 SCHEDULE_METHOD = "/hierfl.link.v1.Pause/Schedule"
 

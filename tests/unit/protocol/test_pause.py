@@ -14,8 +14,12 @@ import pytest
 from hierfl.config import Config, load_config
 from hierfl.errors import ParentFailed, PeerRefused
 from hierfl.link import pause
+from hierfl.link.child_state import EMPTY_REPLY
 from hierfl.link.client import LinkClient
+from hierfl.link.enrolment import EnrolmentServer
+from hierfl.link.frames import RELEASED
 from hierfl.link.link_grid import LinkGrid
+from hierfl.link.listener import ParentListener
 from hierfl.link.options import make_child_options
 from hierfl.link.pause import wait_for_run, wait_for_run_end
 from hierfl.rounds.between_runs import hold_children_between_runs
@@ -103,6 +107,22 @@ def test_a_child_that_sits_out_waits_until_the_run_is_over(
         until(lambda: tries)
     child.join(LIMIT_S)
     assert not child.is_alive()
+
+
+def test_a_child_waits_until_its_edge_has_heard_of_a_run(config, monkeypatch):
+    monkeypatch.setattr(pause, "WAIT_POLL_S", 0.05)
+    lines = []
+    monkeypatch.setattr(pause._EndlessRetryPolicy, "log_once", lambda _, line: lines.append(line))
+    link = make_child_options(config, "east-0", None)
+    child = threading.Thread(target=wait_for_run, args=(link,), daemon=True)
+    listener = ParentListener(link["address"], ["east-0"])
+    with EnrolmentServer(listener, initial_reply=None) as enrolment:
+        child.start()
+        until(lambda: any(RELEASED in line for line in lines))
+        assert child.is_alive()
+        enrolment.set_initial_reply(EMPTY_REPLY)
+        child.join(LIMIT_S)
+        assert not child.is_alive()
 
 
 def test_a_stranger_does_not_wait(config: Config) -> None:
