@@ -76,6 +76,7 @@ from hierfl.rounds.missed_model import (
     fetch_missed_model,
     fetch_parent_model,
     has_finished_before,
+    offers_other_model,
 )
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.new_rows import save_sample_count
@@ -171,15 +172,17 @@ class DeviceProcess:
     def serve(self) -> None:
         """Answer the edges' requests, and finish each device as soon as its run is over."""
         for client in serve_clients(self._clients.values()):
+            name = client.name
+            device = self._devices[name]
             if isinstance(client, FailoverClient):  # a missed model is fetched from that edge
-                options_by_edge = self._make_options_by_edge(client.name)
-                self._upstream[client.name] = options_by_edge[client.last_parent]
-            best = infer_best_round(self._config, client.name, client.best, client.missed_end)
-            is_saved = self._adaptation.finish_device(self._devices[client.name], best)
+                self._upstream[name] = self._make_options_by_edge(name)[client.last_parent]
+            differs = partial(self._has_edge_other_model, name)
+            best = infer_best_round(self._config, name, client.best, client.missed_end, differs)
+            is_saved = self._adaptation.finish_device(device, best)
             if self._keeps_model and not is_saved:
-                self._save_model(client.name, best)
-            if client.name not in self._missed_final_model:
-                self._devices[client.name].finish_run()
+                self._save_model(name, best)
+            if name not in self._missed_final_model:
+                device.finish_run()
 
     def shutdown(self) -> None:
         """Stop reporting resource usage; fetch the final model for devices that have missed it."""
@@ -187,6 +190,14 @@ class DeviceProcess:
         # In parallel, because each device may have to wait for its edge.
         run_parallel([partial(self._fetch_missed_model, name) for name in self._missed_final_model])
         self._adapt_fetched_models()
+
+    def _has_edge_other_model(self, name: str) -> bool:
+        """Ask only the edge that has sent the final base: another may be in an earlier run."""
+        client = self._clients[name]
+        device = self._devices[name]
+        if isinstance(client, FailoverClient) and client.last_parent != device.edge:
+            return False
+        return offers_other_model(self._upstream[name], device)
 
     def _adapt_fetched_models(self) -> None:
         """Call this after all downloads: an edge offers the model only for a short time."""

@@ -48,6 +48,7 @@ from hierfl.rounds.missed_model import (
     fetch_missed_model,
     fetch_parent_model,
     has_finished_before,
+    offers_other_model,
 )
 from hierfl.runs.step_record import StepRecordWriter
 from hierfl.telemetry.connected_devices import note_connected_nodes
@@ -162,7 +163,8 @@ class EdgeProcess:
     def shutdown(self) -> None:
         """Dismiss the children, save the trained model, and mark the run as finished."""
         client = self._client
-        best = infer_best_round(self._config, self._name, client.best, client.missed_end)
+        differs = partial(offers_other_model, self._upstream, self._node)
+        best = infer_best_round(self._config, self._name, client.best, client.missed_end, differs)
         has_improved = best != NO_IMPROVEMENT_ROUND
         # Set before the grid closes: its goodbye message names the best round to the children.
         self._grid.best = self._node.pin_best_round(best) if has_improved else best

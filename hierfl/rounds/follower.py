@@ -149,6 +149,10 @@ class RoundFollower(ABC):
             self._best = self._to_checkpoint_round(best)
         return self._best
 
+    def hash_final_base(self) -> str:
+        """Return the `hash_model` of the base after the last round; "" if the node lacks it."""
+        return self._hash_base() if self.start.round > self._total_rounds else ""
+
     def _read_best_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint with the best base, or else the last one; None: there is none."""
         if self._checkpoints is None:

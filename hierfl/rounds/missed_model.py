@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,10 +17,11 @@ from hierfl.config.digest import shared_config_values
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.errors import HierflError, ParentUnreachable, RunFailed
 from hierfl.learning.inference.model_folder import replace_model_folder
-from hierfl.link.connector import ParentConnector, RetryPolicy
+from hierfl.link.connector import ParentBusy, ParentConnector, RetryPolicy
 from hierfl.link.options import ChildOptions
 from hierfl.link.pause import WAIT_POLL_S, download_model_parts, read_model_hash
 from hierfl.membership.deadlines import compute_model_wait_s
+from hierfl.rounds.follower import RoundFollower
 from hierfl.runs.adapted_folder import find_common_model
 
 log = logging.getLogger(__name__)
@@ -73,6 +75,15 @@ def download_parent_model(
     except HierflError as error:
         log.warning("%s", error.message)
         return None
+
+
+def offers_other_model(parent: ChildOptions, node: RoundFollower) -> bool:
+    """Return whether a node has the final base of its run, but its parent offers another model."""
+    if sha256 := node.hash_final_base():
+        connector = ParentConnector(**parent)
+        with connector.create_channel() as channel, suppress(ParentBusy):
+            return next(download_model_parts(connector, channel, sha256), None) is not None
+    return False
 
 
 def has_finished_before(config: Config, state: Path, name: str) -> bool:
