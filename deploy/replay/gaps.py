@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 
 from hierfl.config import CLOUD, Config
+from hierfl.deploy.replay.grid import collect_participants
 from hierfl.runs.step_record import RoundRecord
 
 StepRecords = Mapping[str, Mapping[int, RoundRecord]]
@@ -35,6 +36,8 @@ def iter_record_gaps(
         yield from _iter_edge_gaps(config, edge, rounds, absent, faults)
     if has_restarts or faults.get("reconnects") or config.failover is not None:
         yield from _iter_returning_devices(config, records, absent, has_restarts)
+    for rounds in records.values():
+        yield from _iter_arrivals_between_rounds(rounds)
     if has_restarts and faults.get("lost"):
         yield "a node was started again, and a node has lost its state (`faults.lost`)"
 
@@ -64,6 +67,20 @@ def _iter_edge_gaps(
             yield f"{edge} has run its round {record.round} twice, with different votes"
     if parent != CLOUD and faults.get("late") and config.failover is None:
         yield f"replies were late, and {parent} does not record whose reports have counted"
+
+
+def _iter_arrivals_between_rounds(rounds: Mapping[int, RoundRecord]) -> Iterator[str]:
+    """Yield a phrase for each device that may have received a round's base as that round ended.
+
+    If it has, it has computed the round's ballots afterwards; the record cannot tell.
+    """
+    for round_, record in sorted(rounds.items()):
+        if record.decisions and round_ + 1 in rounds:
+            last = record.get_voters(len(record.decisions))
+            present = collect_participants([rounds[round_ + 1]])
+            for name in last.absent:
+                if name in present and name not in last.examples:
+                    yield f"{name} was away in round {round_}, and voted later"
 
 
 def _iter_returning_devices(

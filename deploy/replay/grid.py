@@ -17,7 +17,7 @@ from hierfl.link.steps import AnswerOutcome, EncodedStepRequest, StepRound
 from hierfl.membership.pacing import ExchangePace
 from hierfl.protocol.messages import parse_round
 from hierfl.runs.placement_record import PlacementRecord
-from hierfl.runs.step_record import RoundRecord
+from hierfl.runs.step_record import RoundRecord, StepVoters
 
 
 def collect_participants(rounds: Iterable[RoundRecord]) -> set[str]:
@@ -87,17 +87,22 @@ class ReplayClusterGrid(RecordedGrid):
 
     Args:
         devices: name to device, in the topology's order.
-        rounds: the edge's records by round number; in a round without a record, all devices take
-            part.
+        rounds: the edge's records by round number.
+        assumed: further devices that have joined the run. In a round without a record, these and
+            the devices in any record take part; without any record, all devices do.
 
     Attributes:
         sampled_by_round: `RoundRecord.sampled` of the rounds that have it.
     """
 
     def __init__(
-        self, devices: Mapping[str, RequestResponder], rounds: Mapping[int, RoundRecord]
+        self,
+        devices: Mapping[str, RequestResponder],
+        rounds: Mapping[int, RoundRecord],
+        assumed: Collection[str] = (),
     ) -> None:
-        super().__init__(devices, collect_participants(rounds.values()) if rounds else None)
+        joined = collect_participants(rounds.values()).union(assumed)
+        super().__init__(devices, joined if rounds else None)
         self._rounds = rounds
         self.sampled_by_round = {
             number: one.sampled for number, one in rounds.items() if one.sampled
@@ -117,9 +122,9 @@ class ReplayClusterGrid(RecordedGrid):
         return 0.0 if self._round in self._rounds else super().now()
 
     def steps(self, round_: StepRound, timeout: float) -> StepEventIterator:
-        if recorded := self._rounds.get(self._round):
-            round_ = _RecordedStepRound(round_, recorded, self.names)
-        return super().steps(round_, timeout)
+        joined = {node_id: name for node_id, name in self.names.items() if name in self.children}
+        recorded = self._rounds.get(self._round)
+        return super().steps(_RecordedStepRound(round_, recorded, joined), timeout)
 
 
 class _RecordedStepRound(StepRound):
@@ -127,29 +132,36 @@ class _RecordedStepRound(StepRound):
 
     Args:
         round_: the real round, which is wrapped.
-        recorded: the voters and decisions of its steps in the run.
-        names: the devices' names by node id.
+        recorded: the voters and decisions of its steps in the run; None: all ballots count.
+        names: the names of the devices that have joined the run, by node id. A step would wait
+            forever for any other device.
     """
 
     patient = False
 
-    def __init__(self, round_: StepRound, recorded: RoundRecord, names: Mapping[int, str]) -> None:
+    def __init__(
+        self, round_: StepRound, recorded: RoundRecord | None, names: Mapping[int, str]
+    ) -> None:
         self._round = round_
         self._recorded = recorded
         self._names = names
         self._step = 1
+        self._unasked = _find_unasked_newcomers(recorded) if recorded else set()
 
     def voters(self) -> Iterable[int]:
-        """Return the node ids of the devices that were asked in this step of the run."""
-        absent = self._recorded.get_voters(self._step).absent
-        return [node_id for node_id in self._round.voters() if self._names[node_id] not in absent]
+        """Return the node ids of the devices that computed a ballot for this step of the run."""
+        recorded = self._get_recorded_voters()
+        skipped = {*recorded.absent} - self._unasked.intersection(recorded.examples)
+        names = self._names
+        return [one for one in self._round.voters() if one in names and names[one] not in skipped]
 
     def request(self, node_id: int) -> EncodedStepRequest | None:
         return self._round.request(node_id)
 
     def receive(self, node_id: int, answer: pb.Ballot | pb.OutOfSync) -> AnswerOutcome:
-        """Count a device's answer, unless that device was late in this step of the run."""
-        if self._names[node_id] in self._recorded.get_voters(self._step).late:
+        """Count a device's answer, if it counted in this step of the run."""
+        name = self._names[node_id]
+        if name in self._get_recorded_voters().late or name in self._unasked:
             return AnswerOutcome.ANSWERED
         return self._round.receive(node_id, answer)
 
@@ -158,7 +170,22 @@ class _RecordedStepRound(StepRound):
 
     def close(self) -> bool:
         self._step += 1
-        return self._round.close() and self._step <= len(self._recorded.decisions)
+        is_past_record = self._recorded is not None and self._step > len(self._recorded.decisions)
+        return self._round.close() and not is_past_record
+
+    def _get_recorded_voters(self) -> StepVoters:
+        return self._recorded.get_voters(self._step) if self._recorded else StepVoters({})
+
+
+def _find_unasked_newcomers(record: RoundRecord) -> set[str]:
+    """Return the devices that got the base during a round, but no request to vote.
+
+    This is usual with secure sums, whose voters stay the same. Such a device computes the round's
+    ballots afterwards, and they change its momentum.
+    """
+    newcomers = collect_participants([record]).difference(record.initial_voters.examples)
+    absences = (voters.absent for step, voters in record.voters_by_step.items() if step)
+    return newcomers.intersection(*absences)
 
 
 class ReplayUpperTierGrid(RecordedGrid):

@@ -147,18 +147,33 @@ class _RecordedRun:
         for records in self.placements.values():
             for record in records.values():
                 devices.update(*map(record.placement.list_guests, unrecorded))
-        for rounds in self.records.values():
-            devices.update(collect_participants(rounds.values()))
+        for edge, rounds in self.records.items():
+            devices.update(collect_participants(rounds.values()), self._assume_devices(edge))
         return devices
 
     def make_grid(self, parent: str, children: Mapping[str, RequestResponder]) -> RecordedGrid:
         """Return a grid in which a parent's children take part exactly as they did in the run."""
         if parent in self.config.tree.clusters:
-            return ReplayClusterGrid(children, self.records.get(parent, {}))
+            rounds = self.records.get(parent, {})
+            return ReplayClusterGrid(children, rounds, self._assume_devices(parent))
         reported = self.reported if parent == CLOUD else {}
         if parent in self.placements:
             return ReplayPlacedGrid(children, self.placements[parent], reported)
         return ReplayUpperTierGrid(children, self.records, reported)
+
+    def _assume_devices(self, edge: str) -> set[str]:
+        """Return the devices that can have voted at an edge in the rounds that its record lacks."""
+        tree = self.config.tree
+        placements = self.placements.get(tree.parent_of(edge), {})
+        per_round = tree.find(edge).rounds
+        devices = set[str]()
+        for round_, absent in self.absent.items():
+            for own_round in range((round_ - 1) * per_round + 1, round_ * per_round + 1):
+                if edge not in absent and own_round not in self.records.get(edge, {}):
+                    placed = placements.get(own_round)
+                    guests = placed.placement.list_guests(edge) if placed else ()
+                    devices |= {*tree.clusters[edge], *guests} - absent
+        return devices
 
     def _report_missing_record(self, edge: str) -> None:
         if self.config.algorithm.round_time:
