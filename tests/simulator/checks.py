@@ -131,8 +131,11 @@ class Referee:
                 errors.append(error)
 
         self._scheduler.start_thread(Process("replay"), replay)
+        end = self._scheduler.now + END_BOUND_S
         with redirect_stdout(output):
-            self._scheduler.run_until(lambda: errors or self._scheduler.crashes)
+            self._scheduler.run_until(
+                lambda: errors or self._scheduler.crashes or self._scheduler.now > end
+            )
         if not errors:
             raise (self._scheduler.crashes or [Violation("replay: it does not end")])[0]
         before = output.getvalue().partition("round 1/")[0]

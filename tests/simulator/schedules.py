@@ -170,6 +170,13 @@ _REPEAT_WITH_ONE_EDGE = {
     "repeat": {"every": f"{REPEAT_PERIOD_S}s", "accept_worse": True},
 }
 _REGION = {**_FAILOVER, "edges": [{"name": "region", "edges": _TWO_EDGES}]}
+_REGION_OF_TWO_ROUNDS = {"name": "region", "rounds": 2, "edges": [_TWO_EDGES[0], _SMALL_EDGES[1]]}
+# With such small batches, one device's momentum changes the decisions.
+_OPEN_EDGE = {
+    "algorithm": {"lr": 0.3, "batch_size": 1},
+    "data": {"partition": {"kind": "iid"}},
+    "edges": [make_edge("east", 4, least=3)],
+}
 # The cloud's outage lasts until the nodes that have missed round 2 are back.
 _REGION_LOSES_DISK = [
     Fault("lost disk", "region", 3, after_round=1, delay_s=0.5),
@@ -302,5 +309,51 @@ NAMED_SCHEDULES = {
         [Fault("cut", "cloud", 3, delay_s=6, peer="west"), Fault("late start", "e1", 7)],
         must_finish=("e1", "w1"),
     ),
+    "edge-below-a-region-is-stuck-while-devices-adapt": Schedule(
+        {
+            "edges": [{**_REGION_OF_TWO_ROUNDS, "min_edges": 1}],
+            "adapt": {"steps": 2, "alone": False},
+        },
+        [Fault("kill", "e2", after_round=2, delay_s=0.6)],
+        must_finish=("w1",),
+    ),
+    "region-has-only-its-quorum-at-the-start": Schedule(
+        {
+            "cloud": {"min_edges": 1},
+            "quorum": {"edges": 0.5},
+            "edges": [_REGION_OF_TWO_ROUNDS, make_edge("south", 1)],
+        },
+        [Fault("late start", "e2")],
+        must_finish=("w1", "s1"),
+    ),
+    "edge-is-cut-off-between-repeated-runs": Schedule(
+        {**_FAILOVER, **_REPEAT_WITH_ONE_EDGE, "edges": _SMALL_EDGES},
+        [Fault("cut", "west", after_round=2, peer="cloud")],
+        must_finish=("e1", "w1"),
+    ),
+    "edge-misses-the-end-and-a-whole-new-run": Schedule(
+        {**_WITH_ONE_EDGE, "edges": _SMALL_EDGES},
+        [
+            Fault("new run", "cloud", 3, after_round=ROUNDS, delay_s=0.13),
+            Fault("pause", "west", 90, after_round=ROUNDS, delay_s=2),
+        ],
+        is_deployed=True,
+        must_finish=("west", "w1"),
+    ),
+    "device-is-only-in-a-lost-record": Schedule(
+        {**_FAILOVER, "edges": [make_edge("east", 3), _SMALL_EDGES[1]]},
+        [
+            Fault("late start", "e3"),
+            Fault("kill", "e2", after_round=2),
+            Fault("lost disk", "east", 1, after_round=2),
+        ],
+    ),
+    "device-joins-during-a-round-of-secure-sums": Schedule(
+        {**_OPEN_EDGE, "privacy": {"kind": "secure-sum"}, "weights": "equal"},
+        [Fault("late start", "e4", 2.43)],
+        seed=1,
+        must_replay=True,
+    ),
+    "device-joins-as-a-round-ends": Schedule(_OPEN_EDGE, [Fault("late start", "e4", 2.63)], seed=1),
 }
 """Faults that hierfl has had, by name."""
