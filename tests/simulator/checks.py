@@ -49,6 +49,7 @@ class Referee:
     def __init__(self, federation: Federation) -> None:
         self.federation = federation
         self.replay_outcome = "no replay"
+        self.summed_devices: dict[Process, list[str]] = {}  # while an edge adds masked statistics
         self._scheduler = federation.scheduler
         self._config = federation.config
         self._tree = federation.config.tree
@@ -195,8 +196,9 @@ class Referee:
             return self._is_healthy(name)
         can_talk = self.federation.network.can_talk
         children = [*self._tree.children[name], *self._iter_guests(name)]
-        working = sum(can_talk(name, child) and self._can_work(child) for child in children)
-        return working >= self._count_required(name)
+        working = {child for child in children if can_talk(name, child) and self._can_work(child)}
+        summed = self.summed_devices.get(self._machines[name].process, ())
+        return len(working) >= self._count_required(name) and working.issuperset(summed)
 
     def _iter_guests(self, edge: str) -> Iterator[str]:
         """Yield the devices that have lost their own edge, and may use this one."""

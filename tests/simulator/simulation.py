@@ -49,6 +49,7 @@ class Simulator(logging.Handler):
         self._observe("edge.cluster.EdgeCluster._train_round", self._end_cluster_round)
         self._observe("rounds.runner.RoundRunner.collect_reports", self._end_round)
         self._observe("clients.device.TrainingDevice.vote", self._crash_if_looping)
+        self._observe_summed_statistics()
 
     def run(self, name: str) -> Outcome:
         """Run the schedule with a name or a seed."""
@@ -94,6 +95,20 @@ class Simulator(logging.Handler):
             return result
 
         replace_attribute(f"hierfl.{method}", observed)
+
+    def _observe_summed_statistics(self) -> None:
+        """Tell the referee whose masked statistics an edge is adding."""
+        function = "hierfl.edge.enrolment.sum_masked_statistics"
+        original = resolve_name(function)
+
+        def observed(server: Any, cluster: Any, facts: dict[str, Any], timeout: float) -> Any:
+            summed_devices = self._referees[-1].summed_devices
+            summed_devices[SYSTEM.scheduler.process] = [*facts]
+            result = original(server, cluster, facts, timeout)
+            del summed_devices[SYSTEM.scheduler.process]
+            return result
+
+        replace_attribute(function, observed)
 
     def _crash_if_looping(self, *_: object) -> None:
         self._referees[-1].federation.crash_if_looping()
