@@ -55,6 +55,8 @@ class EnrolmentServer:
         run_not_begun_at: the last monotonic time at which the new run had certainly not begun. A
             child whose first stream came later may have enrolled in this run at another parent,
             and is asked to call again.
+        statistics_due_at: for each child in the sum of masked statistics, when the wait for it
+            ends, in seconds since 1970. Empty after the sum, and None before it.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class EnrolmentServer:
         self.listener = listener
         self.is_new_run = False
         self.run_not_begun_at = math.inf
+        self.statistics_due_at: Mapping[str, float] | None = None
         self._extra_methods = extra_methods or {}
         self._goodbye: tuple[pb.Goodbye.Code, str] | None = None
         self.methods: RpcHandlers = {

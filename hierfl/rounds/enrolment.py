@@ -213,6 +213,7 @@ def sum_masked_statistics(
     merged = merge_facts(facts)
     deadline = time.monotonic() + timeout
     names = [name for name in cluster if name in facts]
+    enrolment.statistics_due_at = dict.fromkeys(names, time.time() + timeout)
     voters = positions_to_bitmap([cluster.index(name) for name in names])
     sum_request = pb.Sum()
     cluster_facts = merged
@@ -235,6 +236,7 @@ def sum_masked_statistics(
         form = cluster_facts.to_bytes(with_profile=True)
         sum_request = pb.Sum(id=os.urandom(16), voters=voters, keys=keys, facts=form)
         enrolment.request_masked_statistics(names, sum_request)
+    enrolment.statistics_due_at = {}
     total = MaskedSum(0, 0, len(encode_statistics(cluster_facts, cluster_facts)))
     for name in names:
         total.add(requests[name].figures)

@@ -120,7 +120,16 @@ def make_enrolment_report(enrolment: EnrolmentServer, names: Sequence[str]) -> P
     """
     missing = {*names} - enrolment.get_connected_children()
     roster = enrolment.listener.roster
-    return _build_report(roster, names, missing, _iter_refused_children(roster, (), missing))
+    report = _build_report(roster, names, missing, _iter_refused_children(roster, (), missing))
+    if (due_at := enrolment.statistics_due_at) is None:
+        return report
+    # The membership's wait is over, but the sum needs each of its devices.
+    waits = tuple(
+        (name, round(until) if until < MAX_TIMESTAMP_S else 0, "")
+        for name, until in due_at.items()
+        if name in missing
+    )
+    return report[0], report[1], ChildrenAwaited(waits)
 
 
 def _iter_refused_children(
