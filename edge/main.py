@@ -343,7 +343,7 @@ def wait_with_children(config: Config, name: str, state: Path) -> ExpectedNodes:
         state: the folder of the node's checkpoints.
 
     Returns:
-        The nodes below that have been waiting; None if this node has not taken part in a run yet.
+        The nodes below that have been waiting; None if this node knows of no earlier run.
 
     Raises:
         HierflError: if the node's address cannot be bound, or its parent refuses the node.
@@ -351,7 +351,6 @@ def wait_with_children(config: Config, name: str, state: Path) -> ExpectedNodes:
     wait_for_valid_certificate(config, name)
     previous_model = state / f"{name}.model"
     parent = make_child_options(config, name, load_identity(config, name))
-    is_first = not (previous_model.exists() or CheckpointStore(state, name).list_runs())
     with hold_children_between_runs(config, name, previous_model / MODEL_WEIGHTS_FILE) as waiting:
 
         def pass_on_model() -> None:
@@ -361,4 +360,6 @@ def wait_with_children(config: Config, name: str, state: Path) -> ExpectedNodes:
             waiting.pause_server.announce_next_run(ask_for_next_run(parent))
 
         wait_for_run(parent, waiting.count_new_rows, waiting.get_names, pass_on_model)
+        # Only now: a node with a new disk learns of earlier runs from the model that it fetches.
+        is_first = not (previous_model.exists() or CheckpointStore(state, name).list_runs())
         return None if is_first else waiting.get_names()
