@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from hierfl.config import CLOUD, Config
 from hierfl.deploy.replay.grid import collect_participants
+from hierfl.membership.policy import count_needed_children
 from hierfl.runs.step_record import RoundRecord
 
 StepRecords = Mapping[str, Mapping[int, RoundRecord]]
@@ -65,8 +66,12 @@ def _iter_edge_gaps(
         # A restarted edge repeats a round that has counted, with the devices that it has then.
         if record.has_other_attempt:
             yield f"{edge} has run its round {record.round} twice, with different votes"
-    if parent != CLOUD and faults.get("late") and config.failover is None:
-        yield f"replies were late, and {parent} does not record whose reports have counted"
+    if parent != CLOUD and config.failover is None:
+        if faults.get("late"):
+            yield f"replies were late, and {parent} does not record whose reports have counted"
+        # The cloud names an edge as absent only if it has missed all of these rounds.
+        if per_round > 1 and count_needed_children(config, parent) < len(tree.children[parent]):
+            yield f"{parent} can end one of its rounds without {edge}, and does not record that"
 
 
 def _iter_arrivals_between_rounds(rounds: Mapping[int, RoundRecord]) -> Iterator[str]:

@@ -88,8 +88,8 @@ class ReplayClusterGrid(RecordedGrid):
     Args:
         devices: name to device, in the topology's order.
         rounds: the edge's records by round number.
-        assumed: further devices that have joined the run. In a round without a record, these and
-            the devices in any record take part; without any record, all devices do.
+        joined: the devices that have joined the run, at any edge. They all take part in a round
+            without a record, such as that of the final model. None: those in `rounds`, or else all.
 
     Attributes:
         sampled_by_round: `RoundRecord.sampled` of the rounds that have it.
@@ -99,10 +99,11 @@ class ReplayClusterGrid(RecordedGrid):
         self,
         devices: Mapping[str, RequestResponder],
         rounds: Mapping[int, RoundRecord],
-        assumed: Collection[str] = (),
+        joined: Collection[str] | None = None,
     ) -> None:
-        joined = collect_participants(rounds.values()).union(assumed)
-        super().__init__(devices, joined if rounds else None)
+        if joined is None and rounds:
+            joined = collect_participants(rounds.values())
+        super().__init__(devices, joined)
         self._rounds = rounds
         self.sampled_by_round = {
             number: one.sampled for number, one in rounds.items() if one.sampled

@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from hierfl.checkpoint.store import CheckpointStore
@@ -146,33 +147,34 @@ class _RecordedRun:
         devices = {name for edge in unrecorded for name in tree.clusters[edge]}
         for records in self.placements.values():
             for record in records.values():
-                devices.update(*map(record.placement.list_guests, unrecorded))
+                devices.update(*map(record.placement.list_guests, tree.clusters))
         for edge, rounds in self.records.items():
             devices.update(collect_participants(rounds.values()), self._assume_devices(edge))
         return devices
 
-    def make_grid(self, parent: str, children: Mapping[str, RequestResponder]) -> RecordedGrid:
-        """Return a grid in which a parent's children take part exactly as they did in the run."""
+    def make_grid(
+        self, devices: set[str], parent: str, children: Mapping[str, RequestResponder]
+    ) -> RecordedGrid:
+        """Return a grid in which a parent's children take part exactly as they did in the run.
+
+        `devices` is the result of `collect_devices`.
+        """
         if parent in self.config.tree.clusters:
-            rounds = self.records.get(parent, {})
-            return ReplayClusterGrid(children, rounds, self._assume_devices(parent))
+            return ReplayClusterGrid(children, self.records.get(parent, {}), devices)
         reported = self.reported if parent == CLOUD else {}
         if parent in self.placements:
             return ReplayPlacedGrid(children, self.placements[parent], reported)
         return ReplayUpperTierGrid(children, self.records, reported)
 
     def _assume_devices(self, edge: str) -> set[str]:
-        """Return the devices that can have voted at an edge in the rounds that its record lacks."""
+        """Return an edge's own devices that have voted in the rounds that its record lacks."""
         tree = self.config.tree
-        placements = self.placements.get(tree.parent_of(edge), {})
         per_round = tree.find(edge).rounds
         devices = set[str]()
         for round_, absent in self.absent.items():
-            for own_round in range((round_ - 1) * per_round + 1, round_ * per_round + 1):
-                if edge not in absent and own_round not in self.records.get(edge, {}):
-                    placed = placements.get(own_round)
-                    guests = placed.placement.list_guests(edge) if placed else ()
-                    devices |= {*tree.clusters[edge], *guests} - absent
+            own_rounds = range((round_ - 1) * per_round + 1, round_ * per_round + 1)
+            if edge not in absent and not all(one in self.records[edge] for one in own_rounds):
+                devices |= {*tree.clusters[edge]} - absent
         return devices
 
     def _report_missing_record(self, edge: str) -> None:
@@ -201,7 +203,7 @@ def _repeat_rounds(run: _RecordedRun, devices: set[str], facts: Facts) -> str:
                 comparison,
                 load_cloud_and_device_data(run.config, devices),
                 facts,
-                run.make_grid,
+                partial(run.make_grid, devices),
                 comparison.compare_round,
                 # The run may have had processes, and a device that lost its edge undoes its round.
                 Path(out) / "state" if run.config.moves_devices else None,
