@@ -12,6 +12,14 @@ from tests.simulator.schedules import NAMED_SCHEDULES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the simulator forks")
 
+RARE_SEEDS = {
+    6572: "a device is lost during the sum of masked statistics",
+    7381: "a region ends its last round without an edge that has run it",
+    8190: "an edge loses its disk between runs, while a device is off",
+    8197: "an edge's only device has moved there for the final model",
+    9174: "the status must name the devices whose masked statistics are missing",
+}
+
 
 def simulate(*arguments: str) -> str:
     command = [sys.executable, "-m", "tests.simulator", *arguments]
@@ -22,7 +30,8 @@ def simulate(*arguments: str) -> str:
 
 @pytest.mark.timeout(600)
 def test_known_faults_and_random_schedules() -> None:
-    assert f"{len(NAMED_SCHEDULES) + 26} schedules" in simulate(*NAMED_SCHEDULES, "0-25")
+    known = [*NAMED_SCHEDULES, *map(str, RARE_SEEDS)]
+    assert f"{len(known) + 26} schedules" in simulate(*known, "0-25")
 
 
 @pytest.mark.slow
