@@ -50,10 +50,14 @@ algorithm: {rounds: 3, edge_steps: 3}
 edges: [{name: east, devices: [a, b]}]
 """
 OWN_MODEL = """
+import os, sys, time
 import humanize
 from torch import nn
 
 def build():
+    # Device b holds the run back, which would otherwise end before the test has looked at it.
+    while "b" in sys.argv and not os.path.exists("/state/go"):
+        time.sleep(0.1)
     print("the model has", humanize.apnumber(1), "layer")
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
 """
@@ -298,12 +302,12 @@ links: {nodes: {a: {up: 2mbit}, east: {down: 40kbit}}}
     with project.remove_afterwards():
         project.type("docker compose up -d")
         project.wait_for_log("east", "waiting for cloud")
-        project.engine("stop", project.find_id("b"))  # without it the run does not go on
         project.wait_for_log("a", "waiting for east")
         assert project.read_privileges("a") == (1000, 0)
         assert "rate 2Mbit" in project.execute("a", "tc", "qdisc")
         assert measure_download_bits_per_s(project, "east") < 1.2 * 40_000
-        project.engine("start", project.find_id("b"))
+        assert "the model has one layer" not in project.read_log("b")
+        project.execute("b", "touch", "/state/go")
         project.wait_for_exit("a", "b", "east")
         assert "the model has one layer" in project.read_log("a")
         assert "not installed" not in project.read_log("cloud")
