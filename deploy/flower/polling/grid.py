@@ -26,6 +26,8 @@ FRAME_MESSAGE_TYPE = "query.frame"
 POLL_INTERVAL_S = 0.5
 GOODBYE_TIMEOUT_S = 60.0
 """Seconds to wait for the replies to the last messages, as nodes may have stopped."""
+LAST_FRAME_TIMEOUT_S = 10.0
+"""Seconds that a closing tunnel waits for unanswered frames; a SuperNode polls every 3 s."""
 MAX_FRAME_FAILURES = 3
 """Consecutive failures of one frame after which its node is banned."""
 
@@ -80,7 +82,7 @@ class TunnelGrid(StreamlessGrid):
         self._common_fields = common
         self._outbox = deque[tuple[pb.Tunnelled, int]]()  # (request, failures so far)
         self._in_flight = PendingFlowerMessages[tuple[pb.Tunnelled, int]](grid)
-        self._stop_event = threading.Event()
+        self._closed_at: float | None = None
         self._thread = threading.Thread(target=self._exchange_loop, name="tunnel", daemon=True)
 
     def __enter__(self) -> TunnelGrid:
@@ -89,7 +91,7 @@ class TunnelGrid(StreamlessGrid):
 
     def __exit__(self, *error: object) -> None:
         self.abort("the run is over")  # wakes up a thread that still waits for replies
-        self._stop_event.set()
+        self._closed_at = time.monotonic()
         self._thread.join(GOODBYE_TIMEOUT_S)
 
     def send_goodbyes(self) -> None:
@@ -111,18 +113,24 @@ class TunnelGrid(StreamlessGrid):
 
     def _exchange_loop(self) -> None:
         try:
-            while not self._stop_event.is_set() or self._outbox or self._has_pending_goodbyes():
+            while self._needs_polling():
                 # Other threads append meanwhile; `popleft` is atomic, so no lock is needed.
                 waiting = [self._outbox.popleft() for _ in range(len(self._outbox))]
                 self._in_flight.send([(one, self._make_flower_message(one[0])) for one in waiting])
                 for (request, failures), reply in self._in_flight.pull_replies():
-                    if not request.over:
+                    if not request.over and self._closed_at is None:
                         self._process_flower_reply(request, failures, reply)
                 time.sleep(POLL_INTERVAL_S)
         except Exception as error:  # `abort` hands the error to the thread that waits for replies
             self.abort(f"Flower's SuperLink: {type(error).__name__}: {error}")
 
-    def _has_pending_goodbyes(self) -> bool:
+    def _needs_polling(self) -> bool:
+        if self._closed_at is None or self._outbox:
+            return True
+        # If the run ends while a SuperNode receives a frame, Flower starts a ClientApp that waits
+        # for that frame forever.
+        if time.monotonic() - self._closed_at < LAST_FRAME_TIMEOUT_S:
+            return bool(self._in_flight.tags)
         return any(request.over for request, _ in self._in_flight.tags.values())
 
     def _make_flower_message(self, request: pb.Tunnelled) -> Message:

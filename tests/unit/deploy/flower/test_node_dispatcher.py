@@ -97,6 +97,35 @@ def test_a_frame_that_is_refused_is_not_waited_for(monkeypatch: pytest.MonkeyPat
     assert "refuses the message" in str(reply.error.reason)
 
 
+class Late(Busy):
+    """Its node fails to answer a message, which the SuperLink reports at the twentieth poll."""
+
+    def __init__(self):
+        self.messages, self.polls = [], 0
+
+    def push_messages(self, messages):
+        set_message_id(messages[0], "1")
+        self.messages += messages
+        return ["1"]
+
+    def pull_messages(self, message_ids):
+        self.polls += 1
+        return [make_error_reply(self.messages[0], "boom")] if self.polls == 20 else []
+
+
+@pytest.mark.parametrize(("timeout_s", "is_answered"), [(50.0, True), (0.0, False)])
+def test_a_closing_tunnel_waits_a_while_for_a_frame_and_does_not_repeat_it(
+    monkeypatch, timeout_s, is_answered
+):
+    monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(polling, "LAST_FRAME_TIMEOUT_S", timeout_s)
+    grid = Late()
+    with polling.TunnelGrid(grid, {"a": 2}, 1.0, pb.Tunnelled()) as tunnel:
+        tunnel.push_messages([Message(RecordDict(), 1, "query")])
+    assert (grid.polls == 20) == is_answered
+    assert len(grid.messages) == 1
+
+
 def test_a_node_that_is_gone_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """Node 1 was killed; its SuperLink lists it for a while beside node 3, which replaces it."""
     monkeypatch.setattr(node_dispatcher, "POLL_INTERVAL_S", 0.01)
