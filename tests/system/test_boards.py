@@ -317,7 +317,8 @@ def test_repeated_runs_read_the_new_rows(site: Site) -> None:
 
 @pytest.mark.slow
 def test_a_board_records_through_three_runs_and_a_killed_gateway(site: Site) -> None:
-    keys = make_keys(site, name="ef-lion", rounds=16, batch_size=16)
+    # The rows of a run depend on timing, so training must converge on any of them.
+    keys = make_keys(site, name="ef-lion", lr=0.01, rounds=48, batch_size=16)
     keys["data"]["dataset"] = {"csv": {"target": "place", "features": ["x"]}}
     keys["edges"] = [{"name": "shed", "devices": ["b-1"], "gateway": {"devices": ["b-1"]}}]
     keys["repeat"] = {"every": "1s", "accept_worse": True}
