@@ -29,6 +29,12 @@ FORK_SUPPORT_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 CLOSE_TIMEOUT_S = 2.0
 """Seconds that cancelled tasks have to end when the loop is closed."""
 
+GRPC_CALL_TASK_NAME = "rpc_task"
+"""The name of the task in which gRPC's server waits for the handler of a call."""
+
+CALL_END_TIMEOUT_S = 0.5
+"""Seconds that the calls of a stopped server have to end before they are cancelled."""
+
 
 class LinkLoop:
     """An event loop in a thread; all links of a process should share one.
@@ -169,6 +175,11 @@ class CallInbox:
 
 
 async def _cancel_all_tasks() -> None:
+    # A server's `stop` can return before the tasks of its last calls have ended. gRPC prints a
+    # traceback if such a task is cancelled just after its handler has returned.
+    calls = [task for task in asyncio.all_tasks() if task.get_name() == GRPC_CALL_TASK_NAME]
+    if calls:
+        await asyncio.wait(calls, timeout=CALL_END_TIMEOUT_S)
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     for task in tasks:
         task.cancel()
