@@ -288,8 +288,11 @@ class RetryPolicy:
                 "Another process with this name takes part. Start only one.",
             )
         if verdict is RetryVerdict.UNREACHABLE:
+            problem = f"{name} has no parent at {address}: {reason}"
+            if self.was_admitted:
+                raise ParentUnreachable(problem, format_lost_parent_hint(name))
             raise ParentUnreachable(
-                f"{name} has no parent at {address}: {reason}",
+                problem,
                 "Is the parent running? Is its address right, and reachable from this machine?\n"
                 "Is security.certs set at both nodes, or at neither?",
             )
@@ -304,6 +307,15 @@ def format_retry_message(connector: ParentConnector, reason: str) -> str:
     if reason == frames.ALREADY_CONNECTED.format(name=connector.name):
         return f"{reason} to {connector.address}: waiting until that process has ended"
     return f"no parent at {connector.address} yet: {reason}"
+
+
+def format_lost_parent_hint(name: str) -> str:
+    """Return the remedy for a child whose parent has admitted it, and is gone without a goodbye."""
+    return (
+        f"The parent has stopped, or the link is down. Start {name} again when it is back.\n"
+        f"If the run has ended meanwhile, {name} does not have its model: start it again\n"
+        "while its parents, up to the cloud, run with --stay."
+    )
 
 
 def is_tls_server(address: str) -> bool:

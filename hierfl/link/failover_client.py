@@ -10,6 +10,7 @@ from functools import partial
 from hierfl.errors import HierflError, ParentUnreachable
 from hierfl.link.child_driver import ChildDriver, classify_error
 from hierfl.link.client import LinkClient
+from hierfl.link.connector import format_lost_parent_hint
 from hierfl.link.loop import CallInbox
 from hierfl.membership.child import ChildMembership, LinkCommand, LinkNews
 from hierfl.units import join_names
@@ -103,9 +104,11 @@ class FailoverClient:
             self._end.set_exception(self._errors[parent])
         else:
             problem = self._clients[parent].last_problem
+            hint = "Are these edges running, and are their addresses reachable from this machine?"
+            if self._clients[parent].run_id:  # one of the parents has welcomed this child
+                hint = format_lost_parent_hint(self.name)
             error = ParentUnreachable(
-                f"{self.name} has no parent at {join_names([*self._clients])}: {problem}",
-                "Are these edges running, and are their addresses reachable from this machine?",
+                f"{self.name} has no parent at {join_names([*self._clients])}: {problem}", hint
             )
             self._end.set_exception(error)
 

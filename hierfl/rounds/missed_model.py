@@ -123,8 +123,8 @@ def fetch_missed_model(
     remedy = (
         "With `personal`, no other node has this device's model; it needs another run."
         if config.personal
-        else "Start this node again while its parent runs with --stay, or copy the model: "
-        "hierfl export RUN --out FOLDER"
+        else "Start this node again while its parents, up to the cloud, run with --stay, "
+        "or copy the model: hierfl export RUN --out FOLDER"
     )
     if not parent.get("token"):
         raise RunFailed(problem, remedy)

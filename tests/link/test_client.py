@@ -23,7 +23,7 @@ from hierfl.errors import (
 )
 from hierfl.link import flower_compat, frames
 from hierfl.link import link_pb2 as pb
-from hierfl.link.client import LinkClient
+from hierfl.link.client import LinkClient, serve_clients
 from hierfl.link.connections import (
     MAX_UNREAD_FRAMES,
     MAX_UNSENT_FRAMES,
@@ -31,6 +31,7 @@ from hierfl.link.connections import (
     ConnectionPool,
 )
 from hierfl.link.connector import ParentBusy, ParentConnector, RetryPolicy
+from hierfl.link.failover_client import FailoverClient
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from tests.link.raw import RawParent
@@ -231,6 +232,29 @@ def test_an_unreachable_parent_gives_an_error_with_a_hint() -> None:
     assert f"a has no parent at {address}: " in str(error)
     assert "refused" in str(error)
     assert error.hint is not None
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+@pytest.mark.parametrize("was_welcomed", [False, True])
+def test_the_remedy_for_a_lost_parent_is_not_to_check_its_address(
+    was_welcomed: bool, fails_over: bool
+) -> None:
+    welcomes = [WELCOME] if was_welcomed else []
+
+    def script(heard: Iterator[bytes]) -> Iterator[bytes]:
+        next(heard)
+        if welcomes:
+            yield welcomes.pop()
+
+    with RawParent(script) as parent:
+        patience = LIMIT_S if fails_over else 1.0
+        client = LinkClient(parent.address, "a", echo_app("a"), patience=patience)
+        if fails_over:
+            client = FailoverClient({"east": client}, after=0.5, patience=1.0)
+        with pytest.raises(ParentUnreachable) as raised:
+            list(serve_clients([client]))
+    assert ("--stay" in raised.value.hint) == was_welcomed
+    assert ("address" in raised.value.hint) != was_welcomed
 
 
 def test_a_parent_that_stays_busy() -> None:

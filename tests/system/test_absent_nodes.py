@@ -133,12 +133,16 @@ def test_the_pause_has_a_device_that_has_slept_and_lacks_one_that_dies(nodes: No
     assert absent.split()[:2] == ["b", "missing"]
 
 
-@pytest.mark.parametrize("stays", [True, False])
+@pytest.mark.parametrize(("stays", "heartbeat"), [(True, 600), (False, 600), (False, 5)])
 def test_a_device_that_dozes_at_the_end_gets_the_model_or_says_so(
-    nodes: Nodes, stays: bool
+    nodes: Nodes, stays: bool, heartbeat: int
 ) -> None:
-    nodes.configure("quorum: {devices: 0.5, step_timeout: 20, max_missed: 1, heartbeat: 600}")
-    nodes.start("a", fault="sleep")
+    nodes.configure(
+        f"quorum: {{devices: 0.5, step_timeout: 20, max_missed: 1, heartbeat: {heartbeat}}}"
+    )
+    # Without a goodbye, the device waits for `round_timeout`. With the short heartbeat it gets
+    # none; with the long one, gRPC drops it if a write to the closed socket comes before the read.
+    nodes.start("a", fault="sleep", options=("--set=quorum.round_timeout=45",))
     nodes.start("west", "b", "c")
     nodes.start("east", options=("--stay",) * stays)
     nodes.start("cloud")
@@ -147,6 +151,12 @@ def test_a_device_that_dozes_at_the_end_gets_the_model_or_says_so(
     assert nodes.running["a"].wait(LIMIT_S) == (0 if stays else 1)
     assert nodes.has_model("a", "runs") == stays
     assert ("does not have its model" in nodes.text("a.log")) != stays
+    if not stays:  # the remedy of the error
+        assert [nodes.running[name].wait(LIMIT_S) for name in ("cloud", "east")] == [0, 0]
+        nodes.start("cloud", "east", options=("--stay",))
+        nodes.start("a")
+        assert nodes.running["a"].wait(2 * LIMIT_S) == 0
+        assert nodes.has_model("a", "runs")
 
 
 def test_a_single_run_waits_for_a_device_and_ends_all_when_it_is_finished(nodes: Nodes) -> None:
