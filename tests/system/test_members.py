@@ -35,6 +35,10 @@ pytestmark = pytest.mark.system
 
 APPS = Path(__file__).parent / "apps"
 
+# A device is stopped while a newcomer starts. It must keep its connection for that long: a run in
+# which a device was away and voted again cannot be replayed with certainty.
+LONG_HEARTBEAT = ["--set", f"quorum.heartbeat={2 * LIMIT_S}"]
+
 
 def process(out: Path, name: str) -> tuple[int, list[str]]:
     """Return the process of a node: its id and its arguments."""
@@ -65,6 +69,7 @@ def one_more(out: Path) -> Iterator[None]:
 def test_a_device_joins_and_leaves_and_the_run_can_be_replayed(tmp_path: Path) -> None:
     sets = [
         *TINY,
+        *LONG_HEARTBEAT,
         "--set",
         "algorithm.rounds=120",
         "--set",
@@ -127,6 +132,7 @@ def test_a_new_device_takes_a_free_name_and_keeps_it(tmp_path: Path) -> None:
 def test_an_edge_joins_and_leaves_and_the_run_can_be_replayed(tmp_path: Path) -> None:
     sets = [
         *TINY,
+        *LONG_HEARTBEAT,
         "--set",
         "algorithm.rounds=150",
         "--set",
