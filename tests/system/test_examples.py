@@ -174,6 +174,7 @@ def test_a_pretrained_model_is_fine_tuned(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(LIMIT_S)
 @pytest.mark.parametrize(
     ("package", "sets"),
     [
