@@ -79,13 +79,18 @@ def clone(source, tmp_path):
     return shutil.copytree(source, tmp_path / f"hierfl-test-{os.getpid()}", symlinks=True)
 
 
+def has_docker_firewall_rules():
+    """Docker's rules drop podman's packets even without Compose, and after its daemon has ended."""
+    return subprocess.run(["iptables", "-S", "DOCKER-USER"], capture_output=True).returncode == 0
+
+
 @pytest.fixture
 def engine(request):
     engine = request.param
     assert DOCKER.is_there() or PODMAN.is_there(), "there is no container engine here"
     if not engine.is_there():
         pytest.skip(f"{engine.program} or {engine.compose} is not here")
-    is_beside_docker = engine is PODMAN and DOCKER.is_there()
+    is_beside_docker = engine is PODMAN and has_docker_firewall_rules()
     if is_beside_docker:
         engine.type(BESIDE_DOCKER, ROOT)
     yield engine
