@@ -69,7 +69,7 @@ coverage: $(STAMP)
 # documents, Flower's own engine. Then all cases of the tests of which `make test` tries an eighth.
 test-slow: $(STAMP) test-flower test-lowest test-newest
 	$(BIN)/python -m pip install -qq -e '.[pretrained,onnx]' peft 'flwr[simulation]' -c constraints.txt
-	$(BIN)/python -m pytest -m slow
+	$(BIN)/python -m pytest -ra -m slow
 	HIERFL_THOROUGH=1 $(BIN)/python -m pytest $(RANDOMIZED)
 
 # What runs on Flower, on each version of it.
@@ -124,8 +124,8 @@ test-macos: $(STAMP)
 test-containers: $(STAMP)
 	$(BIN)/python -m pip install -qq podman-compose -c constraints.txt
 	$(BIN)/hierfl data get fashion-mnist
-	$(BIN)/python -m pytest -m containers tests/system/test_containers.py tests/system/test_arm64.py \
-		tests/system/test_deployed_app.py
+	$(BIN)/python -m pytest -ra -m containers tests/system/test_containers.py \
+		tests/system/test_arm64.py tests/system/test_deployed_app.py
 
 # Jobs on a Slurm that is there for tests; CONTRIBUTING.md says what it needs.
 test-slurm: $(STAMP)
@@ -134,7 +134,7 @@ test-slurm: $(STAMP)
 
 # Nodes and runs on Windows; CONTRIBUTING.md says what WINDOWS_PYTHON is.
 test-windows: $(STAMP)
-	$(BIN)/python -m pytest -rs tests/system/test_windows.py
+	$(BIN)/python -m pytest -ra tests/system/test_windows.py
 
 # Builds the wheel and the sdist, and installs them in empty environments with each extra. Needs a
 # package index.
