@@ -35,26 +35,36 @@ KINDS = (Base, BaseAck, Round, Redo, Redone, Report, OutOfSync)
 FRAMES = [data for name, data in BYTES.items() if not name.startswith("content")]
 MESSAGES = [frames.parse_frame(BYTES[name]).message for name in BYTES if name.startswith("message")]
 
+INDEXES = st.integers(0, 2**16)
+EDITS = st.tuples(
+    st.sampled_from(["change", "cut", "double", "insert", "join"]), INDEXES, st.binary(max_size=9)
+)
+MUTATIONS = st.tuples(INDEXES, st.lists(EDITS, min_size=1, max_size=4))
 
-@st.composite
-def mutated(draw: st.DrawFn, originals: list[bytes]) -> bytes:
+
+def apply_mutation(mutation, originals: list[bytes]) -> bytes:
     """Return one of the originals with some bytes changed, cut out, doubled or put in."""
-    data = bytearray(draw(st.sampled_from(originals)))
-    for _ in range(draw(st.integers(1, 4))):
-        at = draw(st.integers(0, len(data)))
-        end = min(len(data), at + draw(st.integers(0, 9)))
-        match draw(st.sampled_from(["change", "cut", "double", "insert", "join"])):
+    chosen, edits = mutation
+    data = bytearray(originals[chosen % len(originals)])
+    for kind, index, noise in edits:
+        at = index % (len(data) + 1)
+        end = min(len(data), at + len(noise))
+        match kind:
             case "change":
-                data[at:end] = draw(st.binary(min_size=end - at, max_size=end - at))
+                data[at:end] = noise[: end - at]
             case "cut":
                 del data[at:end]
             case "double":
                 data[at:at] = data[at:end]
             case "insert":
-                data[at:at] = draw(st.binary(max_size=9))
+                data[at:at] = noise
             case "join":
-                data += draw(st.sampled_from(originals))
+                data += originals[index % len(originals)]
     return bytes(data)
+
+
+def mutated(originals: list[bytes]) -> st.SearchStrategy[bytes]:
+    return MUTATIONS.map(lambda mutation: apply_mutation(mutation, originals))
 
 
 @given(st.binary(max_size=80) | mutated(FRAMES))
@@ -122,11 +132,15 @@ class Liar(RequestResponder):
         pass
 
 
-@given(st.data())
-def test_a_grid_survives_any_reply(data: st.DataObject) -> None:
+@given(st.lists(MUTATIONS, min_size=3, max_size=3))
+def test_a_grid_survives_any_reply(mutations) -> None:
+    # Drawn in advance: a reply contains the time, so the number of attempts can differ between
+    # two runs of one example, and hypothesis requires the same draws in both.
+    remaining = iter(mutations)
+
     def lie(request: bytes) -> bytes:
         truth = frames.parse_frame(tell_the_truth(request)).message
-        return frames.encode_message(data.draw(mutated([truth, *MESSAGES])))
+        return frames.encode_message(apply_mutation(next(remaining), [truth, *MESSAGES]))
 
     grid = MemoryGrid({"honest": Liar(tell_the_truth), "liar": Liar(lie)})
     first, second = grid.send_and_receive([say("x", 1), say("x", 2)])
