@@ -50,7 +50,7 @@ WAIT_POLL_S = 1.0
 MAX_ROWS_DELAY_S = 3600.0
 """The most seconds for which a child holds back a small change of its number of new rows."""
 
-CALL_AGAIN = "it has got a new model"
+CALL_AGAIN = "it has asked for a new call"
 """The details of the status with which a parent ends a wait although no run begins."""
 
 _TLS_FAILURE = re.compile("certificate|handshake|ssl|socket closed", re.IGNORECASE)
@@ -227,10 +227,12 @@ class _EndlessRetryPolicy(RetryPolicy):
             self._failing_since = now
         self._is_refused = is_refused
         heartbeat = connector.idle_heartbeat or connector.heartbeat
+        seconds_left = None if self.due_at is None else self.due_at - now
         if is_refused:
             delay = idle.compute_refusal_delay_s(now - self._failing_since, heartbeat)
+            if seconds_left is not None:  # behind a tunnel, an absent parent looks the same
+                delay = min(delay, idle.compute_check_delay_s(seconds_left))
         else:
-            seconds_left = None if self.due_at is None else self.due_at - now
             delay = idle.compute_absence_delay_s(now - self._failing_since, seconds_left, heartbeat)
         return max(delay, WAIT_POLL_S)
 
