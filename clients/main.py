@@ -7,7 +7,6 @@ other: computing several at a time on one core would not be faster.
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -61,11 +60,10 @@ from hierfl.link.channel_keeper import ChannelKeeper
 from hierfl.link.client import LinkClient, serve_clients
 from hierfl.link.connections import ConnectionPool
 from hierfl.link.enrolment_client import EnrolmentClient
-from hierfl.link.failover_client import FailoverClient
+from hierfl.link.failover_client import FailoverClient, make_failover_client
 from hierfl.link.options import ChildOptions, make_child_options, make_options_by_edge
 from hierfl.link.pause import read_model_hash
 from hierfl.link.responder import VoteHandler
-from hierfl.membership.deadlines import get_failover_delay_s
 from hierfl.membership.ending import infer_best_round
 from hierfl.planning.ballot_sums import get_ballot_sum_factory
 from hierfl.planning.plan import make_plan
@@ -309,13 +307,12 @@ class DeviceProcess:
         trainer = self._trainers[name]
         vote = make_vote_handler(device, self._identities[name])
         model = compute_model_fingerprint(config, trainer.model, trainer.task.facts)
-        clients = {}
         gates = []
-        for edge, options in self._make_options_by_edge(name).items():
+
+        def make_client(edge: str, options: ChildOptions) -> LinkClient:
             gate = EdgeGate(device, edge, vote, self._compute_lock)
             gates.append(gate)
-            options["patience"] = math.inf  # only all edges together have a time limit
-            clients[edge] = LinkClient(
+            return LinkClient(
                 **options,
                 app=gate.app,
                 vote=partial(self._vote, name, gate.vote),
@@ -326,11 +323,9 @@ class DeviceProcess:
                 on_welcome=gate.handle_welcome,
                 position=lambda: device.position,
             )
-        client = FailoverClient(
-            clients,
-            after=get_failover_delay_s(config),
-            patience=self._upstream[name]["patience"],
-            calls_all=config.mobility is not None,
+
+        client = make_failover_client(
+            config, self._upstream[name], self._identities[name], make_client
         )
         for gate in gates:
             gate.on_placed = client.follow

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -16,33 +15,27 @@ from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.kept_settings import adopt_reader_settings
 from hierfl.config.paths import MODEL_WEIGHTS_FILE
-from hierfl.config.reach import EdgeReach
 from hierfl.edge.cluster import EdgeCluster
 from hierfl.edge.enrolment import enrol_cluster
 from hierfl.edge.executors import ThreadExecutor
-from hierfl.edge.forwarding import ProgressForwarder
-from hierfl.edge.hosting import DeviceHost
 from hierfl.edge.inner_node import AnyInnerNode, make_inner_node, make_inner_node_app
-from hierfl.edge.joining import make_free_names
+from hierfl.edge.shell import EdgeShell
 from hierfl.edge.trained_model import save_edge_model
-from hierfl.errors import RunAlreadyFinished, RunFailed
+from hierfl.errors import RunAlreadyFinished
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
-from hierfl.link.client import LinkClient
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
-from hierfl.link.options import make_child_options, make_idle_options, make_parent_options
+from hierfl.link.options import make_child_options, make_idle_options
 from hierfl.link.pause import RunWaiter
-from hierfl.membership.child import LinkNews
 from hierfl.membership.deadlines import GOODBYE_DURATION_S
 from hierfl.membership.ending import infer_best_round
 from hierfl.membership.idle import compute_rows_step
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import ExpectedNodes, get_min_children
 from hierfl.process.heap import freeze_heap, keep_freed_memory
-from hierfl.rounds.attendance import AttendancePolicy, await_first_children
 from hierfl.rounds.between_runs import hand_out_model, hold_children_between_runs
 from hierfl.rounds.missed_model import (
     NO_IMPROVEMENT_ROUND,
@@ -53,19 +46,14 @@ from hierfl.rounds.missed_model import (
     offers_other_model,
 )
 from hierfl.runs.step_record import StepRecordWriter
-from hierfl.telemetry.connected_devices import note_connected_nodes
-from hierfl.telemetry.costs import CostReporter
-from hierfl.telemetry.presence import PresenceReporter
-from hierfl.telemetry.progress import ProgressMessage, encode_progress_json
 from hierfl.tls.policy import load_identity, wait_for_valid_certificate
 
 log = logging.getLogger(__name__)
 
 
-class EdgeProcess:
-    """One run of an edge or a region: a server for its children, and a client of its parent.
+class EdgeProcess(EdgeShell):
+    """One run of an edge that counts votes, or of a region above such edges.
 
-    `run` goes through the three phases `startup`, `serve` and `shutdown`. Use an instance once.
     The arguments are those of the function `run` of this module.
 
     Attributes:
@@ -85,37 +73,24 @@ class EdgeProcess:
         expected_nodes: ExpectedNodes = None,
         on_grid: Callable[[LinkGrid], None] = lambda grid: None,
     ) -> None:
+        super().__init__(
+            config,
+            name,
+            state,
+            token=token,
+            devices_token=devices_token,
+            patience=patience,
+            expected_nodes=expected_nodes,
+        )
         self.took_part = False
-        self._config = config
-        self._name = name
         self._state_folder = state
         self._model_folder = state / f"{name}.model"
         self._keeps_model = keep
         self._on_grid = on_grid
-        self._downstream = make_parent_options(config, name, devices_token)
-        self._downstream["joining"] = make_free_names(config, name, state)
         self._downstream["least"] = get_min_children(config, name)
-        credentials = self._downstream["credentials"]
-        self._upstream = make_child_options(config, name, credentials, token, patience)
-        self._attendance = AttendancePolicy.from_config(config, name, expected_nodes)
-        self._forwarder = ProgressForwarder(config.tree, self._send_progress, EdgeReach(config))
-        self._host: DeviceHost | None = None
-        self._is_interrupted = False
-        self._resources = ExitStack()
         # Created by `startup`:
         self._enrolment: EnrolmentServer | None
-        self._grid: LinkGrid
         self._node: AnyInnerNode
-        self._client: LinkClient
-        self._presence: PresenceReporter
-
-    def run(self) -> None:
-        """Run all three phases; see the function `run` for the errors."""
-        # An error must pass through the grid's `__exit__`, which reports it to the children.
-        with self._resources:
-            self.startup()
-            self.serve()
-            self.shutdown()
 
     def startup(self) -> None:
         """Enrol with the children, create the node and both links, and start the reporters."""
@@ -141,26 +116,18 @@ class EdgeProcess:
             StepRecordWriter(self._state_folder, self._name).write_round,
             self._resources.enter_context(ThreadExecutor(self._grid)),
         )
-        self._client = LinkClient(
-            **self._upstream,
-            app=make_inner_node_app(self._node),
-            loop=loop,
-            on_welcome=self._handle_welcome,
-            position=lambda: self._node.position,
-            interrupt=self._interrupt,
-            meter=self._grid.meter,
+        node = self._node
+        self._link_to_parent(
+            make_inner_node_app(node), loop, lambda: node.abstaining, lambda: node.position
         )
-        self._client.on_news = self._handle_news
-        self._start_reporters()  # after the client exists, because their threads send through it
-        if self._config.failover is not None and isinstance(self._node, EdgeCluster):
-            self._host = DeviceHost(self._grid, self._client, self._config.failover.after)
+        if self._host is not None and isinstance(self._node, EdgeCluster):
             self._node.on_disk_failure = partial(loop.call, self._host.release_for_good)
         keep_freed_memory()
         freeze_heap()
 
     def serve(self) -> None:
         """Connect to the parent, and answer its requests until the run is over."""
-        self._client.serve()
+        super().serve()
         self.took_part = self._grid.is_open
 
     def shutdown(self) -> None:
@@ -176,7 +143,7 @@ class EdgeProcess:
         lacking = self._grid.roster.ask(
             ParentMembership.list_children_without_model, self._grid.best
         )
-        self._resources.close()
+        super().shutdown()
         # With personal parameters, only devices have complete models.
         if self._keeps_model and has_improved and not self._config.personal:
             self._save_model(best)
@@ -201,64 +168,12 @@ class EdgeProcess:
                 self._fetch_model()
             raise
 
-    def _start_reporters(self) -> None:
-        """Start the threads that report missing children and resource usage to the parent."""
-        config = self._config
-        self._presence = PresenceReporter(
-            self._grid, self._send_progress, lambda: self._node.abstaining
-        )
-        self._resources.enter_context(self._presence)
-        devices = [child for child in self._grid.roster if child.name not in config.tree.children]
-        cost_reporter = CostReporter(
-            config,
-            [self._name],
-            lambda _, costs: self._send_progress(costs),
-            partial(self._forwarder.device_costs.collect_costs, devices),
-        )
-        self._resources.enter_context(cost_reporter)
-
-    def _handle_news(self, news: LinkNews) -> None:
-        """Handle a change of the link to the parent, in the event loop: a round may be stuck."""
-        if news is LinkNews.WELCOMED:
-            # The parent may have restarted, and progress is lost while it is disconnected.
-            self._forwarder.resend_latest()
-            self._presence.force_next_report()
-        if self._host is not None:
-            self._host.handle_news(news)
-
-    def _handle_presence(self, child: str, is_attached: bool) -> None:
-        if self._host is not None:
-            self._host.plan_report()
-
-    def _interrupt(self) -> None:
-        self._is_interrupted = True
-        self._grid.abort(f"the run has ended while {self._name} was waiting for its children")
-
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         """Join the parent's run; called after the first connection and after each reconnection."""
         self._config = adopt_reader_settings(self._config, welcome.common)
         self._node.parent_revision = welcome.revision
         self._node.join_run(welcome.run)
-        if self._grid.is_open:
-            return
-        # Another process may have taken the address since `startup` checked it.
-        wait_for_address(self._downstream["address"])
-        self._grid.open(
-            model=welcome.model, run=welcome.run, max_frame=welcome.max_frame, common=welcome.common
-        )
-        is_resumed = self._node.position[0] > 0
-        try:
-            await_first_children(self._config, self._name, self._grid, self._attendance, is_resumed)
-        except RunFailed:
-            if not self._is_interrupted:  # otherwise the client knows how the run has ended
-                raise
-
-    def _handle_progress(self, child: str, data: bytes) -> None:
-        if not note_connected_nodes(self._grid.roster, self._config.tree, child, data):
-            self._forwarder.receive(child, data)
-
-    def _send_progress(self, progress: ProgressMessage) -> None:
-        self._client.progress(encode_progress_json(progress))
+        self._open_grid(welcome, welcome.max_frame, is_resumed=self._node.position[0] > 0)
 
     def _save_model(self, best: int) -> None:
         """Write the model folder, and ask the parent for the run's final model if it is missing.

@@ -19,7 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from packaging.requirements import InvalidRequirement, Requirement
 
-from hierfl.config import Config
+from hierfl.config import Config, Tree
 from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.node_config import AppNodeConfigs
@@ -323,6 +323,12 @@ def route_flower_log_to_node() -> None:
 def derive_flower_run_id(run: str) -> int:
     """Return Flower's integer run id: the first 63 bits of hierfl's hexadecimal run id."""
     return int(run[:16], 16) >> 1
+
+
+def assign_node_ids(tree: Tree) -> dict[str, int]:
+    """Return Flower's node ids by name; the cloud's children come first, as on its link."""
+    names = (child for children in tree.children.values() for child in children)
+    return {name: node_id for node_id, name in enumerate(names, start=1)}
 
 
 NUM_ROUNDS_KEY = "num-server-rounds"

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import logging
-import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from hierfl.config import CLOUD, Config
+from hierfl.config import Config
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower_app.app import (
+    assign_node_ids,
     derive_flower_run_id,
     fingerprint_app,
     load_app_component,
     read_topology_app,
-    refuse_legacy_interface,
     route_flower_log_to_node,
 )
 from hierfl.deploy.flower_app.attendance import PLACEMENT_KEY, PlacementNotice, pop_record
@@ -26,11 +25,13 @@ from hierfl.deploy.flower_app.node_metrics import NODE_METRICS_KEY
 from hierfl.flower import unchanged_arrays
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient, serve_clients
+from hierfl.link.connections import ConnectionPool
 from hierfl.link.exchange import NO_REPLY_ERROR_CODE
-from hierfl.link.failover_client import FailoverClient
-from hierfl.link.options import ChildOptions, make_child_options, make_options_by_edge
-from hierfl.membership.deadlines import get_failover_delay_s
-from hierfl.process.heap import keep_freed_memory
+from hierfl.link.failover_client import FailoverClient, make_failover_client
+from hierfl.link.options import ChildOptions, make_child_options
+from hierfl.process.heap import freeze_heap, keep_freed_memory
+from hierfl.telemetry.costs import CostReporter
+from hierfl.telemetry.progress import CostsMessage, encode_progress_json
 from hierfl.tls.policy import load_identity, warn_of_expiry
 
 log = logging.getLogger(__name__)
@@ -129,60 +130,68 @@ class _AppDevice:
     Attributes:
         app: the user's ClientApp.
         context: its context.
+        connections: those of its process.
         notice: that of the last message that the device has accepted.
         follow: called with the parent whose message the device answers.
     """
 
     app: DeviceClientApp
     context: Context
+    connections: ConnectionPool
     notice: PlacementNotice = field(default_factory=PlacementNotice)
     follow: Callable[[str], None] = lambda parent: None
 
     def make_client(self, parent: str, options: ChildOptions) -> LinkClient:
         """Return the device's link to a parent."""
         app = _DeviceAtParent(self, parent)
-        return LinkClient(**options, app=app, on_welcome=app.handle_welcome)
+        return LinkClient(
+            **options, app=app, connect=self.connections, on_welcome=app.handle_welcome
+        )
 
 
-def run_app_device(config: Config, name: str, own_name: str | None = None) -> None:
-    """Serve as one device of a topology with an app, until the run is done.
-
-    Node ids count the cloud's children first, so that they equal the ids that the ServerApp sees,
-    and then the nodes below them.
+def run_app_device(config: Config, name: str | Sequence[str], own_name: str | None = None) -> None:
+    """Serve as devices of a topology with an app, until the run is done.
 
     Args:
         config: the topology.
-        name: the device's name in the topology.
+        name: the name of a device, or those of several, which answer their messages in turn.
         own_name: see `hierfl.clients.main.run`.
 
     Raises:
         HierflError: for a failure that the user can correct.
     """
+    names = [name] if isinstance(name, str) else name
     route_flower_log_to_node()
     keep_freed_memory()
     flower_app = read_topology_app(config)
     for line in flower_app.warnings:
         log.warning("%s", line)
-    credentials = load_identity(config, own_name or name)
-    warn_of_expiry(credentials)
     app = load_app_component(flower_app.client_reference, "clientapp", ClientApp, flower_app.folder)
-    if config.tree.parent_of(name) != CLOUD:
-        refuse_legacy_interface(app, "clientapp")
-    ids = [child for children in config.tree.children.values() for child in children]
-    node_config = AppNodeConfigs(config).resolve(name)
-    context = Context(0, 1 + ids.index(name), node_config, RecordDict(), flower_app.run_config)
-    device = _AppDevice(DeviceClientApp(app), context)
-    options = make_child_options(config, name, credentials)
-    options["common"] = fingerprint_app(config, flower_app).to_text()
-    parent = config.tree.parent_of(name)
-    if config.failover is None or parent not in config.tree.clusters:
-        device.make_client(parent, options).serve()
-        return
-    clients = {}
-    for edge, edge_options in make_options_by_edge(config, options, credentials).items():
-        edge_options["patience"] = math.inf  # only all edges together have a time limit
-        clients[edge] = device.make_client(edge, edge_options)
-    client = FailoverClient(clients, get_failover_delay_s(config), options["patience"])
-    device.follow = client.follow
-    for _ in serve_clients([client]):
-        pass
+    fingerprint = fingerprint_app(config, flower_app).to_text()
+    node_ids = assign_node_ids(config.tree)
+    node_configs = AppNodeConfigs(config)
+    connections = ConnectionPool(shared=len(names) > 1)
+
+    def make_client(name: str) -> LinkClient | FailoverClient:
+        identity = load_identity(config, own_name or name)
+        warn_of_expiry(identity)
+        run_config = dict(flower_app.run_config)
+        context = Context(0, node_ids[name], node_configs.resolve(name), RecordDict(), run_config)
+        device = _AppDevice(DeviceClientApp(app), context, connections)
+        options = make_child_options(config, name, identity)
+        options["common"] = fingerprint
+        parent = config.tree.parent_of(name)
+        if config.failover is None or parent not in config.tree.clusters:
+            return device.make_client(parent, options)
+        client = make_failover_client(config, options, identity, device.make_client)
+        device.follow = client.follow
+        return client
+
+    def send_costs(name: str, costs: CostsMessage) -> None:
+        clients[name].progress(encode_progress_json(costs))
+
+    clients = {name: make_client(name) for name in names}
+    freeze_heap()  # also shortens the exit, which would search all imported objects for cycles
+    with CostReporter(config, names, send_costs):
+        for _ in serve_clients(clients.values()):
+            pass

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from numbers import Real
 from pathlib import Path
@@ -114,6 +114,7 @@ class AppRoundTracker(View):
         failures: node -> last reason, for all nodes that have failed at least once.
         missed_rounds: node -> the number of finished rounds from which it was absent.
         network: counts the IP bytes; None: they are unknown.
+        collect_node_costs: returns the CPU, memory and energy for the line of a round.
     """
 
     def __init__(
@@ -129,6 +130,7 @@ class AppRoundTracker(View):
         self._file = MetricsFile(folder / "metrics.jsonl")
         self._file.resume(sys.maxsize)
         self.network = network
+        self.collect_node_costs: Callable[[], Mapping[str, Any]] = dict
         if network is not None:
             network.resume_from(self._file.last_line)
         self._edge_rounds = edge_rounds
@@ -318,6 +320,7 @@ class AppRoundTracker(View):
             missed_rounds=missed or None,
             away=self._attendance.away or None,
             network_bytes=self.count_network_bytes(),
+            node_costs=self.collect_node_costs() or None,
         )
 
     def count_network_bytes(self) -> dict[str, int] | None:

@@ -124,6 +124,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         state,
         NetworkAccount(config, grid.meter),
     )
+    rounds.collect_node_costs = lambda: state.costs.pop_line_fields(state.seconds)
     grid.round_tracker = rounds
     grid.on_attendance = rounds.observe_attendance
     interceptor = _make_interceptor(config, grid, rounds)
@@ -138,6 +139,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         observers.maintain_status_files(),
         grid,
         observers.track_link(grid, lambda: rounds.current_failures),
+        observers.measure_cloud_costs(),
     ):
         address = grid.open(
             model=fingerprint_app_code(flower_app.folder),

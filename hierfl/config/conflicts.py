@@ -119,8 +119,7 @@ CONFLICTS: dict[str, list[Conflict]] = {
             _not_built(feature, f.APP, "the Flower app defines it")
             for feature in (*map(f.make_key_feature, KEYS_REPLACED_BY_APP), f.EDGE_UPLINK)
         ),
-        _not_built(f.MEMORY, f.APP, "a Flower app needs a process for each node"),
-        _not_built(f.HOSTS, f.APP, "a Flower app needs a process for each device"),
+        _not_built(f.MEMORY, f.APP, "a Flower app needs real links"),
         _not_built(f.SPEEDS, f.APP, "a Flower app runs in real time"),
         _not_built(f.REPEAT, f.APP, "a Flower app has one run"),
         _not_built(f.MOBILITY, f.APP, "a Flower app has no fixed rounds"),
@@ -394,7 +393,6 @@ CONFLICTS: dict[str, list[Conflict]] = {
             _not_built(mode(RunMode.SEVERAL_DEVICES), other, reason, "--name")
             for other, reason in (
                 (mode(RunMode.BENCH), "`--bench` measures only one"),
-                (f.APP, "a Flower app needs a process for each device"),
                 (mode(RunMode.BOARD_DEVICE), "a board needs its own process"),
             )
         ),

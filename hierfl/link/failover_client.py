@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+import math
+from collections.abc import Callable, Mapping
 from functools import partial
 
+from hierfl.config import Config
 from hierfl.errors import HierflError, ParentUnreachable
 from hierfl.link.child_driver import ChildDriver, classify_error
 from hierfl.link.client import LinkClient
 from hierfl.link.connector import format_lost_parent_hint
 from hierfl.link.loop import CallInbox
+from hierfl.link.options import ChildOptions, make_options_by_edge
 from hierfl.membership.child import ChildMembership, LinkCommand, LinkNews
+from hierfl.membership.deadlines import get_failover_delay_s
+from hierfl.tls.identity import NodeIdentity
 from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
@@ -133,3 +138,25 @@ class FailoverClient:
             for client in self._clients.values():
                 client.run_id = self._clients[parent].run_id
         self._driver.report(news, parent)
+
+
+def make_failover_client(
+    config: Config,
+    options: ChildOptions,
+    identity: NodeIdentity | None,
+    make_client: Callable[[str, ChildOptions], LinkClient],
+) -> FailoverClient:
+    """Return a device's links to all edges that it may use.
+
+    Args:
+        config: the configuration.
+        options: those of the link to the device's own edge.
+        identity: the device's certificate and key; None: plain text.
+        make_client: returns one link, given the edge's name and the link's options.
+    """
+    clients = {}
+    for edge, edge_options in make_options_by_edge(config, options, identity).items():
+        edge_options["patience"] = math.inf  # only all edges together have a time limit
+        clients[edge] = make_client(edge, edge_options)
+    calls_all = config.mobility is not None
+    return FailoverClient(clients, get_failover_delay_s(config), options["patience"], calls_all)
