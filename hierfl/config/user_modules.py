@@ -16,10 +16,13 @@ import re
 import sys
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
+
+from packaging.requirements import InvalidRequirement, Requirement
 
 from hierfl.config.app_files import list_app_sources
 from hierfl.config.digest import HASH_HEX_DIGITS
@@ -259,6 +262,29 @@ class UserCodeBundle:
         return contents
 
 
+def _imports_ray(file: Path) -> bool:
+    """Return whether a file is a module that imports Ray."""
+    try:
+        names = iter_imported_modules(file.read_bytes(), ()) if file.suffix == ".py" else ()
+        return any(name.partition(".")[0] == "ray" for name in names)
+    except (OSError, SyntaxError, ValueError):  # such a file cannot be imported
+        return False
+
+
+def _drop_simulation_extra(text: str) -> str:
+    """Return a requirement without Flower's extra for simulations, which only installs Ray.
+
+    >>> _drop_simulation_extra("flwr[simulation]>=1.20"), _drop_simulation_extra("a[simulation]")
+    ('flwr>=1.20', 'a[simulation]')
+    """
+    with suppress(InvalidRequirement):  # `parse_requirements` reports it
+        requirement = Requirement(text)
+        if requirement.name.lower() == "flwr" and "simulation" in requirement.extras:
+            requirement.extras.remove("simulation")
+            return str(requirement)
+    return text
+
+
 def collect_user_code(config: Config) -> UserCodeBundle:
     """Return the user's own modules that a configuration names, with the modules they import.
 
@@ -269,8 +295,12 @@ def collect_user_code(config: Config) -> UserCodeBundle:
     """
     if config.app is not None:
         app = config.app.path.expanduser().resolve()
-        parts = (path.relative_to(app.parent) for path in list_app_sources(config, app))
-        return _make_bundle(app.parent, parts, _read_requirements(app))
+        sources = [*list_app_sources(config, app)]
+        requirements = _read_requirements(app)
+        if not any(_imports_ray(file) for one in sources for file in _list_source_files(one)):
+            requirements = tuple(map(_drop_simulation_extra, requirements))
+        parts = (path.relative_to(app.parent) for path in sources)
+        return _make_bundle(app.parent, parts, requirements)
     modules_by_root: dict[Path, list[str]] = {}
     for module, key in iter_module_references(config):
         try:

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from hierfl.config import make_config
+from hierfl.config.user_modules import collect_user_code
 from hierfl.deploy.containers import packages
 from hierfl.deploy.ssh import package, versions
 from hierfl.deploy.ssh.apply import apply_desired_state
@@ -16,6 +18,7 @@ from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.package import prepare_install_package
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError, RunFailed
+from tests.system import flower_apps
 from tests.unit.deploy.ssh.test_apply import CONFIG, host  # noqa: F401
 
 TESTED = 'files==2\nnet==2; platform_machine != "aarch64"\nnet==1; platform_machine == "aarch64"\n'
@@ -160,3 +163,10 @@ def test_containers_start_unless_a_required_package_is_missing(volume, capsys):
     assert "without the requirements of unknown:" in capsys.readouterr().err
     with pytest.raises(RunFailed, match="unknown was not found"):
         packages.install_packages(volume, ["unknown"])
+
+
+@pytest.mark.parametrize(("code", "has_ray"), [("import numpy", False), ("import ray.util", True)])
+def test_ray_is_installed_only_for_an_app_that_imports_it(code, has_ray, tmp_path):
+    folder = flower_apps.write_app(tmp_path / "app", code, "flwr[simulation]>=1.20")
+    requirements = collect_user_code(make_config({"app": {"path": str(folder)}})).requirements
+    assert requirements[-1] == ("flwr[simulation]>=1.20" if has_ray else "flwr>=1.20")
