@@ -2,7 +2,7 @@
 
 Flower has no public functions to serialize a message, to set the identity of a process and to read
 an app's pyproject.toml. hierfl works with every version of Flower that has the private ones. If a
-new version moves one, the import of this module fails and names it, and so does its test.
+new version moves one, its test fails, and so does each feature that uses it, with a remedy.
 
 Only `set_message_id` writes a private field, and only `is_legacy_app` reads some.
 """
@@ -10,11 +10,15 @@ Only `set_message_id` writes a private field, and only `is_legacy_app` reads som
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from typing import Any, NamedTuple, NoReturn
 
 import flwr
+from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
 
 from hierfl.errors import ConfigError, format_pip_command, sanitize_peer_message
 from hierfl.link import frames
@@ -26,32 +30,81 @@ TESTED_VERSION = "1.42.0"
 TESTED_REQUIREMENT = f"flwr=={TESTED_VERSION}"
 """The pip requirement that installs the tested version of Flower."""
 
-try:
-    from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
-    from flwr.clientapp import ClientApp
-    from flwr.common.config import flatten_dict, parse_config_args, validate_config
-    from flwr.common.constant import ErrorCode
-    from flwr.common.serde import (
-        message_from_proto,
-        message_to_proto,
-        recorddict_to_proto,
-    )
-    from flwr.common.serde_utils import metadata_to_proto
-    from flwr.proto.message_pb2 import Message as MessageProto
-    from flwr.server.strategy import Strategy as OlderStrategy
-    from flwr.serverapp import ServerApp
-    from flwr.supercore.exit import add_exit_handler
-    from flwr.supercore.run import Run, RunStatus
-    from flwr.supercore.task_identity import TaskIdentity
-except ImportError as error:
-    raise ConfigError(
-        "",
-        f"Flower {flwr.__version__} is installed, which lacks what hierfl needs: {error.msg}",
-        f"Install a version that has it: {format_pip_command(TESTED_REQUIREMENT)}",
-    ) from error
 
-__all__ = ["OlderStrategy", "Run", "flatten_dict", "parse_config_args", "validate_config"]
+def _make_version_error(problem: str) -> ConfigError:
+    return ConfigError(
+        "",
+        f"Flower {flwr.__version__} is installed, which lacks what hierfl needs: {problem}",
+        f"Install a version that has it: {format_pip_command(TESTED_REQUIREMENT)}",
+    )
+
+
+class _MissingName(type):
+    """Stands for a name that Flower lacks: a class without instances, which fails when used."""
+
+    problem: str
+
+    def __call__(cls, *args: object, **kwargs: object) -> NoReturn:
+        raise _make_version_error(cls.problem)
+
+    def __getattr__(cls, name: str) -> NoReturn:
+        raise AttributeError(name) if name.startswith("_") else _make_version_error(cls.problem)
+
+
+@contextmanager
+def _tolerate_missing(*names: str) -> Iterator[None]:
+    """Put off the failure of an import until one of its names is used."""
+    try:
+        yield
+    except ImportError as error:
+        for name in names:
+            globals().setdefault(name, _MissingName(name, (), {"problem": error.msg}))
+
+
+with _tolerate_missing("flatten_dict", "parse_config_args", "validate_config"):
+    from flwr.common.config import flatten_dict, parse_config_args, validate_config
+with _tolerate_missing("ErrorCode"):
+    from flwr.common.constant import ErrorCode
+with _tolerate_missing("message_from_proto", "message_to_proto", "recorddict_to_proto"):
+    from flwr.common.serde import message_from_proto, message_to_proto, recorddict_to_proto
+with _tolerate_missing("metadata_to_proto"):
+    from flwr.common.serde_utils import metadata_to_proto
+with _tolerate_missing("MessageProto"):
+    from flwr.proto.message_pb2 import Message as MessageProto
+with _tolerate_missing("OlderStrategy"):
+    from flwr.server.strategy import Strategy as OlderStrategy
+with _tolerate_missing("add_exit_handler"):
+    from flwr.supercore.exit import add_exit_handler
+with _tolerate_missing("Run", "RunStatus"):
+    from flwr.supercore.run import Run, RunStatus
+with _tolerate_missing("TaskIdentity"):
+    from flwr.supercore.task_identity import TaskIdentity
+with _tolerate_missing("older_records"):
+    from flwr.compat.common import recorddict_compat as older_records
+with _tolerate_missing("older_server"):
+    from flwr.server import server as older_server
+with _tolerate_missing("GridClientProxy"):
+    from flwr.server.compat.grid_client_proxy import GridClientProxy
+
+__all__ = [
+    "GridClientProxy",
+    "OlderStrategy",
+    "Run",
+    "flatten_dict",
+    "older_records",
+    "older_server",
+    "parse_config_args",
+    "validate_config",
+]
 """Flower's own names that other modules import from here."""
+
+
+def import_older_module(name: str) -> Any:
+    """Return a module of Flower's older interface, such as `server`; else raise ConfigError."""
+    try:
+        return import_module(f"flwr.{name}")
+    except ImportError as error:
+        raise _make_version_error(error.msg) from error
 
 
 def ensure_task_identity(run_id: int) -> None:
@@ -85,10 +138,13 @@ def make_run_status_reader(superlink: str, run_id: int) -> Callable[[], RunStatu
         superlink: the name of a connection in Flower's configuration on this machine.
         run_id: the id of the run.
     """
-    from flwr.cli.flower_config import read_superlink_connection  # only few processes need it
-    from flwr.cli.utils import init_http_client_from_connection
-    from flwr.common.serde import run_from_proto
-    from flwr.proto.control_pb2 import ListRunsRequest
+    try:  # only few processes need these
+        from flwr.cli.flower_config import read_superlink_connection
+        from flwr.cli.utils import init_http_client_from_connection
+        from flwr.common.serde import run_from_proto
+        from flwr.proto.control_pb2 import ListRunsRequest
+    except ImportError as error:
+        raise _make_version_error(error.msg) from error
 
     request = ListRunsRequest(run_id=run_id)
     client = None

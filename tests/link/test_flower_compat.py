@@ -5,8 +5,6 @@ from __future__ import annotations
 import ast
 import importlib
 import importlib.metadata
-import re
-import sys
 import tomllib
 from pathlib import Path
 from types import ModuleType
@@ -55,13 +53,16 @@ def test_flower_still_has_the_names_that_hierfl_imports(module: str, name: str) 
     assert hasattr(found, name), f"Flower has moved {module}.{name}"
 
 
-def test_a_flower_without_one_of_them_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "hierfl.link.flower_compat", raising=False)
-    monkeypatch.delattr("flwr.common.serde.message_to_proto")
-    with pytest.raises(ConfigError, match=f"Flower {flwr.__version__} .* 'message_to_proto'") as no:
-        importlib.import_module("hierfl.link.flower_compat")
-    (tested,) = re.findall(r"flwr==\S+", (ROOT / "constraints.txt").read_text())
-    assert str(no.value.hint).endswith(tested)
+def test_only_what_needs_a_missing_name_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("flwr.supercore.exit.add_exit_handler")
+    monkeypatch.delattr("flwr.server.strategy.Strategy")
+    compat = ModuleType("compat")
+    exec((ROOT / "hierfl/link/flower_compat.py").read_text(), vars(compat))
+    assert compat.content_to_bytes(RecordDict({"config": ConfigRecord({"lr": 1})}))
+    assert not isinstance(object(), int | compat.OlderStrategy)
+    with pytest.raises(ConfigError, match=f"{flwr.__version__} .*add_exit_handler") as caught:
+        compat.register_engine_exit_handler(print)
+    assert compat.TESTED_REQUIREMENT in caught.value.hint
 
 
 def test_private_modules_are_imported_only_here() -> None:
