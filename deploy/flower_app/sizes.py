@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from io import BytesIO
 from typing import Any
 
-import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from hierfl.flower import wire
+from hierfl.flower.tensors import read_shape_and_dtype
 
 BYTES_BY_FLOAT_DTYPE = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 """The bytes per element of each floating-point dtype."""
@@ -19,9 +18,7 @@ def count_array_elements(content: RecordDict) -> int:
     """Return the total number of elements in all arrays of a message's content."""
     records = content.array_records.values()
     return sum(
-        math.prod(_read_shape_and_dtype(array)[0])
-        for record in records
-        for array in record.values()
+        math.prod(read_shape_and_dtype(array)[0]) for record in records for array in record.values()
     )
 
 
@@ -38,33 +35,15 @@ def compute_float32_payload(content: RecordDict) -> int:
         elif isinstance(record, ConfigRecord):
             total += (
                 wire.count_float32_bytes(record)
-                if name == wire.ONEBIT_RECORD_KEY
+                if name.endswith(wire.ONEBIT_RECORD_KEY)  # a bundle puts a number before it
                 else _count_raw_bytes(record)
             )
     return total
 
 
 def _compute_array_float32_bytes(array: Array) -> int:
-    shape, dtype = _read_shape_and_dtype(array)
+    shape, dtype = read_shape_and_dtype(array)
     return len(array.data) + (4 - BYTES_BY_FLOAT_DTYPE.get(dtype, 4)) * math.prod(shape)
-
-
-def _read_shape_and_dtype(array: Array) -> tuple[tuple[int, ...], str]:
-    """Return an array's shape and dtype; Flower's older apps have them only in a .npy header."""
-    if array.dtype:
-        return tuple(array.shape), array.dtype
-    file = BytesIO(array.data[:4096])  # enough for the header
-    try:
-        version = np.lib.format.read_magic(file)
-        read = (
-            np.lib.format.read_array_header_1_0
-            if version == (1, 0)
-            else np.lib.format.read_array_header_2_0
-        )
-        shape, _, dtype = read(file)
-    except ValueError:  # the app has a format of its own
-        return (0,), ""
-    return shape, dtype.name
 
 
 def _count_raw_bytes(record: ConfigRecord) -> int:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
@@ -22,9 +22,10 @@ from hierfl.flower.exact_vectors import (
     insert_exact_vectors,
 )
 from hierfl.flower.predictive_codec import PredictiveCodec
+from hierfl.flower.snapshot import SnapshotCodec
 from hierfl.flower.tensors import ArrayRecordSchema
 from hierfl.flower.wire import (
-    CLIPPING_NORM_KEY,
+    CLIPPING_KEYS,
     EARLY_ROUND_COUNT,
     EARLY_ROUNDS_CODEC,
     EXACT_VECTORS_KEY,
@@ -46,6 +47,18 @@ log = logging.getLogger(__name__)
 
 _SESSION_COUNTER = count()
 
+SNAPSHOT_MARGIN = 1.05
+"""A new snapshot must be shorter by this factor, since a change of the same size is more exact."""
+
+
+class _CatchUp(NamedTuple):
+    """What brings a node to the current version, and its bytes; see `DownlinkRecord`."""
+
+    size: int
+    changes: list[bytes]
+    snapshot: bytes = b""
+    is_whole: bool = False
+
 
 class ReferenceModel:
     """The server's copy of the nodes' model y, which follows the strategy's model x.
@@ -55,8 +68,8 @@ class ReferenceModel:
     The error of a change is part of the next change, since x - y is the residual (EF21-P,
     Gruntkowska et al. 2023, arXiv 2209.15218). Each change is predicted from the previous change,
     see `PredictiveCodec`. A finer codec is used for the first changes, and whenever the codec's
-    error would be large relative to the weights. A node that has missed changes gets them later, or
-    gets y itself if y is shorter or if the missed changes used different codecs.
+    error would be large relative to the weights. A node gets the shortest of: the changes that it
+    has missed, the last snapshot with the changes since then, and y itself.
 
     Args:
         arrays: the first model, which is also the first version of y.
@@ -100,6 +113,10 @@ class ReferenceModel:
         self._recent_changes = deque[bytes]()
         self._recent_changes_codec = downlink
         self._last_change = b""  # see `PredictiveCodec`
+        self._model_count = 1  # a snapshot is a new version, but not a new model of the strategy
+        self._snapshot_codec = SnapshotCodec(tensors.layout)
+        self._snapshot = b""
+        self._snapshot_version: int | None = None
 
     def to_array_record(self) -> ArrayRecord:
         """Return the model as up-to-date nodes have it, with its compression error."""
@@ -123,6 +140,7 @@ class ReferenceModel:
         self.strategy_model = x
         self.uncompressed_arrays = rest
         self.version += 1
+        self._model_count += 1
         # Once the stored changes exceed the float32 model, sending the whole model is cheaper.
         while sum(map(len, self._recent_changes)) > 4 * self.tensors.layout.d:
             self._recent_changes.popleft()
@@ -133,7 +151,7 @@ class ReferenceModel:
         specs = [self._downlink]
         if is_coarse_codec(make_codec_from_spec(self._downlink, self.tensors), self.tensors):
             specs = [
-                EARLY_ROUNDS_CODEC if self.version <= EARLY_ROUND_COUNT else self._downlink,
+                EARLY_ROUNDS_CODEC if self._model_count <= EARLY_ROUND_COUNT else self._downlink,
                 HIGH_PRECISION_CODEC,
             ]
         for spec in specs:
@@ -153,36 +171,74 @@ class ReferenceModel:
         self._recent_changes_codec = spec
         return payload
 
-    def build_downlink(self, node_version: int | None) -> tuple[ConfigRecord, ArrayRecord]:
+    def prepare_downlinks(self, node_versions: Sequence[int | None]) -> None:
+        """Let y begin again from a snapshot of x, if that is shorter for nodes at these versions.
+
+        So a batch costs about 8 bits per coordinate and node at most, after the first model.
+        """
+        ways = [*map(self._choose_catch_up, node_versions)]
+        limit = SNAPSHOT_MARGIN * self._snapshot_codec.size
+        codec = make_codec_from_spec(self._downlink, self.tensors)
+        may_round = self.version > 1 and codec.sizes().most <= limit
+        if may_round and sum(way.size for way in ways) > limit * len(ways):
+            self.version += 1
+            rng = make_keyed_generator(0, "cloud", self.version, 0, "flower snapshot")
+            model = self.strategy_model.astype(np.float32)
+            self._snapshot = self._snapshot_codec.encode(model, rng)
+            self._snapshot_version = self.version
+            self.node_model = self._snapshot_codec.decode(self._snapshot)
+            self._recent_changes.clear()
+            self.skip_next_prediction()
+        elif any(way.is_whole for way in ways):
+            self.skip_next_prediction()
+
+    def skip_next_prediction(self) -> None:
+        """Encode the next change without the last one, which a node with a new model lacks."""
+        self._last_change = b""
+
+    def _choose_catch_up(self, node_version: int | None) -> _CatchUp:
+        ways = []
+        stored = list(self._recent_changes)
+        oldest = self.version - len(stored)
+        for start, snapshot in ((node_version, b""), (self._snapshot_version, self._snapshot)):
+            if start is not None and start >= oldest:
+                changes = stored[start - oldest :]
+                ways.append(_CatchUp(len(snapshot) + sum(map(len, changes)), changes, snapshot))
+        return min([*ways, self._whole_model], key=lambda way: way.size)
+
+    @property
+    def _whole_model(self) -> _CatchUp:
+        return _CatchUp(self.node_model.nbytes, [], is_whole=True)
+
+    def build_downlink(
+        self, node_version: int | None, *, whole: bool = False
+    ) -> tuple[ConfigRecord, ArrayRecord]:
         """Return the record and the arrays that update a node to the current version.
 
         Args:
             node_version: the node's version; None: it has none.
+            whole: whether to send y itself, which a node of any release can read.
         """
-        missing_versions = (
-            len(self._recent_changes) + 1 if node_version is None else self.version - node_version
-        )
-        is_whole = missing_versions > len(self._recent_changes)
-        changes = (
-            []
-            if is_whole
-            else list(self._recent_changes)[len(self._recent_changes) - missing_versions :]
+        _, changes, snapshot, is_whole = (
+            self._whole_model if whole else self._choose_catch_up(node_version)
         )
         down = DownlinkRecord(
             session=self.session,
             version=self.version,
             changes=changes,
             whole=is_whole,
-            last=self._last_change if is_whole else b"",
+            last=b"",
             checksum=compute_model_checksum(self.node_model),
             codecs=json.dumps(
                 [self._uplink, self._recent_changes_codec if changes else self._downlink]
             ),
-            early=self.version <= EARLY_ROUND_COUNT,
-            numbers=self.tensors.layout.d if changes else 0,
+            early=self._model_count <= EARLY_ROUND_COUNT,
+            numbers=self.tensors.layout.d if changes or snapshot else 0,
             finest=True,
             exact_names=self.exact_names,
-            exact=self._encode_exact_vectors(),
+            exact=self._encode_exact_vectors() if self.version > 1 else b"",
+            snapshot=snapshot,
+            schema=self.tensors.to_json(),
         )
         arrays = self.uncompressed_arrays
         if is_whole:
@@ -279,17 +335,19 @@ class ModelCompressor:
             ConfigError: a codec is invalid, the nodes would get different models, or the messages
                 ask the nodes to clip their updates.
         """
-        with_model = [message for message in messages if message.content.array_records]
+        with_model = [message for message in messages if _has_model(message)]
         if not with_model:
             return []
         configs = [config for one in with_model for config in one.content.config_records.values()]
-        if any(CLIPPING_NORM_KEY in config for config in configs):
+        if any(key in config for config in configs for key in CLIPPING_KEYS):
             raise make_insufficient_noise_error("the differential privacy of this strategy")
         arrays = _get_common_model(with_model)
         if self._reference is None:
             self._reference = ReferenceModel(arrays, self._codec, self._downlink)
         self._reference.publish_model(arrays)
-        # A snapshot: a reply must be decoded against the model that its request had.
+        nodes = [message.metadata.dst_node_id for message in with_model]
+        self._reference.prepare_downlinks([*map(self._version_by_node.get, nodes)])
+        # A copy: a reply must be decoded against the model that its request had.
         reference = copy(self._reference)
         contents: dict[tuple[int | None, int], RecordDict] = {}
         requests = []
@@ -312,16 +370,18 @@ class ModelCompressor:
     def encode_whole_model(self, request: CompressedRequest) -> CompressedRequest:
         """Repeat a request with the whole model, for a node that could not apply the changes."""
         metadata = request.message.metadata
-        down, arrays = request.reference.build_downlink(None)
+        down, arrays = request.reference.build_downlink(None, whole=True)
         key = next(iter(request.content.array_records))
         content = RecordDict({**request.content, key: arrays, ONEBIT_RECORD_KEY: down})
         node = metadata.dst_node_id
         message = Message(content, node, metadata.message_type, group_id=metadata.group_id)
         self._version_by_node.pop(node, None)
-        self._latest_request_by_node[node] = CompressedRequest(
-            message, request.content, request.reference
-        )
-        return self._latest_request_by_node[node]
+        repeated = CompressedRequest(message, request.content, request.reference)
+        # From an earlier version, the node could not follow the predictions of later changes.
+        if self._reference is not None and self._reference.version == request.reference.version:
+            self._reference.skip_next_prediction()
+            self._latest_request_by_node[node] = repeated
+        return repeated
 
     def decode_reply(self, reply: Message, request: CompressedRequest) -> bool:
         """Replace the update in a reply by the whole model; return False if it is malformed.
@@ -368,6 +428,12 @@ class ModelCompressor:
             log.warning("the reply of node %d is left out: %s", node, error)
             return False
         return True
+
+
+def _has_model(message: Message) -> bool:
+    """Return whether a message has arrays; the older interface sends an empty one for none."""
+    model = next(iter(message.content.array_records.values()), ArrayRecord())
+    return any(array.data for array in model.values())
 
 
 def _is_reply_to(reply: Message, request: Message) -> bool:

@@ -19,6 +19,7 @@ from hierfl.flower.exact_vectors import (
     insert_exact_vectors,
 )
 from hierfl.flower.predictive_codec import PredictiveCodec
+from hierfl.flower.snapshot import SnapshotCodec
 from hierfl.flower.tensors import ArrayRecordSchema
 from hierfl.flower.wire import (
     EARLY_ROUNDS_CODEC,
@@ -141,19 +142,22 @@ def _apply_downlink(
     downlink: DownlinkRecord, arrays: ArrayRecord, context: Context
 ) -> _OneBitNodeState:
     """Update the reference to the server's version."""
+    known = context.state.config_records.get(ONEBIT_RECORD_KEY, ConfigRecord())
+    if known.get("session") != downlink.session:
+        context.state.pop(f"{ONEBIT_RECORD_KEY}.residual", None)  # from another model
     if downlink.whole:
-        if (
-            context.state.config_records.get(ONEBIT_RECORD_KEY, ConfigRecord()).get("session")
-            != downlink.session
-        ):
-            context.state.pop(f"{ONEBIT_RECORD_KEY}.residual", None)  # from another model
         tensors = ArrayRecordSchema.from_record(arrays)
         reference = tensors.flatten(arrays).astype(np.float32)
         node = _OneBitNodeState(
             tensors, tensors.extract_uncompressed(arrays), reference, downlink.last
         )
     else:
-        node = _OneBitNodeState.from_context_state(downlink, context.state)
+        if downlink.snapshot:
+            tensors = ArrayRecordSchema.from_json(downlink.schema)
+            reference = SnapshotCodec(tensors.layout).decode(downlink.snapshot)
+            node = _OneBitNodeState(tensors, arrays, reference, b"")
+        else:
+            node = _OneBitNodeState.from_context_state(downlink, context.state)
         codec = make_codec_from_spec(downlink.parse_codec_specs()[1], node.tensors)
         changes = PredictiveCodec(codec, node.tensors.layout, node.last_change)
         for payload in downlink.changes:

@@ -10,6 +10,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from io import BytesIO
 from typing import Any
 
 import numpy as np
@@ -40,7 +41,7 @@ class ArrayRecordSchema:
     @classmethod
     def from_record(cls, record: ArrayRecord) -> ArrayRecordSchema:
         """Return the schema of a record's arrays."""
-        return cls(tuple((key, tuple(each.shape), each.dtype) for key, each in record.items()))
+        return cls(tuple((key, *read_shape_and_dtype(each)) for key, each in record.items()))
 
     @cached_property
     def layout(self) -> Layout:
@@ -94,7 +95,7 @@ class ArrayRecordSchema:
     def check_record(self, record: ArrayRecord) -> None:
         """Raise ValueError if a record has other arrays, or other shapes."""
         ours = {name: shape for name, shape, _ in self.items}
-        theirs = {name: tuple(each.shape) for name, each in record.items()}
+        theirs = {name: read_shape_and_dtype(each)[0] for name, each in record.items()}
         for name in {**ours, **theirs}:
             if ours.get(name) != theirs.get(name):
                 raise ValueError(
@@ -110,6 +111,24 @@ class ArrayRecordSchema:
     def from_json(cls, text: str) -> ArrayRecordSchema:
         """Parse a schema from the JSON that `to_json` has written."""
         return cls(tuple((name, tuple(shape), dtype) for name, shape, dtype in json.loads(text)))
+
+
+def read_shape_and_dtype(array: Array) -> tuple[tuple[int, ...], str]:
+    """Return an array's shape and dtype; Flower's older apps have them only in a .npy header."""
+    if array.dtype:
+        return tuple(array.shape), array.dtype
+    file = BytesIO(array.data[:4096])  # enough for the header
+    try:
+        version = np.lib.format.read_magic(file)
+        read = (
+            np.lib.format.read_array_header_1_0
+            if version == (1, 0)
+            else np.lib.format.read_array_header_2_0
+        )
+        shape, _, dtype = read(file)
+    except ValueError:  # the app has a format of its own
+        return (0,), ""
+    return shape, dtype.name
 
 
 def _cast_array(array: NDArray[Any], dtype: str) -> NDArray[Any]:

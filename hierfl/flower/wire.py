@@ -29,6 +29,9 @@ LACKS_MODEL_ERROR_CODE = 100
 CLIPPING_NORM_KEY = "clipping_norm"
 """The key with which Flower's differential privacy tells nodes to clip their updates."""
 
+CLIPPING_KEYS = frozenset({CLIPPING_NORM_KEY, "dpfedavg_clip_norm"})
+"""That key, and the one of Flower's older strategies `DPFedAvg...`."""
+
 CodecSpec = str | Mapping[str, Mapping[str, int | float]]
 """A codec's name, or {name: {option: value}}."""
 
@@ -103,7 +106,7 @@ class DownlinkRecord:
         version: the version of the reference after the update.
         changes: payloads of the downlink codec, one per version; empty if `whole`.
         whole: whether the message has the reference itself.
-        last: if `whole`, the last change; see `PredictiveCodec`.
+        last: from servers up to 0.4.0, if `whole`, the last change; see `PredictiveCodec`.
         checksum: the checksum of the reference at `version`.
         codecs: the codec of replies and that of changes, a list in JSON.
         early: whether the reply should be encoded by `EARLY_ROUNDS_CODEC`.
@@ -112,6 +115,9 @@ class DownlinkRecord:
             unchanged arrays.
         exact_names: the vectors that are also sent as float32; see `hierfl.flower.exact_vectors`.
         exact: their values. Releases up to 0.4.0 ignore both keys.
+        snapshot: the model to which `changes` apply, see `SnapshotCodec`; b"": the node's own.
+        schema: with a snapshot, `ArrayRecordSchema.to_json`. Nodes up to 0.4.0 ignore both keys,
+            and ask for the whole model.
     """
 
     session: str
@@ -126,10 +132,13 @@ class DownlinkRecord:
     finest: bool = False
     exact_names: list[str] = field(default_factory=list)
     exact: bytes = b""
+    snapshot: bytes = b""
+    schema: str = ""
 
     def to_config_record(self) -> ConfigRecord:
-        """Return the record; without exact vectors it is that of 0.4.0, whose runs can resume."""
-        unused = () if self.exact else ("exact_names", EXACT_VECTORS_KEY)
+        """Return the record; unused keys that 0.4.0 lacks are left out, so its runs can resume."""
+        unused = [] if self.exact_names else ["exact_names", EXACT_VECTORS_KEY]
+        unused += [] if self.snapshot else ["snapshot", "schema"]
         return ConfigRecord({key: value for key, value in vars(self).items() if key not in unused})
 
     def parse_codec_specs(self) -> tuple[CodecSpec, CodecSpec]:
