@@ -1,4 +1,4 @@
-"""Runs an unmodified Flower app on this machine, with one process per node.
+"""Runs an unmodified Flower app on this machine.
 
 The app is wrapped in a topology with an `app` section, which is run like any other topology.
 """
@@ -61,6 +61,9 @@ def build_app_topology(
     rounds: int = 1,
     strategy: str | None = None,
     overrides: Sequence[str] = (),
+    *,
+    edge_mode: str | None = None,
+    processes: int | None = None,
 ) -> Config:
     """Return a topology that runs a Flower app on this machine.
 
@@ -72,6 +75,8 @@ def build_app_topology(
         rounds: the rounds of an edge's strategy per round of the ServerApp.
         strategy: `module:attribute` of the edges' strategy; None: FedAvg.
         overrides: `key=value` strings that replace keys of the topology; see `load_config`.
+        edge_mode: see the key `app.edge_mode`.
+        processes: the number of processes that the nodes share; None: each has its own.
 
     Raises:
         ConfigError: there are more edges than nodes, or a key that was set is wrong.
@@ -93,9 +98,12 @@ def build_app_topology(
         "run_config": dict(app.run_config),
         "edge_rounds": rounds,
         "edge_strategy": strategy,
+        "edge_mode": edge_mode,
     }
     # The folder's name, reduced to what a topology's name may contain.
     name = re.sub(r"[^\w.-]|^[^A-Za-z0-9]", "-", app.folder.name, flags=re.ASCII).strip("-._")[:63]
     children = clusters or [{"name": name} for name in names]
     tree = {"name": name or "app", "app": app_section, "edges": children}
+    if processes is not None and processes < nodes:
+        tree["hosts"] = {f"host-{index}": names[index::processes] for index in range(processes)}
     return make_config(tree, None, apply_set_options(tree, overrides))

@@ -15,8 +15,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import click
-from flwr.clientapp import ClientApp
-from flwr.serverapp import ServerApp
 from packaging.requirements import InvalidRequirement, Requirement
 
 from hierfl.config import Config, Tree
@@ -28,7 +26,6 @@ from hierfl.config.user_modules import fingerprint_modules
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.link.flower_compat import (
     flatten_dict,
-    is_legacy_app,
     parse_config_args,
     validate_config,
 )
@@ -196,25 +193,6 @@ def load_app_component(reference: str, component: str, kind: type[T], folder: Pa
             key, f"{reference} is a {type(found).__name__}, where a {kind.__name__} is needed"
         )
     return found
-
-
-def refuse_legacy_interface(app: ServerApp | ClientApp, component: str) -> None:
-    """Raise ConfigError if an app has Flower's older interface, for which there is no edge tier.
-
-    Such a ServerApp would wait for as many edges as it needs nodes, or ignore the edges' errors.
-    """
-    if is_legacy_app(app):
-        functions = "server_fn" if isinstance(app, ServerApp) else "client_fn, NumPyClient"
-        raise make_legacy_interface_error(component, functions)
-
-
-def make_legacy_interface_error(component: str, legacy_features: str) -> ConfigError:
-    """Return the error for a `serverapp` or `clientapp` that uses Flower's older interface."""
-    return ConfigError(
-        f"[tool.flwr.app.components] {component}",
-        f"it uses Flower's older interface ({legacy_features}), for which there is no edge tier",
-        "Run it without --edges, or port it to the message API: @app.train(), @app.main().",
-    )
 
 
 def check_dependencies_installed(file: str, dependencies: Sequence[str]) -> tuple[str, ...]:

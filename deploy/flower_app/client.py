@@ -29,7 +29,7 @@ from hierfl.link.connections import ConnectionPool
 from hierfl.link.exchange import NO_REPLY_ERROR_CODE
 from hierfl.link.failover_client import FailoverClient, make_failover_client
 from hierfl.link.options import ChildOptions, make_child_options
-from hierfl.process.heap import freeze_heap, keep_freed_memory
+from hierfl.process.heap import keep_freed_memory
 from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json
 from hierfl.tls.policy import load_identity, warn_of_expiry
@@ -191,7 +191,6 @@ def run_app_device(config: Config, name: str | Sequence[str], own_name: str | No
         clients[name].progress(encode_progress_json(costs))
 
     clients = {name: make_client(name) for name in names}
-    freeze_heap()  # also shortens the exit, which would search all imported objects for cycles
     with CostReporter(config, names, send_costs):
         for _ in serve_clients(clients.values()):
             pass

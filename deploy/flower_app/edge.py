@@ -1,4 +1,4 @@
-"""An edge or a region in the run of a Flower app: runs a strategy on its children."""
+"""An edge or a region in the run of a Flower app: relays messages, or runs a strategy."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 import time
 from pathlib import Path
 
+from flwr.app import Message
 from flwr.serverapp.strategy import Strategy
 
 from hierfl.config import Config
@@ -19,13 +20,19 @@ from hierfl.deploy.flower_app.edge_app import EdgeClientApp
 from hierfl.deploy.flower_app.edge_strategy import create_edge_strategy
 from hierfl.deploy.flower_app.members import make_exchange_members
 from hierfl.deploy.flower_app.reporting_app import ReportingClientApp
+from hierfl.deploy.flower_app.rounds import find_server_round
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.strategies import check_dp_sample_size
+from hierfl.deploy.flower_app.topology_relay import TopologyRelay
 from hierfl.edge.shell import EdgeShell
 from hierfl.errors import ConfigError
+from hierfl.flower.relay.bundle import unpack_replies
+from hierfl.flower.relay.reports import DeviceReporter
+from hierfl.flower.wire import is_train_message
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import ensure_task_identity
+from hierfl.link.frames import REVISION_RELAYS_MESSAGES
 from hierfl.link.loop import LinkLoop
 from hierfl.loader import add_search_folder
 from hierfl.membership.policy import count_needed_children
@@ -60,6 +67,8 @@ class AppEdgeProcess(EdgeShell):
     _started_at: float
     _grid: FlowerAppGrid
     _app: EdgeClientApp
+    _relay: TopologyRelay
+    _device_reporter: DeviceReporter
 
     def __init__(self, config: Config, name: str, state: Path) -> None:
         if config.app is None:
@@ -95,8 +104,24 @@ class AppEdgeProcess(EdgeShell):
         self._resources.enter_context(self._grid)
         self._grid.exchange_members = make_exchange_members(config, self._name, self._grid)
         self._app = self._create_client_app(strategy)
-        app = ReportingClientApp(self._app, self._grid)
+        self._relay = TopologyRelay(self._grid, config.tree)
+        app = ReportingClientApp(self._app, self._grid, self._answer_bundle)
         self._link_to_parent(app, loop, lambda: self._app.faults)
+        reporter = DeviceReporter(self._relay.find_connected_devices, self._client.progress)
+        self._device_reporter = self._resources.enter_context(reporter)
+
+    def _answer_bundle(self, request: Message) -> Message:
+        reply = self._relay.answer_bundle(request, self._app.timeout)
+        if is_train_message(request):
+            trained = sum(one.has_content() for one in unpack_replies(reply.content).values())
+            self._report_step(find_server_round(request) or 1, 1, trained)
+        self._report_traffic()
+        self._device_reporter.report()
+        return reply
+
+    def _handle_progress(self, child: str, data: bytes) -> None:
+        if not self._relay.reports.receive(child, data):
+            super()._handle_progress(child, data)
 
     def _create_strategy(self, min_children: int) -> Strategy:
         reference = self._app_section.edge_strategy
@@ -131,6 +156,8 @@ class AppEdgeProcess(EdgeShell):
         """Begin to listen at the parent's first welcome."""
         # Flower takes the run id of the messages to the children from the task identity.
         ensure_task_identity(derive_flower_run_id(welcome.run))
+        if welcome.revision >= REVISION_RELAYS_MESSAGES:
+            self._device_reporter.restart()
         self._open_grid(welcome)
 
     def _report_fault(self, line: str) -> None:

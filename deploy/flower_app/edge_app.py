@@ -16,18 +16,32 @@ from hierfl.deploy.flower_app import node_metrics
 from hierfl.deploy.flower_app.reply_checks import (
     find_invalid_replies,
 )
-from hierfl.deploy.flower_app.strategies import get_weight_key, lower_min_nodes, unwrap_strategy
+from hierfl.deploy.flower_app.strategies import (
+    RELAY_OPTION,
+    get_weight_key,
+    lower_min_nodes,
+    unwrap_strategy,
+)
 from hierfl.errors import RunFailed
 from hierfl.flower.compressed_grid import CompressedGrid
 from hierfl.flower.compression import ModelCompressor
 from hierfl.flower.mod import onebit
+from hierfl.flower.older_messages import (
+    convert_from_result,
+    convert_to_result,
+    describe_arrays,
+    has_failed_status,
+    is_older_request,
+)
 from hierfl.flower.strategy import OneBit
-from hierfl.flower.wire import CLIPPING_NORM_KEY, DownlinkRecord, get_error_reason, is_train_message
+from hierfl.flower.wire import (
+    CLIPPING_KEYS,
+    DownlinkRecord,
+    get_error_reason,
+    is_train_message,
+)
 
 log = logging.getLogger(__name__)
-
-LEGACY_RECORD_PREFIXES = ("fitins.", "evaluateins.", "getparametersins.", "getpropertiesins.")
-"""The prefixes of record names in Flower's older interface (`server_fn`, `NumPyClient`)."""
 
 
 class CloudInstruction:
@@ -40,31 +54,31 @@ class CloudInstruction:
         config_key: the name of the record with the configuration, in which strategies of Flower put
             `server-round`.
         server_round: the cloud's round, from 1.
+        is_older: whether it is a `FitIns` or an `EvaluateIns` of Flower's older interface.
 
     Raises:
-        RunFailed: if the message has no model, or uses Flower's older interface.
+        RunFailed: if the message has no model.
     """
 
     def __init__(self, message: Message) -> None:
         content = message.content
-        if older := [key for key in content if key.startswith(LEGACY_RECORD_PREFIXES)]:
-            raise RunFailed(
-                f"the app sends {older[0]!r}: it uses Flower's older interface (server_fn, "
-                "client_fn, NumPyClient), for which there is no edge tier",
-                "Run it without --edges, or port it to the message API: @app.train(), @app.main().",
-            )
         if not content.array_records:
             raise RunFailed(
                 f"a message of type {message.metadata.message_type} has no ArrayRecord: an edge "
                 "needs a model to run its strategy from",
-                "Run the app without --edges.",
+                f"Use {RELAY_OPTION}.",
             )
         configs = content.config_records
         numbered = [key for key, config in configs.items() if "server-round" in config]
         self.message = message
         self.arrays_key, self.arrays = next(iter(content.array_records.items()))
+        self.is_older = is_older_request(message)
+        if self.is_older:
+            self.arrays = describe_arrays(self.arrays)
         self.config_key = next(iter(numbered or configs), "config")
         number = self.copy_config().get("server-round")
+        if self.is_older and message.metadata.group_id.isdigit():
+            number = int(message.metadata.group_id)
         self.server_round = number if isinstance(number, int) else 1
 
     def copy_config(self) -> ConfigRecord:
@@ -147,6 +161,8 @@ class EdgeClientApp(ClientApp):
         return onebit()(message, context, self._handle_instruction)
 
     def _handle_instruction(self, message: Message, context: Context) -> Message:
+        if is_older_request(message) and not message.content.array_records:
+            return self._ask_first_device(message)
         instruction = CloudInstruction(message)
         # The edge's strategy must use the record names and the weight of the cloud's strategy.
         for layer in unwrap_strategy(self.strategy):
@@ -162,7 +178,18 @@ class EdgeClientApp(ClientApp):
             if is_train_message(message)
             else self._run_evaluation(instruction)
         )
+        if instruction.is_older:
+            content = convert_to_result(content, get_weight_key(self.strategy))
         return Message(content, reply_to=message)
+
+    def _ask_first_device(self, message: Message) -> Message:
+        """Pass on the older interface's request for the first model, or for properties."""
+        for node_id in sorted(self.grid.get_node_ids()):
+            request = Message(message.content, node_id, message.metadata.message_type)
+            for reply in self.grid.send_and_receive([request], timeout=self.timeout):
+                if reply.has_content():
+                    return Message(reply.content, reply_to=message)
+        raise self._make_failure(f"no device answered {message.metadata.message_type}")
 
     def _run_training_rounds(self, instruction: CloudInstruction) -> RecordDict:
         arrays = instruction.arrays
@@ -170,9 +197,9 @@ class EdgeClientApp(ClientApp):
             raise RunFailed(
                 "the app's model is made of bytes, as that of FedXgbBagging and FedXgbCyclic, and "
                 "an edge cannot average it",
-                "Run the app without --edges, or name a strategy for the edges that can merge it.",
+                f"Use {RELAY_OPTION}, or a strategy for the edges that can merge it.",
             )
-        is_private = CLIPPING_NORM_KEY in instruction.copy_config()
+        is_private = not CLIPPING_KEYS.isdisjoint(instruction.copy_config())
         if is_private and (self.rounds > 1 or not self.drops_invalid_replies):
             raise RunFailed(
                 "the cloud's noise is for the mean of updates that nodes have clipped: it is too "
@@ -236,6 +263,10 @@ class EdgeClientApp(ClientApp):
                 message.content.setdefault(key, record)
         replies = list(self._grid.send_and_receive(messages, timeout=self.timeout))
         self.on_exchange()
+        if instruction.is_older:
+            replies = [r for r in replies if r.has_error() or not has_failed_status(r.content)]
+            for reply in _select_successful(replies):
+                reply.content = convert_from_result(reply.content, get_weight_key(self.strategy))
         faults = {
             reply.metadata.src_node_id: get_error_reason(reply)
             for reply in replies

@@ -44,7 +44,7 @@ def create_edge_strategy(reference: str | None, folder: Path | None, children: i
                 EDGE_STRATEGY_KEY,
                 f"an edge cannot run {type(layer).__name__}: it returns all trees, where the cloud "
                 "needs the new ones",
-                "Run the app without --edges.",
+                "Run the app without --edge-strategy.",
             )
     return strategy
 

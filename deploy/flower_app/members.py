@@ -54,6 +54,7 @@ class ExchangeMembers:
         self._grid = grid
         self._roster = grid.roster
         self._parent = parent
+        self._devices = {*tree.devices} if tree else set()
         self._names_below = {
             name: tree.names_below(name) if tree else [] for name in grid.names.values()
         }
@@ -99,6 +100,13 @@ class ExchangeMembers:
     def list_nodes(self, children: Collection[str]) -> list[str]:
         """Return some children, and all nodes below them."""
         return [name for child in children for name in (child, *self._names_below[child])]
+
+    def list_devices(self, child: str) -> list[str]:
+        """Return the devices that belong to an edge or a region in the next exchange."""
+        return [name for name in self._names_below[child] if name in self._devices]
+
+    def note_app_round(self, number: int) -> None:
+        """Learn the app's number of the round whose messages are being sent, for the log."""
 
     def count_devices(self, child: str) -> int | None:
         """Return how many devices are placed at an edge; None if they are the topology's."""
@@ -220,6 +228,9 @@ class PlacingMembers(_FailoverMembers):
     def __init__(self, grid: BaseGrid, config: Config, parent: str) -> None:
         super().__init__(grid, config.tree, parent)
         self._placer = DevicePlacer(config, parent, grid)
+        # Devices are placed before the messages exist that say which round it is.
+        self._unlogged_moves: list[tuple[str, ...]] = []
+        self._placer.on_move = lambda *move: self._unlogged_moves.append(move)
         self._state = _PlacementState()
         self._process_id = uuid.uuid4().hex[:8]
         self._is_placed = False  # for the next exchange
@@ -265,6 +276,16 @@ class PlacingMembers(_FailoverMembers):
     def wait_before_retry(self, error: TooFewMembers) -> list[str]:
         self._placer.wait_before_retry(error)
         return self.choose_children()
+
+    def list_devices(self, child: str) -> list[str]:
+        if child in self._tree.clusters:
+            return self._list_placed_devices(child)
+        return super().list_devices(child)
+
+    def note_app_round(self, number: int) -> None:
+        self._placer.shown_round = number
+        while self._unlogged_moves:
+            self._placer.log_move(*self._unlogged_moves.pop(0))
 
     def count_devices(self, child: str) -> int | None:
         return len(self._list_placed_devices(child)) if child in self._tree.clusters else None

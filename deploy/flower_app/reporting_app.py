@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from flwr.app import Context, Error, Message
 from flwr.clientapp import ClientApp
@@ -20,6 +20,7 @@ from hierfl.deploy.flower_app.attendance import (
 from hierfl.deploy.flower_app.edge_app import EdgeClientApp
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.errors import TooFewMembers
+from hierfl.flower.relay.bundle import is_bundle
 from hierfl.link.exchange import NO_REPLY_ERROR_CODE
 
 
@@ -31,10 +32,14 @@ class ReportingClientApp(ClientApp):
     Args:
         app: answers the messages.
         grid: the link to the children, which `app` uses.
+        answer_bundle: answers the messages that are to be relayed, over the same link.
     """
 
-    def __init__(self, app: EdgeClientApp, grid: FlowerAppGrid) -> None:
+    def __init__(
+        self, app: EdgeClientApp, grid: FlowerAppGrid, answer_bundle: Callable[[Message], Message]
+    ) -> None:
         super().__init__()
+        self._answer_bundle = answer_bundle
         self._app = app
         self._grid = grid
         self._exchanges: list[tuple[ExchangeAttendance, set[str]]] = []
@@ -48,7 +53,9 @@ class ReportingClientApp(ClientApp):
         self._judged_count = 0
         try:
             members.accept_notice(pop_record(message.content, PLACEMENT_KEY, PlacementNotice))
-            reply = self._app(message, context)
+            reply = (
+                self._answer_bundle(message) if is_bundle(message) else self._app(message, context)
+            )
         except TooFewMembers as error:
             return Message(Error(NO_REPLY_ERROR_CODE, error.message), reply_to=message)
         attendance = RoundAttendance()

@@ -34,6 +34,7 @@ from hierfl.config import CLOUD, Tree
 from hierfl.deploy.flower_app.attendance import ExchangeAttendance, RoundAttendance
 from hierfl.deploy.flower_app.sizes import count_array_elements
 from hierfl.deploy.flower_app.strategies import DEFAULT_WEIGHT_KEY
+from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
 from hierfl.link.traffic import NO_FAULTS, FaultCounts, TrafficLedger
 from hierfl.planning.forecast import TrafficForecast
@@ -41,9 +42,6 @@ from hierfl.runs.metric_keys import add_app_aliases, get_line_columns
 from hierfl.runs.participation import drop_unused_names
 from hierfl.telemetry.progress import DeviceStates, LinkTraffic, StepDone
 from hierfl.telemetry.tier_traffic import TierTraffic
-
-LEGACY_WEIGHT_KEY = "num_examples"
-"""The metric that strategies of Flower's older interface use as the weight of a reply."""
 
 LEGACY_METRIC_RECORDS = ("fitres.metrics", "evaluateres.metrics")
 """The ConfigRecords in which Flower's older interface puts the app's own metrics."""
@@ -191,7 +189,7 @@ class AppRoundTracker(View):
             return
         with self._lock:
             kind = _get_message_category(messages[0])
-            app_round = _find_server_round(messages[0])
+            app_round = find_server_round(messages[0])
             if kind == "evaluate":
                 self._app_round_number = None  # the next strategy may have only a round 1, too
             if kind != "train":
@@ -245,7 +243,17 @@ class AppRoundTracker(View):
                 sums = self._sums.setdefault(kind, defaultdict(lambda: (0.0, 0.0)))
                 _add_weighted_metrics(sums, reply, self.weight_key)
                 if kind == "train":
-                    self._voters_by_child[node] = self._count_voters_below(node)
+                    self._add_voters(node)
+
+    def _add_voters(self, node: str) -> None:
+        """Count the reply of a child of the cloud, or of a device whose edge has relayed it."""
+        child = self._attendance.away.get(node, node)
+        while (parent := self._tree.parent_of(child)) != CLOUD:
+            child = parent
+        if child == node:
+            self._voters_by_child[child] = self._count_voters_below(child)
+        else:
+            self._voters_by_child[child] = self._voters_by_child.get(child, 0) + 1
 
     def _record_failure(self, node: str, why: str) -> None:
         """Record a node's failure, and report it unless the reason is the same as last time."""
@@ -381,7 +389,7 @@ def _get_message_category(message: Message) -> str:
     return message.metadata.message_type.partition(".")[0]
 
 
-def _find_server_round(message: Message) -> int | None:
+def find_server_round(message: Message) -> int | None:
     """Return the round number in a message's config or group id; None if it has none."""
     for record in message.content.config_records.values():
         if isinstance(number := record.get("server-round"), int):
@@ -403,7 +411,7 @@ def _add_weighted_metrics(sums: WeightedMetricSums, reply: Message, weighted_by:
         for name, value in record.items()
         if isinstance(value, int | float)
     }
-    keys = (weighted_by, DEFAULT_WEIGHT_KEY, LEGACY_WEIGHT_KEY)
+    keys = (weighted_by, DEFAULT_WEIGHT_KEY, OLDER_WEIGHT_KEY)
     weight = next((float(found[name]) for name in keys if name in found), 1.0)
     for name, value in found.items():
         if name not in keys:

@@ -15,7 +15,7 @@ from time import monotonic
 
 import flwr
 from flwr.app import Context, RecordDict
-from flwr.serverapp import ServerApp
+from flwr.serverapp import Grid, ServerApp
 
 from hierfl.cloud.files import write_summary
 from hierfl.cloud.metrics import Summary
@@ -36,22 +36,24 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower_app.app import (
     AppConfigValue,
+    FlowerApp,
     derive_flower_run_id,
     fingerprint_app,
     fingerprint_app_code,
     load_app_component,
     read_topology_app,
-    refuse_legacy_interface,
 )
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.members import make_exchange_members
 from hierfl.deploy.flower_app.resume_notice import ResumeNotice
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
+from hierfl.deploy.flower_app.server_grid import NodesChanged, ServerAppGrid
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError, RunFailed
+from hierfl.flower.batching import BatchingGrid
 from hierfl.link.bind import wait_for_address
-from hierfl.link.flower_compat import Run, ensure_task_identity
+from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
 from hierfl.link.options import make_parent_options
 from hierfl.link.traffic import TwoWayTraffic
 from hierfl.process.heap import keep_freed_memory
@@ -87,26 +89,22 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     _route_flower_log_to_stdout(keep_copy=launched and not _is_stderr_same_as_stdout())
     keep_freed_memory()
     flower_app = read_topology_app(config)
-    round_timeout = config.quorum.round_timeout
-    for line in flower_app.warnings:
-        _print_and_log(f"warning: {line}")
     journal = ReplyJournal(out / "checkpoints" / "replies")
-    if "torch" in flower_app.dependency_names:
-        import_module("torch")  # to be seeded before the app, which may build its model on import
-    journal.seed_global_rngs()
-    app = load_app_component(flower_app.server_reference, "serverapp", ServerApp, flower_app.folder)
+    app = _load_server_app(flower_app, journal)
     wait_for_address(config.cloud.address, report=_print_and_log)
     display_config = state.config
     tree = config.tree
     observers = LinkEventAdapter(state, out)
 
     def handle_progress(child: str, data: bytes) -> None:
+        if edge_grid is not None and edge_grid.relay.reports.receive(child, data):
+            return
         if not note_connected_nodes(grid.roster, tree, child, data):
             observers.handle_progress(child, data)
 
     grid: FlowerAppGrid = FlowerAppGrid(
         **make_parent_options(config, CLOUD),
-        max_timeout=round_timeout,
+        max_timeout=config.quorum.round_timeout,
         journal=journal,
         on_progress=handle_progress,
         on_presence=observers.handle_presence,
@@ -115,22 +113,13 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     run_id = derive_flower_run_id(journal.run)
     ensure_task_identity(run_id)
     grid.set_run(Run.create_empty(run_id))
-    rounds = AppRoundTracker(
-        out,
-        display_config.steps_after(1),
-        grid.ledger,
-        grid.float32_ledger,
-        tree,
-        state,
-        NetworkAccount(config, grid.meter),
+    rounds = _track_rounds(config, grid, state, out)
+    has_edges = "edge" in tree.roles.values()
+    edge_grid: ServerAppGrid | None = (
+        ServerAppGrid(config, grid, _print_and_log) if has_edges else None
     )
-    rounds.collect_node_costs = lambda: state.costs.pop_line_fields(state.seconds)
-    grid.round_tracker = rounds
-    grid.on_attendance = rounds.observe_attendance
-    interceptor = _make_interceptor(config, grid, rounds)
+    interceptor = _make_interceptor(config, grid, rounds, edge_grid)
     grid.strategy_interceptor = interceptor
-    if interceptor.edge_rounds:
-        refuse_legacy_interface(app, "serverapp")
     notice = ResumeNotice(journal, rounds, _print_and_log)
     grid.before_sending = notice.announce
     state.add_views(rounds, NodeProblemPrinter())
@@ -150,7 +139,12 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         await_first_children(config, CLOUD, grid, AttendancePolicy.from_config(config, CLOUD))
         with closing(rounds), interceptor.intercept_strategies():
             node_config = AppNodeConfigs(config).resolve(CLOUD)
-            seconds = _run_server_app(app, grid, flower_app.run_config, node_config)
+            arguments = app, grid, flower_app.run_config, node_config, edge_grid
+            try:
+                seconds = _run_server_app(*arguments)
+            except NodesChanged:
+                journal.seed_global_rngs()  # a resumed run has drawn from other nodes until here
+                seconds = _run_server_app(*arguments)
         notice.announce()  # if the journal had all replies
         summary = _build_summary(display_config, grid, rounds, seconds)
         write_summary(out, add_app_aliases(summary.to_json()))
@@ -164,8 +158,38 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     print(traffic_text, *format_traffic_lines(summary), *absences, f"results: {out}", sep="\n")
 
 
+def _load_server_app(flower_app: FlowerApp, journal: ReplyJournal) -> ServerApp:
+    for line in flower_app.warnings:
+        _print_and_log(f"warning: {line}")
+    if "torch" in flower_app.dependency_names:
+        import_module("torch")  # to be seeded before the app, which may build its model on import
+    journal.seed_global_rngs()
+    return load_app_component(
+        flower_app.server_reference, "serverapp", ServerApp, flower_app.folder
+    )
+
+
+def _track_rounds(
+    config: Config, grid: FlowerAppGrid, state: RunState, out: Path
+) -> AppRoundTracker:
+    """Return what writes the metrics of the grid's rounds into the run folder `out`."""
+    rounds = AppRoundTracker(
+        out,
+        state.config.steps_after(1),
+        grid.ledger,
+        grid.float32_ledger,
+        config.tree,
+        state,
+        NetworkAccount(config, grid.meter),
+    )
+    rounds.collect_node_costs = lambda: state.costs.pop_line_fields(state.seconds)
+    grid.round_tracker = rounds
+    grid.on_attendance = rounds.observe_attendance
+    return rounds
+
+
 def _make_interceptor(
-    config: Config, grid: FlowerAppGrid, rounds: AppRoundTracker
+    config: Config, grid: FlowerAppGrid, rounds: AppRoundTracker, edge_grid: ServerAppGrid | None
 ) -> StrategyInterceptor:
     """Return what adapts the ServerApp's strategies to the topology."""
     tree = config.tree
@@ -177,7 +201,10 @@ def _make_interceptor(
         hold_nodes=grid.hold_nodes if members.minimum else None,
         count_placed_devices=lambda node: members.count_devices(grid.names[node]),
     )
-    if config.app is not None and "edge" in tree.roles.values():
+    if config.app is not None and edge_grid is not None:
+        interceptor.edge_mode = edge_grid
+        if members.minimum or tree.minimums:
+            interceptor.hold_nodes = edge_grid.hold_nodes
         interceptor.edge_rounds = tree.most_rounds * config.app.edge_rounds
         interceptor.edge_strategy = config.app.edge_strategy
     return interceptor
@@ -199,11 +226,20 @@ def _run_server_app(
     grid: FlowerAppGrid,
     run_config: Mapping[str, AppConfigValue],
     node_config: dict[str, AppConfigValue] | None = None,
+    edge_grid: ServerAppGrid | None = None,
 ) -> float:
     """Run the ServerApp; return the seconds that it took."""
     began = monotonic()
+    app_grid: Grid = edge_grid or grid
+    if is_legacy_app(app) and edge_grid is not None:
+        edge_grid.prefer_relay()
+        app_grid = BatchingGrid(edge_grid, edge_grid.allow_averaging)
+    elif is_legacy_app(app):
+        app_grid = BatchingGrid(grid)
     try:
-        app(grid, Context(grid.run.run_id, 0, node_config or {}, RecordDict(), dict(run_config)))
+        app(
+            app_grid, Context(grid.run.run_id, 0, node_config or {}, RecordDict(), dict(run_config))
+        )
     except HierflError:
         raise
     except (Exception, SystemExit) as error:

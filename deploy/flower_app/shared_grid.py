@@ -5,8 +5,9 @@ from __future__ import annotations
 import threading
 import uuid
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
@@ -24,11 +25,12 @@ from hierfl.deploy.flower_app.attendance import (
 )
 from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
 from hierfl.deploy.flower_app.members import POLL_S, ExchangeMembers
-from hierfl.deploy.flower_app.rounds import AppRoundTracker
+from hierfl.deploy.flower_app.rounds import AppRoundTracker, find_server_round
 from hierfl.deploy.flower_app.sizes import compute_float32_payload
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import PayloadError, RunFailed, TooFewMembers
 from hierfl.flower import unchanged_arrays
+from hierfl.flower.relay import bundle
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply, is_train_message
 from hierfl.link.exchange import MessageExchange, is_missing_reply
 from hierfl.link.flower_compat import set_message_id
@@ -43,8 +45,7 @@ MAX_SHOWN_ERRORS = 3
 class FlowerAppGrid(LinkGrid):
     """A LinkGrid for Flower's strategies, whose `send_and_receive` is thread-safe.
 
-    Flower's older ServerApps (`server_fn`) use a thread per node. All threads send their messages
-    at once, and then collect the replies one after the other.
+    Several threads may send their messages at once; they collect the replies one after the other.
 
     `get_node_ids` includes disconnected children that are expected to return. A message to such a
     child is delivered when it reconnects, within the limits of the timeout and the quorum. Between
@@ -66,6 +67,11 @@ class FlowerAppGrid(LinkGrid):
         round_tracker: observes all messages and their replies, if set.
         strategy_interceptor: checks all messages before they are sent, if set.
         before_sending: called before each exchange whose replies are not in the journal.
+        has_exchanged: whether any message has been sent, or answered from the journal.
+        known_node_ids: what the journal saves of the nodes with the next exchange.
+        absent_nodes: the nodes below that were absent from their last exchange.
+        relayed_devices: the devices' names by node id, if the messages come from a `RelayGrid`.
+        unreachable_devices: those for which it has no route; they are absent from its exchanges.
     """
 
     def __init__(
@@ -83,7 +89,11 @@ class FlowerAppGrid(LinkGrid):
         self.on_attendance: Callable[[Message, ExchangeAttendance, Collection[str]], None] = (
             lambda message, attendance, answered: None
         )
-        self._known_node_ids: list[int] = []
+        self.known_node_ids: list[int] = []
+        self.has_exchanged = False
+        self.absent_nodes = set[str]()
+        self.relayed_devices: Mapping[int, str] = {}
+        self.unreachable_devices: Sequence[str] = ()
         self._held_node_ids: list[int] = []
         self._open_exchanges = set[_LiveExchange]()
         self._owner = threading.current_thread()
@@ -103,20 +113,25 @@ class FlowerAppGrid(LinkGrid):
 
         While the journal is being replayed, the ids are the ones that the earlier process saw.
         """
-        saved = None if self._journal is None else self._journal.peek_node_ids()
-        self._known_node_ids = self._list_expected_node_ids() if saved is None else saved
-        return [*self._known_node_ids]
+        saved = self.peek_saved_node_ids()
+        self.known_node_ids = self.list_expected_node_ids() if saved is None else saved
+        return [*self.known_node_ids]
 
-    def _list_expected_node_ids(self) -> list[int]:
+    def peek_saved_node_ids(self) -> list[int] | None:
+        """Return the `known_node_ids` of the journal's next exchange; None if it has none."""
+        return None if self._journal is None else self._journal.peek_node_ids()
+
+    def list_expected_node_ids(self) -> list[int]:
+        """Return the result of `get_node_ids` without regard to the journal."""
         members = self.exchange_members
-        names = members.choose_children() if self._may_choose_children else members.list_children()
+        names = members.choose_children() if self.may_choose_children else members.list_children()
         node_ids = {self.roster.node_ids[name] for name in names}
         if len(node_ids) < len(self._held_node_ids):
             return self._held_node_ids
         return sorted(node_ids | self._pushed.get_needed_nodes())
 
     @property
-    def _may_choose_children(self) -> bool:
+    def may_choose_children(self) -> bool:
         """Whether this thread may wait for children, and place devices anew."""
         # Flower's older ServerApps ask from a thread that must end with the run.
         is_owner = threading.current_thread() is self._owner
@@ -146,8 +161,11 @@ class FlowerAppGrid(LinkGrid):
         """
         if self.strategy_interceptor is not None:
             self.strategy_interceptor.check_messages(messages)
-        if self.round_tracker is not None:
-            self.round_tracker.observe_messages(messages)
+        self.has_exchanged |= bool(messages)
+        if self.round_tracker is not None and messages:
+            is_relayed = bundle.is_bundle(messages[0])
+            observed = bundle.unpack_requests(messages[0].content) if is_relayed else messages
+            self.round_tracker.observe_messages(observed)
         journal = self._journal
         if journal is None or (pushed and not journal.has_pushes):
             return _LiveExchange(self, messages, timeout)
@@ -163,7 +181,7 @@ class FlowerAppGrid(LinkGrid):
                 request_ids = (reply.metadata.reply_to_message_id for reply in saved)
                 self._saved_ranks.update(zip(request_ids, count()))
             return _SavedExchange(self, messages, saved)
-        save = partial(journal.save_replies, digest, nodes=self._known_node_ids)
+        save = partial(journal.save_replies, digest, nodes=self.known_node_ids)
         if self.roster.membership.policy.fails_over:
             digest.result()  # the placement, which differs after a restart, must not be hashed
         exchange = _LiveExchange(self, messages, timeout, save)
@@ -180,6 +198,25 @@ class FlowerAppGrid(LinkGrid):
         ranks = self._saved_ranks
         return sorted(replies, key=lambda reply: ranks.pop(reply.metadata.reply_to_message_id, 0))
 
+    def _unpack_bundles(self, replies: Sequence[Message]) -> list[Message]:
+        """Return replies with those of the devices in place of the edges' bundles."""
+        unpacked = []
+        for reply in replies:
+            is_device = reply.metadata.src_node_id in self.relayed_devices
+            if is_device or not bundle.is_bundle(reply):
+                unpacked.append(reply)
+                continue
+            with suppress(PayloadError):  # the `RelayGrid` logs it
+                inner = bundle.unpack_replies(reply.content).values()
+                unpacked += [
+                    one for one in inner if one.metadata.src_node_id in self.relayed_devices
+                ]
+        return unpacked
+
+    def _get_sender(self, reply: Message) -> str:
+        node_id = reply.metadata.src_node_id
+        return self.names.get(node_id) or self.relayed_devices[node_id]
+
     def _record_errors(self, new_replies: Sequence[Message], all_errors: list[Message]) -> None:
         """Record replies before the ServerApp gets them, and the errors of their exchange."""
         self._last_errors = all_errors
@@ -190,13 +227,13 @@ class FlowerAppGrid(LinkGrid):
         self, messages: Sequence[Message], attendance: ExchangeAttendance, answered: Collection[str]
     ) -> None:
         if messages:
+            self.absent_nodes -= {*self.exchange_members.list_nodes(answered), *attendance.away}
+            self.absent_nodes.update(attendance.absent)
             self.on_attendance(messages[0], attendance, answered)
 
     def _record_metrics(self, replies: Sequence[Message]) -> None:
         if self.round_tracker is not None:
-            self.round_tracker.observe_replies(
-                [(self.names[one.metadata.src_node_id], one) for one in replies]
-            )
+            self.round_tracker.observe_replies([(self._get_sender(one), one) for one in replies])
 
     def _count_float32_bytes(
         self, messages: Sequence[Message], direction: TrafficDirection
@@ -224,14 +261,14 @@ class FlowerAppGrid(LinkGrid):
     def describe_last_errors(self) -> list[str]:
         """Return a line for each of the first nodes that failed in the last exchange."""
         return [
-            f"{self.names[one.metadata.src_node_id]} had failed: {get_error_reason(one)}"
+            f"{self._get_sender(one)} had failed: {get_error_reason(one)}"
             for one in self._last_errors[:MAX_SHOWN_ERRORS]
         ]
 
     def _make_failed_nodes_error(
         self, reply: Message, problem: str = "every node failed"
     ) -> RunFailed:
-        name = self.names[reply.metadata.src_node_id]
+        name = self._get_sender(reply)
         return RunFailed(
             f"{problem}; {name} said: {get_error_reason(reply)}",
             "See the logs of the nodes.",
@@ -271,8 +308,14 @@ class _LiveExchange:
         grid.before_sending()
         if grid.round_tracker is not None:
             grid.round_tracker.drop_unreplayed_rounds()
-        if messages and grid._may_choose_children:
+        if messages and grid.may_choose_children:
             self._members.prepare_exchange(self._recipients)
+        if messages:
+            tracker = grid.round_tracker
+            number = tracker.current_round if tracker else find_server_round(messages[0])
+            self._members.note_app_round(number or 1)
+        self._unreachable = grid.unreachable_devices
+        self._device_errors: list[Message] = []
         self._spared = {*self._members.list_children()} - self._recipients
         self._is_sample = bool(self._spared)
         self._send()
@@ -281,6 +324,7 @@ class _LiveExchange:
     def _send(self) -> None:
         grid = self._grid
         messages = self._messages
+        self._sent_at = grid.now()
         self._errors: list[Message] = []
         self._reports: dict[str, AttendanceReport] = {}
         self._lacks_model = set[str]()
@@ -320,17 +364,22 @@ class _LiveExchange:
             self._serialized += serialize_replies(replies)
         if self.is_over:
             self._close()
-        grid._record_errors(replies, self._errors)
-        self._check_enough_trained()
+        observed = replies
+        if not grid.relayed_devices:
+            grid._record_errors(replies, self._errors)
+            self._check_enough_trained()
+        elif grid.round_tracker is not None:  # an edge that relays leaves errors to the cloud
+            observed = grid._unpack_bundles(replies)
+            self._check_any_device_trained(observed)
         if self._save is not None and self.is_over:
             self._save(self._serialized)
-        grid._record_metrics(replies)
+        grid._record_metrics(observed)
         return replies
 
     def _receive_replies(self, wait: bool) -> list[Message]:
         grid = self._grid
         with grid._collect_lock:
-            if self._is_sample and grid.roster.least:
+            if self._is_sample and grid.roster.quorum:
                 received = self._collect_sample(wait)
             else:
                 received = self._stream.collect(wait=wait)
@@ -338,21 +387,31 @@ class _LiveExchange:
         return [reply for reply in received if self._accept_reply(reply)]
 
     def _collect_sample(self, wait: bool) -> list[Message]:
-        """Collect replies without those of children that have left, while enough others are there.
+        """Collect replies without those of lost or late children, while enough others are there.
 
         The quorum counts all children. Those that were not asked cannot complete it.
         """
         grid = self._grid
         replies = list[Message]()
         while True:
-            if len(self._members.list_children()) >= (grid.roster.least or 0):
-                for node_id in [*self._stream.needed_nodes]:
-                    if grid.roster.of(node_id).member.standing is MemberStanding.RELEASED:
-                        self._stream.disregard(node_id)
+            replies += self._stream.collect(wait=False)
+            for node_id in self._list_dispensable_children():
+                self._stream.disregard(node_id)
             replies += self._stream.collect(wait=False)
             if self.is_over or not wait:
                 return replies
             grid.requests.inbox.run_one(grid.now() + POLL_S)
+
+    def _list_dispensable_children(self) -> list[int]:
+        roster = self._grid.roster
+        missing = [*self._stream.needed_nodes]
+        there = {roster.node_ids[name] for name in self._members.list_children()}
+        is_late = self._timeout is not None and self._grid.now() >= self._sent_at + self._timeout
+        if is_late and len(there.difference(missing)) >= roster.quorum:
+            return missing
+        if not roster.least or len(there) < roster.least:
+            return []
+        return [one for one in missing if roster.of(one).member.standing is MemberStanding.RELEASED]
 
     def _accept_reply(self, reply: Message) -> bool:
         """Restore and note a reply; return False if it only says that its child is absent."""
@@ -408,10 +467,22 @@ class _LiveExchange:
         if not self._messages:
             return
         attendance = self._members.close_exchange(self._reports, self._spared | self._lacks_model)
+        absent = dict.fromkeys([*attendance.absent, *self._unreachable])
+        attendance = replace(attendance, absent=tuple(absent))
         grid._record_attendance(self._messages, attendance, self._reports)
         if self._save is not None and attendance != ExchangeAttendance():
             content = RecordDict({ATTENDANCE_KEY: make_record(attendance)})
             self._serialized += serialize_replies([Message(content, reply_to=self._messages[0])])
+
+    def _check_any_device_trained(self, new_replies: list[Message]) -> None:
+        """Record relayed replies; raise RunFailed if all devices have failed to train."""
+        grid = self._grid
+        self._device_errors += [reply for reply in new_replies if reply.has_error()]
+        grid._record_errors(new_replies, self._device_errors)
+        failures = [reply for reply in self._device_errors if not is_missing_model_reply(reply)]
+        failed = {reply.metadata.src_node_id for reply in failures}
+        if self._is_training and failed.issuperset(grid.relayed_devices):
+            raise grid._make_failed_nodes_error(failures[0])
 
     def _check_enough_trained(self) -> None:
         """Raise RunFailed if too many nodes failed: Flower's strategies go on with the others."""
@@ -475,8 +546,7 @@ class _SavedExchange:
         if self.is_over:
             return []
         self.is_over = True
-        self._grid._record_errors(
-            self._replies, [reply for reply in self._replies if reply.has_error()]
-        )
-        self._grid._record_metrics(self._replies)
+        observed = self._grid._unpack_bundles(self._replies)
+        self._grid._record_errors(observed, [reply for reply in observed if reply.has_error()])
+        self._grid._record_metrics(observed)
         return self._replies

@@ -14,6 +14,8 @@ from pathlib import Path
 
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideFixedClipping,
+    FedXgbBagging,
+    FedXgbCyclic,
     Strategy,
 )
 
@@ -23,6 +25,8 @@ from hierfl.units import format_count
 
 DEFAULT_WEIGHT_KEY = "num-examples"
 """The default `weighted_by_key` of Flower's strategies."""
+
+RELAY_OPTION = "--edge-mode relay (in a topology, app.edge_mode: relay)"
 
 MIN_NODES_ATTRIBUTES = (
     "min_train_nodes",
@@ -136,6 +140,13 @@ def check_dp_with_edges(strategy: Strategy, rounds: int, edge_strategy: str | No
             )
 
 
+def needs_device_replies(strategy: Strategy) -> bool:
+    """Return whether a strategy cannot work with one reply from each edge."""
+    return any(
+        isinstance(layer, FedXgbBagging | FedXgbCyclic) for layer in unwrap_strategy(strategy)
+    ) or not all(isinstance(layer, EDGE_SAFE_DP_STRATEGY) for layer in _find_dp_wrappers(strategy))
+
+
 def check_sources_for_per_node_dp(files: Iterable[Path]) -> None:
     """Raise ConfigError if Python files name a strategy that needs the reply of each node.
 
@@ -163,5 +174,5 @@ def _make_per_node_dp_error(where: str, kind: str) -> ConfigError:
         where,
         f"{kind} needs the reply of each node, and gets one from each edge: its noise would be "
         "too small",
-        f"Use {EDGE_SAFE_DP_STRATEGY.__name__}, or run the app without edges.",
+        f"Use {EDGE_SAFE_DP_STRATEGY.__name__}, or `hierfl flower run --edge-mode relay`.",
     )

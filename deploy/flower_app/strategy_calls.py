@@ -6,41 +6,60 @@ training loop, whether `Strategy.start` or the app's own, calls the strategy's m
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
 from inspect import signature
-from typing import Any
+from typing import Any, Protocol
 
 from flwr.app import Message
 from flwr.serverapp.strategy import Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg, Strategy
 
 from hierfl.deploy.flower_app import node_metrics
-from hierfl.deploy.flower_app.app import make_legacy_interface_error
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.strategies import (
+    RELAY_OPTION,
     cap_min_nodes,
     check_dp_sample_size,
     check_dp_with_edges,
     get_weight_key,
     lower_min_nodes,
+    needs_device_replies,
     unwrap_strategy,
 )
-from hierfl.flower.wire import is_train_message
+from hierfl.flower.relay.averaging import needs_only_mean
 from hierfl.link.flower_compat import OlderStrategy
 
 StrategyMethod = Callable[..., Any]
 
 
+CONFIGURE_METHODS = ("configure_train", "configure_fit", "configure_evaluate")
+AGGREGATE_METHODS = ("aggregate_train", "aggregate_fit", "aggregate_evaluate")
+
 NON_AVERAGING_STRATEGIES = (Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg)
 """Strategies that need each node's model: an edge's average would hide a faulty node."""
 
-AVERAGED_METRICS_WARNING = "in which every metric is the average of its nodes'"
+AVERAGED_METRICS_WARNING = "in which the model and every metric are the average of its nodes'"
+RELAY_HINT = f"With {RELAY_OPTION}, it sees each device."
 AVERAGED_MODELS_WARNING = (
     "whose model is the average of its nodes': to replace that, too, name a strategy with "
     "--edge-strategy, or app.edge_strategy in a topology"
 )
+
+
+class EdgeModeChooser(Protocol):
+    """What an interceptor needs of a `ServerAppGrid`."""
+
+    @property
+    def is_relaying(self) -> bool:
+        """Whether the ServerApp's nodes are the devices."""
+
+    def prefer_relay(self, *, has_addressed_edges: bool = False) -> None:
+        """Let the edges relay, if that is still open."""
+
+    def allow_averaging(self, is_allowed: bool) -> None:
+        """Say whether only the mean of the next replies' models is needed."""
 
 
 @dataclass
@@ -56,6 +75,7 @@ class StrategyInterceptor:
         hold_nodes: `FlowerAppGrid.hold_nodes`, if the topology says how many nodes suffice; None:
             a strategy waits for its own minimum.
         count_placed_devices: returns the devices at the child with a node id, if they can move.
+        edge_mode: chooses between the edges and the devices as nodes; None: there is no choice.
     """
 
     devices: Mapping[int, int]
@@ -65,29 +85,38 @@ class StrategyInterceptor:
     edge_strategy: str | None = None
     hold_nodes: Callable[[], AbstractContextManager[int]] | None = None
     count_placed_devices: Callable[[int], int | None] = lambda node_id: None
+    edge_mode: EdgeModeChooser | None = None
     _warned: set[str] = field(default_factory=set)
+    _looping_strategy: object = None  # the one that Flower's own `start` runs
 
-    def check_messages(self, messages: Iterable[Message]) -> None:
-        """Warn if the ServerApp sends edges messages that were not made by a strategy."""
-        if self.edge_rounds and any(
-            node_metrics.NODE_METRICS_KEY not in one.content for one in messages
-        ):
+    @property
+    def _is_relaying(self) -> bool:
+        return self.edge_mode is not None and self.edge_mode.is_relaying
+
+    @property
+    def _sees_edges(self) -> bool:
+        return bool(self.edge_rounds) and not self._is_relaying
+
+    def check_messages(self, messages: Sequence[Message]) -> None:
+        """Relay what edges cannot handle as nodes; warn of messages that no strategy has made."""
+        if not self._sees_edges:
+            return
+        if self.edge_mode is not None and any(map(_lacks_numeric_model, messages)):
+            self.edge_mode.prefer_relay(has_addressed_edges=True)
+        if any(node_metrics.NODE_METRICS_KEY not in one.content for one in messages):
             self._warn_once("the ServerApp", AVERAGED_METRICS_WARNING)
 
     @contextmanager
     def intercept_strategies(self) -> Iterator[None]:
         """Wrap the methods of all strategies, current and older, until the context ends."""
-        aggregates = ("aggregate_train", "aggregate_fit", "aggregate_evaluate")
-        common = dict.fromkeys(aggregates, self._intercept_aggregate)
-        new = dict.fromkeys(("configure_train", "configure_evaluate"), self._intercept_configure)
-        older = dict.fromkeys(
-            ("configure_fit", "configure_evaluate"), self._intercept_legacy_configure
-        )
+        wrappers: dict[str, StrategyMethod] = {
+            **dict.fromkeys(CONFIGURE_METHODS, self._intercept_configure),
+            **dict.fromkeys(AGGREGATE_METHODS, self._intercept_aggregate),
+        }
+        # Each interface has its own place for the server's evaluation.
         with (
-            intercept_methods(Strategy, {**common, **new, "start": self._intercept_start}),
-            intercept_methods(
-                OlderStrategy, {**common, **older, "evaluate": self._intercept_legacy_evaluate}
-            ),
+            intercept_methods(Strategy, wrappers | {"start": self._intercept_start}),
+            intercept_methods(OlderStrategy, wrappers | {"evaluate": self._intercept_evaluate}),
             self._intercept_inherited_start(),
         ):
             yield
@@ -95,20 +124,29 @@ class StrategyInterceptor:
     def _intercept_configure(
         self, method: StrategyMethod, strategy: Strategy, *args: Any, **kwargs: Any
     ) -> Any:
+        is_older = isinstance(strategy, OlderStrategy)  # it returns pairs of a proxy and a `FitIns`
+        if self.edge_mode is not None and (is_older or needs_device_replies(strategy)):
+            self.edge_mode.prefer_relay()
         self._cap_min_nodes(strategy)
         self.round_tracker.weight_key = get_weight_key(strategy)
-        if self.edge_rounds:
+        if self._sees_edges:
             self._check_with_edges(strategy)
         with self._adopt_topology_minimum(strategy):
-            messages: list[Message] = list(method(*args, **kwargs))
-        if messages and is_train_message(messages[0]):
-            devices = sum(self._count_devices(one.metadata.dst_node_id) for one in messages)
-            check_dp_sample_size(strategy, devices)
-        if self.edge_rounds:
-            node_metrics.request_node_metrics(strategy, messages)
-        return messages
+            requests = list(method(*args, **kwargs) or ())
+        node_ids = [one[0].node_id if is_older else one.metadata.dst_node_id for one in requests]
+        if node_ids and method.__name__ != "configure_evaluate":
+            check_dp_sample_size(strategy, sum(map(self._count_devices, node_ids)))
+        if self._sees_edges and not is_older:
+            node_metrics.request_node_metrics(strategy, requests)
+        if self.edge_mode is not None:
+            # A loop of the app's own could look at the replies before the strategy gets them.
+            is_known = strategy is self._looping_strategy and needs_only_mean(strategy)
+            self.edge_mode.allow_averaging(is_known)
+        return requests
 
     def _count_devices(self, node_id: int) -> int:
+        if self._is_relaying:
+            return 1
         placed = self.count_placed_devices(node_id) if node_id in self.devices else None
         return self.devices.get(node_id, 0) if placed is None else placed
 
@@ -134,31 +172,28 @@ class StrategyInterceptor:
             kind = type(layer).__name__
             if isinstance(layer, NON_AVERAGING_STRATEGIES) and not self.edge_strategy:
                 self._warn_once(kind, AVERAGED_MODELS_WARNING)
-            for name in ("aggregate_train", "aggregate_evaluate"):
-                if not node_metrics.is_library_function(getattr(type(layer), name)):
+            for name in ("fraction_train", "fraction_fit", "fraction_evaluate"):
+                if 0 < (vars(layer).get(name) or 0) < 1:
+                    self._warn_once(kind, f"which asks all its devices: {name} samples edges")
+            for name in CONFIGURE_METHODS:
+                if _is_overridden(layer, name):
+                    self._warn_once(f"{kind}.{name}", "whose devices all get the edge's message")
+            for name in AGGREGATE_METHODS:
+                if _is_overridden(layer, name):
                     self._warn_once(f"{kind}.{name}", AVERAGED_METRICS_WARNING)
 
     def _warn_once(self, part: str, consequence: str) -> None:
         if part not in self._warned:
             self._warned.add(part)
-            self.report_warning(f"warning: {part} gets one reply from each edge, {consequence}")
-
-    def _intercept_legacy_configure(
-        self, method: StrategyMethod, strategy: Any, *args: Any, **kwargs: Any
-    ) -> Any:
-        if self.edge_rounds:  # in a workflow, such as that of SecAgg+
-            raise make_legacy_interface_error("serverapp", type(strategy).__name__)
-        self._cap_min_nodes(strategy)
-        instructions = method(*args, **kwargs)
-        if instructions and method.__name__ == "configure_fit":
-            check_dp_sample_size(strategy, len(instructions))
-        return instructions
+            self.report_warning(
+                f"warning: {part} gets one reply from each edge, {consequence}. {RELAY_HINT}"
+            )
 
     def _cap_min_nodes(self, strategy: Strategy | OlderStrategy) -> None:
         """Cap a strategy's minimum node counts at the cloud's children, and warn if it does."""
-        nodes = len(self.devices)
+        nodes = sum(self.devices.values()) if self._is_relaying else len(self.devices)
         if minima := cap_min_nodes(strategy, nodes):
-            kind = "edges" if self.edge_rounds else "nodes"
+            kind = "edges" if self._sees_edges else "nodes"
             self.report_warning(
                 f"warning: {', '.join(minima)} are reduced to {nodes}, the number of {kind}"
             )
@@ -188,7 +223,11 @@ class StrategyInterceptor:
 
         @wraps(inherited)
         def start(strategy: Strategy, *args: Any, **kwargs: Any) -> Any:
-            return self._intercept_start(inherited.__get__(strategy), strategy, *args, **kwargs)
+            self._looping_strategy = strategy
+            try:
+                return self._intercept_start(inherited.__get__(strategy), strategy, *args, **kwargs)
+            finally:
+                self._looping_strategy = None
 
         Strategy.start = start  # type: ignore[assignment, method-assign]
         try:
@@ -196,7 +235,7 @@ class StrategyInterceptor:
         finally:
             Strategy.start = inherited  # type: ignore[method-assign]
 
-    def _intercept_legacy_evaluate(
+    def _intercept_evaluate(
         self, method: StrategyMethod, strategy: Any, server_round: int, *args: Any, **kwargs: Any
     ) -> Any:
         found = method(server_round, *args, **kwargs)
@@ -207,11 +246,26 @@ class StrategyInterceptor:
     def _intercept_aggregate(
         self, method: StrategyMethod, strategy: object, *args: Any, **kwargs: Any
     ) -> Any:
+        if self.edge_mode is not None:
+            self.edge_mode.allow_averaging(False)
         found = method(*args, **kwargs)
         metrics = found[-1] if isinstance(found, tuple) else found
         if isinstance(metrics, Mapping):
             self.round_tracker.add_aggregated_metrics(metrics)
         return found
+
+
+def _is_overridden(strategy: object, name: str) -> bool:
+    method = getattr(type(strategy), name, None)
+    return method is not None and not node_metrics.is_library_function(method)
+
+
+def _lacks_numeric_model(message: Message) -> bool:
+    """Return whether a message has no arrays that an edge's strategy could start from."""
+    model = next(iter(message.content.array_records.values()), None)
+    return model is None or (
+        bool(model) and all(one.dtype in ("", "uint8") for one in model.values())
+    )
 
 
 @contextmanager

@@ -82,23 +82,48 @@ def run(
     sets: OverridesOption = [],  # noqa: B006
     out: RunFolderOption = None,
     page: PageOption = None,
+    edge_mode: Annotated[
+        str | None,
+        typer.Option(
+            metavar="relay|average|strategy",
+            help="relay: the ServerApp sees each node, as in Flower. average: likewise, but edges"
+            " always average the models. strategy: it sees the edges. Default: strategy if the app"
+            " can run so, else relay.",
+        ),
+    ] = None,
+    process_count: Annotated[
+        int | None,
+        typer.Option(
+            "--processes",
+            min=0,
+            metavar="N",
+            help="Let the nodes share N processes; 0: one per core. Default: each has its own.",
+        ),
+    ] = None,
 ) -> None:
     """Run an unchanged Flower app on this machine, over hierfl's link.
 
     Example: hierfl flower run my-app --nodes 10 --run-config num-server-rounds=50
 
-    Example: hierfl flower run my-app --edges 2 --nodes 10
+    Example: hierfl flower run my-app --nodes 100 --processes 0 --edges 2 --edge-mode relay
 
     Example: hierfl flower run my-app --nodes 4 --out runs/first --page --set restart=always
     """
-    if edges is None and (edge_rounds or edge_strategy):
-        given = "--edge-rounds" if edge_rounds else "--edge-strategy"
-        raise ConfigError(given, "there are no edges", "Give --edges N with it.")
+    for option, value in {
+        "rounds": edge_rounds,
+        "strategy": edge_strategy,
+        "mode": edge_mode,
+    }.items():
+        if value and edges is None:
+            raise ConfigError(f"--edge-{option}", "there are no edges", "Give --edges N with it.")
     endpoint = open_page_endpoint(page)
     from hierfl.deploy.flower_app.processes import create_app_processes, preload_app_modules
+    from hierfl.process.resources import count_usable_cores
 
+    if process_count == 0:
+        process_count = count_usable_cores()
     # The fork server imports Flower at the same time as this process.
-    with create_app_processes(nodes) as processes:
+    with create_app_processes(min(process_count or nodes, nodes)) as processes:
         from hierfl.deploy.flower_app.accelerate import build_app_topology, run_app_locally
         from hierfl.deploy.flower_app.app import read_flower_app, read_topology_app
         from hierfl.planning.plan import resolve_config
@@ -106,7 +131,16 @@ def run(
 
         app = read_flower_app(folder, run_config)
         config = resolve_config(
-            build_app_topology(app, nodes, edges or 0, edge_rounds or 1, edge_strategy, sets)
+            build_app_topology(
+                app,
+                nodes,
+                edges or 0,
+                edge_rounds or 1,
+                edge_strategy,
+                sets,
+                edge_mode=edge_mode,
+                processes=process_count,
+            )
         )
         if config.app is None:
             raise ConfigError("app", "should be a Flower app", "Without one, use `hierfl run`.")
@@ -115,6 +149,36 @@ def run(
         preload_app_modules(processes, read_topology_app(config))
         open_page = partial(open_run_state, config, endpoint=endpoint) if endpoint else None
         run_app_locally(config, processes, out, open_page)
+
+
+def _make_pem_option(help_text: str) -> Any:
+    return typer.Option(exists=True, dir_okay=False, metavar="FILE", help=help_text)
+
+
+@flower.command()
+def edge(
+    listen: Annotated[str, _make_address_option("The address at which clients connect.")],
+    server: Annotated[str, _make_address_option("The address of the server, or of another edge.")],
+    root_certificates: Annotated[
+        Path | None, _make_pem_option("Connect with TLS, and trust these certificates.")
+    ] = None,
+    certificate: Annotated[
+        Path | None, _make_pem_option("Serve the clients with TLS and this certificate.")
+    ] = None,
+    key: Annotated[Path | None, _make_pem_option("The private key of --certificate.")] = None,
+) -> None:
+    """Run an edge between scripts that call hierfl.flower's start_server and start_client.
+
+    Example: hierfl flower edge --listen 0.0.0.0:8081 --server 192.0.2.1:8080
+    """
+    if (certificate is None) != (key is None):
+        raise ConfigError("--certificate", "it belongs with --key", "Give both, or neither.")
+    from hierfl.cli.roles import setup_node_logging
+    from hierfl.flower.scripts.edge import run_script_edge
+
+    setup_node_logging()
+    pair = (certificate.read_bytes(), key.read_bytes()) if certificate and key else None
+    run_script_edge(listen, server, root_certificates, pair)
 
 
 @up.command("local")

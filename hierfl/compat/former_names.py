@@ -824,10 +824,10 @@ hierfl.deploy.stock_app.app:fingerprint hierfl.deploy.flower_app.app:fingerprint
 hierfl.deploy.stock_app.app:load_part hierfl.deploy.flower_app.app:load_app_component
 hierfl.deploy.stock_app.app:log_as_node hierfl.deploy.flower_app.app:route_flower_log_to_node
 hierfl.deploy.stock_app.app:modules hierfl.deploy.flower_app.app:iter_app_modules
-hierfl.deploy.stock_app.app:older_interface hierfl.deploy.flower_app.app:make_legacy_interface_error
+hierfl.deploy.stock_app.app:older_interface hierfl.compat.adapters.flower_apps:make_legacy_interface_error
 hierfl.deploy.stock_app.app:parse_texts hierfl.deploy.flower_app.app:parse_config_overrides
 hierfl.deploy.stock_app.app:read_app hierfl.deploy.flower_app.app:read_flower_app
-hierfl.deploy.stock_app.app:refuse_older hierfl.deploy.flower_app.app:refuse_legacy_interface
+hierfl.deploy.stock_app.app:refuse_older hierfl.compat.adapters.flower_apps:refuse_legacy_interface
 hierfl.deploy.stock_app.app:run_id_of hierfl.deploy.flower_app.app:derive_flower_run_id
 hierfl.deploy.stock_app.app:shown hierfl.deploy.flower_app.app:make_display_config
 hierfl.deploy.stock_app.client:Leaf hierfl.deploy.flower_app.client:DeviceClientApp
@@ -842,7 +842,7 @@ hierfl.deploy.stock_app.cluster_strategy:reduce_minima hierfl.deploy.flower_app.
 hierfl.deploy.stock_app.edge:run_edge hierfl.deploy.flower_app.edge:run_app_edge
 hierfl.deploy.stock_app.edge_app:EdgeApp hierfl.deploy.flower_app.edge_app:EdgeClientApp
 hierfl.deploy.stock_app.edge_app:Keys hierfl.deploy.flower_app.reply_checks:MetricKeys
-hierfl.deploy.stock_app.edge_app:OLDER hierfl.deploy.flower_app.edge_app:LEGACY_RECORD_PREFIXES
+hierfl.deploy.stock_app.edge_app:OLDER hierfl.flower.older_messages:OLDER_RECORD_PREFIXES
 hierfl.deploy.stock_app.edge_app:Order hierfl.deploy.flower_app.edge_app:CloudInstruction
 hierfl.deploy.stock_app.edge_app:flaws hierfl.deploy.flower_app.reply_checks:find_invalid_replies
 hierfl.deploy.stock_app.journal:DIGEST hierfl.deploy.flower_app.journal:DIGEST_BYTES
@@ -868,7 +868,7 @@ hierfl.deploy.stock_app.replies:reason hierfl.flower.wire:get_error_reason
 hierfl.deploy.stock_app.rounds:FAILED hierfl.deploy.flower_app.rounds:FAILED_NODE_STATE
 hierfl.deploy.stock_app.rounds:Links hierfl.deploy.flower_app.rounds:LinkCounters
 hierfl.deploy.stock_app.rounds:OLDER hierfl.deploy.flower_app.rounds:LEGACY_METRIC_RECORDS
-hierfl.deploy.stock_app.rounds:OLDER_WEIGHT hierfl.deploy.flower_app.rounds:LEGACY_WEIGHT_KEY
+hierfl.deploy.stock_app.rounds:OLDER_WEIGHT hierfl.flower.older_messages:OLDER_WEIGHT_KEY
 hierfl.deploy.stock_app.rounds:OWN hierfl.deploy.flower_app.rounds:SERVER_METRIC_PREFIX
 hierfl.deploy.stock_app.rounds:Rounds hierfl.deploy.flower_app.rounds:AppRoundTracker
 hierfl.deploy.stock_app.rounds:Sums hierfl.deploy.flower_app.rounds:WeightedMetricSums

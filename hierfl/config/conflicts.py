@@ -120,6 +120,12 @@ CONFLICTS: dict[str, list[Conflict]] = {
             for feature in (*map(f.make_key_feature, KEYS_REPLACED_BY_APP), f.EDGE_UPLINK)
         ),
         _not_built(f.MEMORY, f.APP, "a Flower app needs real links"),
+        _impossible(
+            f.RELAYING_EDGES,
+            f.EDGE_STRATEGY,
+            "an edge that relays runs no strategy",
+            "app.edge_mode",
+        ),
         _not_built(f.SPEEDS, f.APP, "a Flower app runs in real time"),
         _not_built(f.REPEAT, f.APP, "a Flower app has one run"),
         _not_built(f.MOBILITY, f.APP, "a Flower app has no fixed rounds"),

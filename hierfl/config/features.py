@@ -316,6 +316,13 @@ APP_WITHOUT_EDGES = _make_feature(
     "`app` without edges that have devices",
     lambda c: c.app and not any(c.tree.clusters.values()),
 )
+RELAYING_EDGES = _make_feature(
+    "`app.edge_mode: relay` or `average`", lambda c: c.app and c.app.relays
+)
+EDGE_STRATEGY = _make_feature(
+    "`app.edge_rounds`, `app.edge_strategy` or a region's `rounds`",
+    lambda c: c.app and c.app.needs_edge_strategy(c.tree.most_rounds),
+)
 HOSTS = make_key_feature("hosts")
 SPEEDS = make_key_feature("speeds")
 REPEAT = make_key_feature("repeat")

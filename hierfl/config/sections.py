@@ -614,6 +614,9 @@ class App(ConfigSection):
             the name of a device or an edge apply only there.
         edge_strategy: the strategy of the edges, `module:attr`; null: FedAvg.
         edge_rounds: the rounds of an edge for each round of the cloud.
+        edge_mode: `relay`: the ServerApp sees the devices, and edges average models only where that
+            gives the same result. `average`: likewise, but they always do. `strategy`: it sees the
+            edges, which run a strategy. null: `strategy` if the app can run so, else `relay`.
     """
 
     path: ConfigPath
@@ -621,6 +624,16 @@ class App(ConfigSection):
     node_config: FlowerOptions = Field(default_factory=dict)
     edge_strategy: NonEmptyText | None = None
     edge_rounds: Annotated[Int, Field(ge=1)] = 1
+    edge_mode: Literal["relay", "average", "strategy"] | None = None
+
+    @property
+    def relays(self) -> bool:
+        """Whether `edge_mode` says that the ServerApp's nodes are the devices."""
+        return self.edge_mode in ("relay", "average")
+
+    def needs_edge_strategy(self, region_rounds: int) -> bool:
+        """Return whether edges have a strategy or rounds of their own, given `Tree.most_rounds`."""
+        return bool(self.edge_strategy) or self.edge_rounds * region_rounds > 1
 
 
 class MetricExporters(ConfigSection):

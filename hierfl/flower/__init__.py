@@ -1,10 +1,56 @@
-"""Compresses the models of any Flower app to one bit per coordinate, with two lines of code.
+"""Edges and one bit per coordinate for Flower code.
 
-app = ClientApp(mods=[hierfl.flower.onebit()])                # client_app.py
-strategy = hierfl.flower.OneBit(FedAvg(fraction_train=1.0))   # server_app.py
+A script changes its import, and may pass `one_bit=True` to `start_server` or `start_simulation`:
+
+    import hierfl.flower as fl
+
+An app changes two lines for one bit:
+
+    app = ClientApp(mods=[hierfl.flower.onebit()])                # client_app.py
+    strategy = hierfl.flower.OneBit(FedAvg(fraction_train=1.0))   # server_app.py
 """
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+import flwr
 
 from hierfl.flower.mod import onebit
 from hierfl.flower.strategy import OneBit
 
-__all__ = ["OneBit", "onebit"]
+if TYPE_CHECKING:
+    from hierfl.flower.client import start_client, start_numpy_client
+    from hierfl.flower.server import start_server
+    from hierfl.flower.simulation import start_simulation
+
+__all__ = [
+    "OneBit",
+    "onebit",
+    "start_client",
+    "start_numpy_client",
+    "start_server",
+    "start_simulation",
+]
+
+_MODULES = {
+    "start_client": "client",
+    "start_numpy_client": "client",
+    "start_server": "server",
+    "start_simulation": "simulation",
+}
+
+_FLOWER_NAMES = ("__version__", "app", "clientapp", "common", "serverapp")
+
+_find_former_name = globals().get("__getattr__")  # put here by `hierfl.compat.importer`
+
+
+def __getattr__(name: str) -> Any:
+    if name in _MODULES:
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    if name in _MODULES.values():
+        return import_module(f"{__name__}.{name}")
+    if name in _FLOWER_NAMES:
+        return getattr(flwr, name)
+    if _find_former_name is None:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _find_former_name(name)

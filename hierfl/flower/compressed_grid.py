@@ -15,12 +15,12 @@ from hierfl.flower.compression import (
     CompressedRequest,
     ModelCompressor,
 )
+from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.wire import (
     ONEBIT_RECORD_KEY,
     is_missing_model_reply,
 )
 from hierfl.link.exchange import is_missing_reply, make_missing_reply, resolve_message_ids
-from hierfl.link.flower_compat import Run
 
 MAX_UNANSWERED_PER_NODE = 32
 """The maximum number of a node's pushed messages whose replies can still be decoded.
@@ -29,7 +29,7 @@ Each such message keeps a model in memory.
 """
 
 
-class CompressedGrid(Grid):
+class CompressedGrid(GridWrapper):
     """A Flower Grid that compresses models and decodes replies, transparently to the strategy.
 
     A node that has lost its state gets the message again, with the whole model. This works with
@@ -41,17 +41,12 @@ class CompressedGrid(Grid):
     """
 
     def __init__(self, grid: Grid, compression: ModelCompressor) -> None:
-        self._grid = grid
+        super().__init__(grid)
         self._compression = compression
         # A resent message gets a new id, but the caller only knows the id of the original message.
         self._pending_by_id: dict[str, _PendingCompressedRequest] = {}
         self._original_id_by_resent_id: dict[str, str] = {}
         self._recent_ids_by_node: dict[int, deque[str]] = defaultdict(deque)
-
-    @property
-    def wakes_on_reply(self) -> bool:
-        """Whether the wrapped grid opts in to the loop of `hierfl.link.strategy_loop`."""
-        return getattr(self._grid, "wakes_on_reply", False) is True
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
@@ -156,24 +151,6 @@ class CompressedGrid(Grid):
         pending.original_message = pending.request.message
         pending.request = self._compression.encode_whole_model(pending.request)
         return pending.request.message
-
-    # -- as without compression ------------------------------------------------------------------
-
-    def set_run(self, run: Run) -> None:
-        self._grid.set_run(run)
-
-    @property
-    def run(self) -> Run:
-        return self._grid.run
-
-    def create_message(self, *arguments: Any, **options: Any) -> Message:
-        return self._grid.create_message(*arguments, **options)
-
-    def get_node_ids(self) -> Iterable[int]:
-        return self._grid.get_node_ids()
-
-    def get_nodes(self) -> Iterable[Any]:
-        return self._grid.get_nodes()
 
 
 @dataclass

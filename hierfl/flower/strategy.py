@@ -23,7 +23,9 @@ from hierfl.flower.compression import (
     make_insufficient_noise_error,
     make_uncompressed_error,
 )
+from hierfl.flower.older_strategy import OlderOneBit
 from hierfl.flower.wire import CodecSpec
+from hierfl.link.flower_compat import OlderStrategy
 
 CLIENT_SIDE_CLIPPING_STRATEGIES = (
     DifferentialPrivacyClientSideAdaptiveClipping,
@@ -41,7 +43,7 @@ class OneBit(Strategy):
     are those of the wrapped strategy.
 
     Args:
-        strategy: any strategy of `flwr.serverapp.strategy`.
+        strategy: any strategy of `flwr.serverapp.strategy` or `flwr.server.strategy`.
         codec: the codec of the nodes' updates: "sign" (one bit per coordinate and a scale per
             tensor), any other codec of hierfl, your own `module:Class`, or {name: {option: value}}.
         downlink: the codec of the model's changes, in the same form.
@@ -51,6 +53,12 @@ class OneBit(Strategy):
             clipped; or (in the first round) a codec is invalid.
     """
 
+    def __new__(cls, strategy: Any = None, *arguments: Any, **options: Any) -> Any:
+        """Return an instance, or its counterpart for a strategy of the older interface."""
+        if isinstance(strategy, OlderStrategy):
+            return OlderOneBit(strategy, *arguments, **options)
+        return super().__new__(cls)
+
     def __init__(
         self, strategy: Strategy, *, codec: CodecSpec = "sign", downlink: CodecSpec = "sign"
     ) -> None:
@@ -59,7 +67,7 @@ class OneBit(Strategy):
                 "OneBit",
                 f"{type(strategy).__module__}.{type(strategy).__name__} is not a "
                 "flwr.serverapp.strategy.Strategy",
-                "Strategies of flwr.server, Flower's older interface, cannot be wrapped.",
+                "Pass an instance, such as FedAvg().",
             )
         if isinstance(strategy, CLIENT_SIDE_CLIPPING_STRATEGIES):
             raise make_insufficient_noise_error(type(strategy).__name__)

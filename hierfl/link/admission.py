@@ -6,7 +6,7 @@ import asyncio
 import hmac
 import logging
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeAlias, TypeVar
 from urllib.parse import unquote
@@ -113,6 +113,8 @@ class AdmissionPolicy:
         derived_options: see `format_derived_options`; for a child that has computed other values.
         idle_heartbeat: between runs, the seconds within which a lost child is noticed; else None.
         meter: counts the IP bytes of the admitted calls.
+        assign_name: for a parent that admits anyone, returns the roster's name for a caller's own
+            name, or raises AdmissionRefused. None: callers must have the roster's names.
     """
 
     roster: ChildRoster
@@ -131,6 +133,7 @@ class AdmissionPolicy:
     derived_options: str = field(default="", kw_only=True)
     idle_heartbeat: float | None = field(default=None, kw_only=True)
     meter: NetworkMeter = field(default_factory=NetworkMeter, kw_only=True)
+    assign_name: Callable[[str], str] | None = field(default=None, kw_only=True)
     _warnings: LogThrottle = field(default_factory=LogThrottle)
     _refusals: LogThrottle = field(default_factory=LogThrottle)
 
@@ -147,6 +150,8 @@ class AdmissionPolicy:
         if not frame.HasField("hello"):
             raise AdmissionRefused("the first frame is not a hello")
         hello = frame.hello
+        if self.assign_name is not None:
+            hello.name = self.assign_name(hello.name)
         child = self.check_hello(frame.hello, auth, with_model=True)
         if child.is_shut_out(hello.instance):
             raise AdmissionRefused(child.reason)

@@ -487,11 +487,13 @@ class RequestTracker:
         for request in map(self._open_requests.pop, self._list_open_ids(child)):
             request.replies.append(_make_exclusion_reply(child, request.message))
 
-    def withdraw_requests(self, child: ChildRecord) -> None:
+    def withdraw_requests(self, child: ChildRecord, reason: str = "") -> None:
         """Give all messages to a dismissed child an error reply; its own replies count as late."""
         message_ids = self._list_open_ids(child)
         for request in map(self._open_requests.__getitem__, message_ids):
-            request.replies.append(make_error_reply(request.message, child.member.absence))
+            request.replies.append(
+                make_error_reply(request.message, reason or child.member.absence)
+            )
         self.abandon_requests(message_ids)
 
     def _list_open_ids(self, child: ChildRecord) -> list[str]:

@@ -99,6 +99,7 @@ class ConnectorOptions(TypedDict, total=False):
     canceller: CallCanceller
     channels: ChannelKeeper
     idle_heartbeat: float | None
+    server_tls: grpc.ChannelCredentials | None
 
 
 @dataclass
@@ -121,6 +122,7 @@ class ParentConnector:
         canceller: ends the calls of `call_with_retries`.
         channels: lends the channels of blocking calls.
         idle_heartbeat: replaces `heartbeat` for the calls between runs; None for those of a run.
+        server_tls: verifies the parent by its host name, for a child without a certificate.
     """
 
     address: str
@@ -138,6 +140,7 @@ class ParentConnector:
     canceller: CallCanceller = field(default_factory=CallCanceller, repr=False, compare=False)
     channels: ChannelKeeper = field(default_factory=ChannelKeeper, repr=False, compare=False)
     idle_heartbeat: float | None = None
+    server_tls: grpc.ChannelCredentials | None = None
 
     @property
     def hello_fields(self) -> dict[str, str]:
@@ -160,6 +163,8 @@ class ParentConnector:
     def create_channel(self, limit: int = MAX_CALL_BYTES, api: Any = grpc) -> Any:
         """Return a new channel of `grpc` or `grpc.aio`, for messages of at most `limit` bytes."""
         options = make_channel_options(limit, self.heartbeat, idle_heartbeat=self.idle_heartbeat)
+        if self.server_tls is not None:
+            return api.secure_channel(self.address, self.server_tls, options)
         if proxy := parse_proxy_url(self.proxy):
             options += proxy.make_channel_options(self.address)
             return open_channel(proxy.address, options, self.credentials, api)
@@ -280,7 +285,9 @@ class RetryPolicy:
                 "`hierfl certs TOPOLOGY --out DIR`, and must not have expired.",
             ) from error
         # gRPC's error does not reveal that a plain-text client has met a TLS server.
-        may_lack_tls = not (self.was_admitted or connector.credentials or connector.proxy)
+        may_lack_tls = not (
+            self.was_admitted or connector.credentials or connector.server_tls or connector.proxy
+        )
         if (
             may_lack_tls
             and "Connection refused" not in details

@@ -86,6 +86,8 @@ class ListenerOptions(TypedDict, total=False):
     launched: Collection[str] | None
     joining: joining.FreeNamePool | None
     boards: Collection[str]
+    assign_name: Callable[[str], str]
+    server_tls: grpc.ServerCredentials | None
 
 
 class ParentListener:
@@ -104,6 +106,7 @@ class ParentListener:
         least: see `ChildRoster`.
         guests: see `ChildRoster`.
         policy: see `ChildRoster`.
+        server_tls: TLS for children without certificates, if there are no `credentials`.
         conditions: see `AdmissionPolicy`.
 
     Attributes:
@@ -125,8 +128,10 @@ class ParentListener:
         least: int | None = None,
         guests: Sequence[str] = (),
         policy: MembershipPolicy | None = None,
+        server_tls: grpc.ServerCredentials | None = None,
         **conditions: Any,
     ) -> None:
+        self._server_tls = server_tls
         names = () if isinstance(children, int) else children
         self._child_count = children if isinstance(children, int) else len(children)
         self._child_count += len(guests)
@@ -215,7 +220,9 @@ class ParentListener:
         for path, handler in methods.items():
             add_rpc_handler(server, path, handler)
         self.address = bind_server(
-            server, self.address, credentials.make_server_credentials() if credentials else None
+            server,
+            self.address,
+            credentials.make_server_credentials() if credentials else self._server_tls,
         )
         await server.start()
         self._server = server

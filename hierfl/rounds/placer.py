@@ -8,7 +8,7 @@ and a planned move are the same thing, a new `DevicePlacement` with the next bas
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Protocol, runtime_checkable
@@ -70,12 +70,16 @@ class DevicePlacer:
 
     Attributes:
         record_folder: the folder of the record of placements; None: there is no record.
+        shown_round: the round that messages name; 0: the one for which devices are placed.
+        on_move: called with a device, its last edge and its new one; by default `log_move`.
     """
 
     def __init__(self, config: Config, parent: str, grid: BaseGrid) -> None:
         tree = config.tree
         reach = EdgeReach(config)
         self.record_folder: Path | None = None
+        self.shown_round = 0
+        self.on_move: Callable[[str, str, str], None] = self.log_move
         self._config = config
         self._parent = parent
         self._grid = grid
@@ -205,11 +209,16 @@ class DevicePlacer:
             if edge != edges[0]:
                 away[device] = edge
             if edge != last_edge:
-                log.info("round %d: %s moves from %s to %s", self._round, device, last_edge, edge)
+                self.on_move(device, last_edge, edge)
             if edge != last_edge or device in last.moved:
                 moved.append(device)
         regrouped = last.regrouped or bool(moved)
         return replace(last, away=away, moved=tuple(moved), regrouped=regrouped)
+
+    def log_move(self, device: str, last_edge: str, edge: str) -> None:
+        """Log that a device has been placed at another edge."""
+        number = self.shown_round or self._round
+        log.info("round %d: %s moves from %s to %s", number, device, last_edge, edge)
 
     def _choose_edge(self, device: str, last_edge: str, children: Collection[str]) -> str:
         """Return the first edge that a device is connected to, or else where it is expected."""
@@ -287,16 +296,17 @@ class DevicePlacer:
                 without it.
         """
         now = self._grid.now()
+        number = self.shown_round or self._round
         if self._failing_since is None:
             self._failing_since = now
-            log.warning("round %d begins again as soon as possible: %s", self._round, error.message)
+            log.warning("round %d begins again as soon as possible: %s", number, error.message)
         waited = now - self._failing_since
         is_late = waited > self._deadlines.retry
         if self._config.failover is None or (is_late and self._parent != CLOUD):
             raise error
         if is_late:
             raise RunFailed(
-                f"round {self._round} was not possible within {waited:.0f} s: {error.message}",
+                f"round {number} was not possible within {waited:.0f} s: {error.message}",
                 "Start the missing edges and devices, and continue the run.",
             )
         resume_at = self._grid.now() + RETRY_PAUSE_S

@@ -1,0 +1,168 @@
+"""Turns the calls of Flower's older `Server` into batches of messages.
+
+That server calls each client from a thread of its own. Edges, compression and quorums need a
+round's messages together. Flower's own adapters translate the instructions and the results.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextvars import ContextVar
+from functools import cache, partial, wraps
+from typing import Any
+
+from flwr.app import Message
+from flwr.serverapp import Grid
+
+from hierfl.flower.compressed_grid import CompressedGrid
+from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.grid_wrapper import GridWrapper
+from hierfl.flower.older_messages import has_failed_status
+from hierfl.flower.relay.averaging import needs_only_mean
+from hierfl.flower.wire import get_error_reason
+from hierfl.link.exchange import make_missing_reply
+from hierfl.link.flower_compat import older_records, older_server
+
+THREAD_POLL_S = 0.02
+"""Seconds for which the calls of a server's own threads are gathered, and between their polls."""
+
+Instructions = Sequence[tuple[Any, Any]]
+"""Pairs of a `ClientProxy` and its `FitIns` or `EvaluateIns`."""
+
+_round_needs_only_mean = ContextVar("round_needs_only_mean", default=False)
+
+
+class BatchingGrid(GridWrapper):
+    """The grid behind the `GridClientProxy` of all clients of an older server. Thread-safe.
+
+    Args:
+        grid: sends the messages.
+        allow_averaging: called before each batch, with whether only the models' mean is needed.
+        on_replies: called with the replies of each batch.
+    """
+
+    def __init__(
+        self,
+        grid: Grid,
+        allow_averaging: Callable[[bool], None] = lambda is_allowed: None,
+        on_replies: Callable[[Sequence[Message]], None] = lambda replies: None,
+    ) -> None:
+        super().__init__(grid)
+        self._allow_averaging = allow_averaging
+        self._on_replies = on_replies
+        self._lock = threading.Lock()
+        self._unsent: list[Message] = []
+        _adapt_older_server()
+
+    def start_compressing(self, compressor: ModelCompressor) -> None:
+        """Compress the models of all further messages, unless they are compressed already."""
+        if not isinstance(self._grid, CompressedGrid):
+            self._grid = CompressedGrid(self._grid, compressor)
+
+    def send_batch(self, messages: list[Message], timeout: float | None) -> list[Message]:
+        """Send the messages of a round; return a reply to each, in their order."""
+        with self._lock:
+            self._allow_averaging(_round_needs_only_mean.get())
+            received = self._grid.send_and_receive(messages, timeout=timeout)
+        by_id = {reply.metadata.reply_to_message_id: reply for reply in received}
+        replies = [
+            by_id.get(one.metadata.message_id) or make_missing_reply(one) for one in messages
+        ]
+        self._on_replies(replies)
+        return replies
+
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> list[Message]:
+        """Send the message of one proxy, along with those that other threads send meanwhile."""
+        (message,) = messages
+        deadline = time.monotonic() + message.metadata.ttl  # the proxy's timeout
+        with self._lock:
+            self._unsent.append(message)
+        while time.monotonic() < deadline:
+            time.sleep(THREAD_POLL_S)
+            with self._lock:
+                if batch := self._unsent:
+                    self._unsent = []
+                    self._allow_averaging(False)
+                    self._grid.push_messages(batch)
+                if not message.metadata.message_id:
+                    break  # the push has failed in another thread, which has the error
+                replies = list(self._grid.pull_messages([message.metadata.message_id]))
+            if replies:
+                self._on_replies(replies)
+                return replies
+        return [make_missing_reply(message)]
+
+
+@cache
+def _adapt_older_server() -> None:
+    """Patch Flower's older server, which has no hook; this affects only a `BatchingGrid`."""
+    module: Any = older_server
+    server_class = module.Server
+    flower_fit_round = server_class.fit_round
+
+    @wraps(flower_fit_round)
+    def fit_round(server: Any, *args: Any, **kwargs: Any) -> Any:
+        # A subclass could look at the results, which this method returns.
+        is_known = type(server) is server_class and needs_only_mean(server.strategy)
+        token = _round_needs_only_mean.set(is_known)
+        try:
+            return flower_fit_round(server, *args, **kwargs)
+        finally:
+            _round_needs_only_mean.reset(token)
+
+    server_class.fit_round = fit_round
+    module.fit_clients = _batch_calls(
+        module.fit_clients,
+        "train",
+        older_records.fitins_to_recorddict,
+        partial(older_records.recorddict_to_fitres, keep_input=False),
+    )
+    module.evaluate_clients = _batch_calls(
+        module.evaluate_clients,
+        "evaluate",
+        older_records.evaluateins_to_recorddict,
+        older_records.recorddict_to_evaluateres,
+    )
+
+
+def _batch_calls(
+    call_in_threads: Callable[..., Any],
+    message_type: str,
+    to_content: Callable[..., Any],
+    to_result: Callable[..., Any],
+) -> Callable[..., Any]:
+    """Return a replacement for Flower's `fit_clients` or `evaluate_clients`."""
+
+    @wraps(call_in_threads)
+    def call_clients(
+        client_instructions: Instructions,
+        max_workers: int | None,
+        timeout: float | None,
+        group_id: int,
+    ) -> Any:
+        grids = {getattr(proxy, "grid", None) for proxy, _ in client_instructions}
+        if len(grids) != 1 or not isinstance(grid := grids.pop(), BatchingGrid):
+            return call_in_threads(client_instructions, max_workers, timeout, group_id)
+        pairs = sorted(client_instructions, key=lambda pair: pair[0].node_id)
+        contents = {id(ins): to_content(ins, keep_input=True) for _, ins in pairs}
+        messages = [
+            Message(contents[id(ins)], proxy.node_id, message_type, group_id=str(group_id or ""))
+            for proxy, ins in pairs
+        ]
+        results: list[Any] = []
+        failures: list[Any] = []
+        for (proxy, _), reply in zip(pairs, grid.send_batch(messages, timeout), strict=True):
+            try:
+                if reply.has_error():
+                    raise ValueError(f"client {proxy.cid} failed: {get_error_reason(reply)}")
+                outcomes = failures if has_failed_status(reply.content) else results
+                outcomes.append((proxy, to_result(reply.content)))
+            except (KeyError, TypeError, ValueError) as error:
+                failures.append(error)
+        return results, failures
+
+    return call_clients

@@ -1,0 +1,50 @@
+"""The base class of grids that change how the messages of another grid travel."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from flwr.app import Message
+from flwr.serverapp import Grid
+
+from hierfl.link.flower_compat import Run
+
+
+class GridWrapper(Grid):
+    """Passes all calls on to another grid; a subclass overrides those that it changes."""
+
+    def __init__(self, grid: Grid) -> None:
+        self._grid = grid
+
+    @property
+    def wakes_on_reply(self) -> bool:
+        """Whether the wrapped grid opts in to the loop of `hierfl.link.strategy_loop`."""
+        return getattr(self._grid, "wakes_on_reply", False) is True
+
+    def set_run(self, run: Run) -> None:
+        self._grid.set_run(run)
+
+    @property
+    def run(self) -> Run:
+        return self._grid.run
+
+    def create_message(self, *arguments: Any, **options: Any) -> Message:
+        return self._grid.create_message(*arguments, **options)
+
+    def get_node_ids(self) -> Iterable[int]:
+        return self._grid.get_node_ids()
+
+    def get_nodes(self) -> Iterable[Any]:
+        return self._grid.get_nodes()
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        return self._grid.push_messages(messages)
+
+    def pull_messages(self, *ids: Any, **options: Any) -> Iterable[Message]:
+        return self._grid.pull_messages(*ids, **options)
+
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> Iterable[Message]:
+        return self._grid.send_and_receive(messages, timeout=timeout)

@@ -1,0 +1,60 @@
+"""What `OneBit` returns for a strategy of Flower's older interface."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from hierfl.errors import ConfigError
+from hierfl.flower.batching import BatchingGrid, Instructions
+from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.wire import CodecSpec
+
+
+class OlderOneBit:
+    """Has all attributes of a strategy, and lets the clients that it selects compress."""
+
+    def __init__(
+        self, strategy: Any, *, codec: CodecSpec = "sign", downlink: CodecSpec = "sign"
+    ) -> None:
+        compressor = ModelCompressor(codec, downlink)
+        vars(self).update(strategy=strategy, _compressor=compressor, _wrap=cache(BatchingGrid))
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "strategy":  # a copy that has no attributes yet
+            raise AttributeError(name)
+        return getattr(self.strategy, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self.strategy, name, value)
+
+    def configure_fit(self, *arguments: Any, **options: Any) -> Instructions:
+        """Return the strategy's instructions; raise ConfigError on Flower's own `start_server`."""
+        return self._compress(self.strategy.configure_fit(*arguments, **options))
+
+    def configure_evaluate(self, *arguments: Any, **options: Any) -> Instructions:
+        """Return the strategy's instructions."""
+        return self._compress(self.strategy.configure_evaluate(*arguments, **options))
+
+    def aggregate_fit(self, server_round: int, *arguments: Any, **options: Any) -> Any:
+        """Aggregate; raise ConfigError if the models have bypassed the clients' proxies."""
+        if server_round > 1 and not self._compressor.has_compressed:  # round 1 may have no model
+            raise ConfigError(
+                "OneBit",
+                "models were sent without compression, as by a workflow such as SecAgg+",
+                "Return the strategy from a server_fn, or run it without OneBit.",
+            )
+        return self.strategy.aggregate_fit(server_round, *arguments, **options)
+
+    def _compress(self, instructions: Instructions) -> Instructions:
+        for proxy, _ in instructions or ():
+            if not hasattr(proxy, "grid"):
+                raise ConfigError(
+                    "OneBit",
+                    "Flower's own start_server and start_simulation cannot compress",
+                    "Write `import hierfl.flower as fl` in the scripts of server and clients.",
+                )
+            if not isinstance(proxy.grid, BatchingGrid):  # on Flower's engine
+                proxy.grid = self._wrap(proxy.grid)
+            proxy.grid.start_compressing(self._compressor)
+        return instructions

@@ -1,0 +1,1 @@
+"""Edges that a Flower app does not notice: the server addresses devices, and edges relay."""

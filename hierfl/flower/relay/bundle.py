@@ -1,0 +1,147 @@
+"""A bundle: the messages to or from all devices behind one edge, as the content of one message.
+
+An array or a record that several messages have is in the bundle once. An index in JSON says what
+belongs to which message.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Hashable, Iterable, Mapping
+from copy import copy, deepcopy
+from typing import Any
+
+from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
+
+from hierfl.errors import PayloadError
+
+BUNDLE_KEY = "hierfl.bundle"
+"""The ConfigRecord with the `index`, and in a request with the options of the exchange."""
+
+ARRAYS_KEY = "hierfl.arrays"
+
+
+def is_bundle(message: Message) -> bool:
+    """Return whether a message or a reply is a bundle."""
+    return message.has_content() and BUNDLE_KEY in message.content
+
+
+def pack_requests(messages: Iterable[Message], options: Mapping[str, str | float]) -> RecordDict:
+    """Return the bundle of messages to devices.
+
+    It has no message ids and no times, so a restarted server makes the same bundle again.
+    """
+    writer = _BundleWriter("down")
+    for position, message in enumerate(messages):
+        writer.add_message(position, message.metadata.dst_node_id, message)
+    return writer.build_content(options)
+
+
+def pack_replies(replies: Mapping[int, Message]) -> RecordDict:
+    """Return the bundle of devices' replies, given by the positions of their requests."""
+    writer = _BundleWriter("up")
+    for position, reply in replies.items():
+        writer.add_message(position, reply.metadata.src_node_id, reply)
+    return writer.build_content({})
+
+
+def unpack_requests(bundle: RecordDict) -> list[Message]:
+    """Return the messages of `pack_requests`; equal ones share their content."""
+    index = _read_index(bundle)
+    contents = [_build_content(bundle, records) for records in index["contents"]]
+    return [
+        Message(contents[one["content"]], one["node"], one["type"], group_id=one["group"])
+        for one in index["messages"]
+    ]
+
+
+def unpack_replies(bundle: RecordDict) -> dict[int, Message]:
+    """Return the replies of `pack_replies`. They share no record, since strategies change these.
+
+    Raises:
+        PayloadError: if the bundle is malformed.
+    """
+    replies = {}
+    try:
+        index = _read_index(bundle)
+        for one in index["messages"]:
+            request = Message(RecordDict(), one["node"], one["type"], group_id=one["group"])
+            if "error" in one:
+                reply = Message(Error(int(one["error"]), str(one["reason"])), reply_to=request)
+            else:
+                content = _build_content(bundle, index["contents"][one["content"]])
+                reply = Message(content, reply_to=request)
+            replies[int(one["position"])] = reply
+    except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
+        raise PayloadError("a malformed bundle of replies") from None
+    return replies
+
+
+def _read_index(bundle: RecordDict) -> Any:
+    return json.loads(str(bundle.config_records[BUNDLE_KEY]["index"]))
+
+
+def _build_content(bundle: RecordDict, records: Mapping[str, Any]) -> RecordDict:
+    arrays = bundle.array_records[ARRAYS_KEY]
+    content = RecordDict()
+    for name, stored in records.items():
+        if isinstance(stored, str):
+            content[name] = deepcopy(bundle[stored])
+        else:
+            content[name] = ArrayRecord({one: copy(arrays[key]) for one, key in stored.items()})
+    return content
+
+
+class _BundleWriter:
+    """Collects the messages of one bundle.
+
+    Args:
+        direction: begins the keys of the arrays. Those of a reply must differ from those of its
+            request, or `restore_unchanged_arrays` would confuse them.
+    """
+
+    def __init__(self, direction: str) -> None:
+        self._direction = direction
+        self._arrays = ArrayRecord()
+        self._records = RecordDict()
+        self._keys: dict[Hashable, str] = {}  # by the name and value of an array or a record
+        self._contents: dict[str, int] = {}  # their numbers, by their JSON
+        self._messages: list[dict[str, object]] = []
+
+    def add_message(self, position: int, node_id: int, message: Message) -> None:
+        entry: dict[str, object] = {
+            "position": position,
+            "node": node_id,
+            "type": message.metadata.message_type,
+            "group": message.metadata.group_id,
+        }
+        if message.has_error():
+            entry |= {"error": message.error.code, "reason": message.error.reason or ""}
+        else:
+            records = {name: self._add_record(name, one) for name, one in message.content.items()}
+            entry["content"] = self._contents.setdefault(json.dumps(records), len(self._contents))
+        self._messages.append(entry)
+
+    def _add_record(self, name: str, record: Any) -> str | dict[str, str]:
+        if isinstance(record, ArrayRecord):
+            return {key: self._add_array(key, array) for key, array in record.items()}
+        values = tuple((key, _freeze_value(value)) for key, value in record.items())
+        key = self._keys.setdefault((name, type(record), values), f"{len(self._keys)}:{name}")
+        self._records[key] = record
+        return key
+
+    def _add_array(self, name: str, array: Array) -> str:
+        value = name, array.dtype, tuple(array.shape), array.stype, array.data
+        key = self._keys.setdefault(value, f"{self._direction}{len(self._keys)}")
+        self._arrays[key] = array
+        return key
+
+    def build_content(self, options: Mapping[str, str | float]) -> RecordDict:
+        index = {"contents": [*map(json.loads, self._contents)], "messages": self._messages}
+        head = ConfigRecord({"index": json.dumps(index, separators=(",", ":")), **options})
+        return RecordDict({BUNDLE_KEY: head, ARRAYS_KEY: self._arrays, **self._records})
+
+
+def _freeze_value(value: Any) -> Hashable:
+    """Return a record's value as a key of a dict, in which 1, 1.0 and True differ."""
+    return tuple(map(_freeze_value, value)) if isinstance(value, list) else (type(value), value)

@@ -1,0 +1,1 @@
+"""Federations of Flower scripts, which have no topology: anyone who connects takes part."""

@@ -1,0 +1,83 @@
+"""The server's or an edge's end of the link, at which clients come and go as in Flower."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import sys
+from typing import Any
+
+from hierfl.flower.relay.grid import RelayGrid
+from hierfl.link.admission import AdmissionRefused
+from hierfl.link.link_grid import LinkGrid
+from hierfl.process.file_limits import raise_open_file_limit
+
+MAX_CHILDREN = 1024
+"""The most clients and edges that are connected to one server or edge at a time."""
+
+_CALLER_NAME = re.compile(r"(client|edge)-([0-9]{1,19})")
+
+
+def draw_node_id() -> int:
+    """Return an id that no other node has. It needs no seed: scripts often share theirs."""
+    return secrets.randbits(62)
+
+
+class OpenGrid(RelayGrid):
+    """Admits any caller named `client-ID` or `edge-ID`; one that disconnects fails its message.
+
+    Args:
+        address: "host:port" to listen at.
+        capacity: the most children at a time.
+        options: see `LinkGrid`.
+
+    Attributes:
+        link: the grid of the children, which the owner opens and closes.
+    """
+
+    def __init__(self, address: str, capacity: int = MAX_CHILDREN, **options: Any) -> None:
+        raise_open_file_limit()
+        self.link = LinkGrid(
+            address,
+            [f"node-{index}" for index in range(capacity)],
+            max_missed=sys.maxsize,
+            assign_name=self._assign_name,
+            on_progress=self._handle_progress,
+            on_presence=self._handle_presence,
+            **options,
+        )
+        super().__init__(self.link)
+        self._callers: dict[str, str] = {}  # their own names, by the roster's names
+
+    def find_routes(self) -> dict[int, int]:
+        return self.find_connected_devices()
+
+    def get_device_id(self, child: int) -> int | None:
+        kind, _, node_id = self._callers[self.link.names[child]].partition("-")
+        return int(node_id) if kind == "client" else None
+
+    def _assign_name(self, caller: str) -> str:
+        if not _CALLER_NAME.fullmatch(caller):
+            raise AdmissionRefused("this is the server of a Flower script, not of a topology")
+        for name, holder in self._callers.items():
+            if holder == caller:
+                return name
+        free = [child for child in self.link.roster if not (child.calls or child.is_banned)]
+        if not free:
+            raise AdmissionRefused(f"it has {len(self._callers):,} clients: add edges for more")
+        # The name that has been free for longest, so that no message for its last holder is left.
+        name = min(free, key=lambda child: (child.name in self._callers, child.kept_until)).name
+        self._callers[name] = caller
+        return name
+
+    def _handle_progress(self, child: str, progress: bytes) -> None:
+        self.reports.receive(child, progress)
+
+    def _handle_presence(self, child: str, is_attached: bool) -> None:
+        if not is_attached:
+            self.link.requests.inbox.call(self._give_up_child, child)
+
+    def _give_up_child(self, name: str) -> None:
+        child = self.link.roster[name]
+        if child.outbox is None:  # it may be back by the time that the grid's thread gets here
+            self.link.requests.withdraw_requests(child, "its connection was lost")

@@ -1,0 +1,111 @@
+"""Runs the rounds of Flower's older `Server` on the clients of an `OpenGrid`."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+from flwr.app import Message
+
+from hierfl.errors import ConfigError
+from hierfl.flower.batching import BatchingGrid
+from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
+from hierfl.flower.scripts.open_grid import OpenGrid
+from hierfl.flower.wire import get_error_reason
+from hierfl.link.flower_compat import GridClientProxy, older_server
+from hierfl.process.periodic import PeriodicThread
+from hierfl.units import format_bytes
+
+flower_log = logging.getLogger("flwr")  # the log that scripts show
+
+REGISTRATION_INTERVAL_S = 0.05
+
+
+def make_server(server: Any, config: Any, strategy: Any, client_manager: Any) -> tuple[Any, Any]:
+    """Return the `Server` and the `ServerConfig` for Flower's arguments; else raise ConfigError."""
+    if config is not None and not hasattr(config, "num_rounds"):
+        raise ConfigError("config", "it should be a ServerConfig, as in ServerConfig(num_rounds=3)")
+    if strategy is not None and not hasattr(strategy, "configure_fit"):
+        hint = "Run an app of the Message API with `hierfl flower run`."
+        raise ConfigError("strategy", "it should be a strategy of flwr.server.strategy", hint)
+    return older_server.init_defaults(server, config, strategy, client_manager)
+
+
+class ScriptRounds:
+    """Keeps a server's `ClientManager` up to date while the server runs its rounds.
+
+    Args:
+        grid: the clients.
+        server: Flower's `Server`.
+        one_bit: whether models are compressed.
+        average_at_edges: whether edges average even if the strategy is not known to allow it.
+        is_simulated: whether a client's node id is also its `partition_id`.
+    """
+
+    def __init__(
+        self,
+        grid: OpenGrid,
+        server: Any,
+        *,
+        one_bit: bool,
+        average_at_edges: bool,
+        is_simulated: bool = False,
+    ) -> None:
+        self._grid = grid
+        self._server = server
+        self._always_averages = average_at_edges
+        self._is_simulated = is_simulated
+        self._batches = BatchingGrid(grid, self._allow_averaging, self._handle_replies)
+        if one_bit:
+            self._batches.start_compressing(ModelCompressor("sign", "sign"))
+        self._proxies: dict[int, Any] = {}
+        self._lock = threading.Lock()
+        grid.announce = flower_log.info
+
+    def run(self, config: Any) -> Any:
+        """Run all rounds of a `ServerConfig`, and return Flower's `History`."""
+        self._update_clients()
+        try:
+            with PeriodicThread(self._update_clients, REGISTRATION_INTERVAL_S, "clients"):
+                history = older_server.run_fl(self._server, config)
+        finally:
+            for proxy in self._proxies.values():  # the script may use its manager again
+                self._server.client_manager().unregister(proxy)
+        flower_log.info("the server %s", describe_traffic([self._grid]))
+        return history
+
+    def _allow_averaging(self, is_allowed: bool) -> None:
+        self._grid.weight_key = OLDER_WEIGHT_KEY if is_allowed or self._always_averages else None
+
+    def _handle_replies(self, replies: Sequence[Message]) -> None:
+        for reply in replies:
+            if reply.has_error():  # Flower only counts them
+                node_id = reply.metadata.src_node_id
+                flower_log.warning("client %d failed: %s", node_id, get_error_reason(reply))
+        self._update_clients()
+
+    def _update_clients(self) -> None:
+        manager = self._server.client_manager()
+        with self._lock:
+            connected = self._grid.find_connected_devices().keys()
+            for node_id in self._proxies.keys() - connected:
+                manager.unregister(self._proxies.pop(node_id))
+            added = sorted(connected - self._proxies.keys())
+            for node_id in added:
+                proxy: Any = GridClientProxy(node_id, self._batches, self._grid.run.run_id)
+                if self._is_simulated:
+                    proxy.partition_id = node_id
+                self._proxies[node_id] = proxy
+            proxies = [self._proxies[node_id] for node_id in added]
+        for proxy in proxies:  # without the lock: a manager may ask the client for its properties
+            manager.register(proxy)
+
+
+def describe_traffic(grids: Sequence[OpenGrid]) -> str:
+    """Return "sent ... and received ...", for the links of some parents to their children."""
+    down = sum(grid.link.ledger.total("down").messages for grid in grids)
+    up = sum(grid.link.ledger.total("up").messages for grid in grids)
+    return f"sent {format_bytes(down)} and received {format_bytes(up)}, without network headers"

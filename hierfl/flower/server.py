@@ -1,0 +1,58 @@
+"""Stands in for `flwr.server`: `start_server` is hierfl's, and all other names are Flower's."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hierfl.errors import ConfigError
+from hierfl.flower.scripts.endpoints import make_server_tls
+from hierfl.flower.scripts.open_grid import OpenGrid
+from hierfl.flower.scripts.rounds import ScriptRounds, flower_log, make_server
+from hierfl.link.flower_compat import import_older_module
+
+
+def start_server(
+    *,
+    server_address: str = "[::]:8080",
+    server: Any = None,
+    config: Any = None,
+    strategy: Any = None,
+    client_manager: Any = None,
+    grpc_max_message_length: int | None = None,
+    certificates: tuple[bytes, bytes, bytes] | None = None,
+    one_bit: bool = False,
+    average_at_edges: bool = False,
+) -> Any:
+    """Train with the clients that connect, directly or through edges; return Flower's `History`.
+
+    Args:
+        server_address: "host:port" to listen at.
+        server: a `flwr.server.Server`, instead of `strategy` and `client_manager`.
+        config: a `ServerConfig`; None: one round.
+        strategy: a strategy of `flwr.server.strategy`; None: FedAvg.
+        client_manager: a `ClientManager`; None: Flower's default.
+        grpc_max_message_length: not needed: a message may have half the size of the memory.
+        certificates: for TLS, the CA's certificate, the server's certificate and its key, as PEM.
+        one_bit: whether models are compressed in both directions, as by `OneBit`.
+        average_at_edges: says that the strategy needs only the weighted mean of the models, so that
+            edges may average them. Flower's own averaging strategies are recognized without it.
+
+    Raises:
+        ConfigError: if an argument cannot work.
+        LinkError: if the address cannot be bound.
+    """
+    if certificates is not None and [*map(type, certificates)] != [bytes] * 3:
+        raise ConfigError("certificates", "expected the bytes of three files: CA, certificate, key")
+    server, config = make_server(server, config, strategy, client_manager)
+    tls = make_server_tls(server_address, certificates[1:] if certificates else None)
+    grid = OpenGrid(server_address, server_tls=tls)
+    with grid.link:
+        flower_log.info("hierfl listens at %s, config: %s", grid.link.open(), config)
+        rounds = ScriptRounds(grid, server, one_bit=one_bit, average_at_edges=average_at_edges)
+        return rounds.run(config)
+
+
+def __getattr__(name: str) -> Any:
+    if name.startswith("_"):
+        raise AttributeError(name)
+    return getattr(import_older_module("server"), name)
