@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -23,6 +25,11 @@ from hierfl.errors import ConfigError
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.process.flower_log import silence_flower_log
 from hierfl.quoting import escape_unprintable
+
+if TYPE_CHECKING:
+    from hierfl.learning.inference.base_predictor import BasePredictor
+    from hierfl.learning.inference.saved_model import SavedModel
+    from hierfl.runs.model_choice import ModelChoice
 
 FinishedRunArgument = Annotated[
     Path, typer.Argument(metavar="RUN", help="The folder of a finished run.")
@@ -182,6 +189,7 @@ def predict(
     Example: hierfl predict runs/garden readings.csv --name pi-1 --follow
     """
     from hierfl.learning.inference import onnx_model
+    from hierfl.learning.inference.model_watcher import ModelWatcher
     from hierfl.learning.inference.predict_tables import (
         CsvScorer,
         are_table_files,
@@ -192,12 +200,17 @@ def predict(
 
     check_files_exist(files)
     check_output_is_not_input(out, files)
-    choice = choose_model_by_options(model, best, last, default_is_best=True, name=name)
+    choose = partial(choose_model_by_options, model, best, last, default_is_best=True, name=name)
+    choice = choose()
     if not choice.is_run and onnx_model.can_use_onnx(choice.folder) and are_table_files(files):
-        onnx_predictor = onnx_model.OnnxPredictor(choice.folder)
-        scored_batches = CsvScorer(onnx_predictor, onnx_predictor.csv_settings).score_files(
-            files, follow
+        load_onnx = ModelWatcher(
+            choose, lambda new: onnx_model.OnnxPredictor(new.folder), _accept_model
+        ).load_newest
+        onnx_predictor = load_onnx()
+        scorer = CsvScorer(
+            onnx_predictor, onnx_predictor.csv_settings, load_newest=load_onnx if follow else None
         )
+        scored_batches = scorer.score_files(files, follow)
         config = onnx_predictor.config
         targets = match_columns_to_targets(
             config, onnx_predictor.facts, onnx_predictor.output_names
@@ -207,8 +220,9 @@ def predict(
         from hierfl.learning.inference.predict_files import score_paths
         from hierfl.learning.inference.saved_model import load_chosen_model
 
-        saved = load_chosen_model(choice)
-        scored_batches = score_paths(saved, files, follow)
+        load_newest = _watch_saved_model(choose) if follow else None
+        saved = load_newest() if load_newest else load_chosen_model(choice)
+        scored_batches = score_paths(saved, files, follow, load_newest)
         config = saved.config
         targets = saved.targets
     # The samples may be wrong, so some are read before `out` is replaced.
@@ -218,6 +232,28 @@ def predict(
         print_target_names(targets, config.data)
         for file, scores in chain(first, scored_batches):
             write(scores, file)
+
+
+def _watch_saved_model(choose: Callable[[], ModelChoice]) -> Callable[[], SavedModel]:
+    """Return a function that returns the newest model."""
+    from hierfl.learning.inference.model_watcher import ModelWatcher
+    from hierfl.learning.inference.predict_files import load_predictor
+    from hierfl.learning.inference.saved_model import load_chosen_model
+
+    def load(choice: ModelChoice) -> SavedModel:
+        saved = load_chosen_model(choice)
+        load_predictor(saved)
+        return saved
+
+    def accept(former: SavedModel, new: SavedModel, choice: ModelChoice) -> None:
+        _accept_model(former.predictor, new.predictor, choice)
+
+    return ModelWatcher(choose, load, accept).load_newest
+
+
+def _accept_model(former: BasePredictor, new: BasePredictor, choice: ModelChoice) -> None:
+    former.check_same_inputs(new)
+    print_model_notes(choice, asked_for_best=False)
 
 
 def evaluate(

@@ -84,6 +84,20 @@ class BasePredictor(ABC):
     def score_unnamed_inputs(self, inputs: Any) -> SampleScores:
         """Return the model's named outputs (scores) for inputs [n, ...] without column names."""
 
+    def check_same_inputs(self, other: BasePredictor) -> None:
+        """Raise a DataError unless samples that were read for this model also suit `other`."""
+        if self._describe_inputs() != other._describe_inputs():
+            raise DataError("it has other inputs, so start this command again to use it")
+
+    def _describe_inputs(self) -> tuple[object, ...]:
+        columns = self.columns
+        kinds = {name: type(columns.encoders.get(at)) for at, name in enumerate(columns.names)}
+        # A device notes the dialect of its newest files in each of its models.
+        settings = self.csv_settings.model_dump(
+            exclude={"delimiter", "decimal", "names", "columns"}
+        )
+        return self.facts.input_kind, kinds, self.window, settings
+
     def check_shape(self, shape: tuple[int, ...]) -> None:
         """Raise DataError if the model does not take inputs of this shape."""
         if self.facts.shape not in (None, shape):

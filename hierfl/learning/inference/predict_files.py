@@ -45,21 +45,35 @@ from hierfl.learning.tabular.lines import LineReader
 
 log = logging.getLogger(__name__)
 
+ModelLoader = Callable[[], SavedModel]
 
-def score_paths(run: SavedModel, paths: Sequence[Path], follow: bool = False) -> FileScores:
+
+def score_paths(
+    run: SavedModel,
+    paths: Sequence[Path],
+    follow: bool = False,
+    load_newest: ModelLoader | None = None,
+) -> FileScores:
     """Apply a trained model to the samples in files and folders, and yield its outputs.
 
     Args:
         run: the model.
         paths: files or folders in the format of the training data, or `STDIN_PATH`.
         follow: whether to wait for more: rows that are appended, and new files in folders.
+        load_newest: returns the model for the next samples, if it can change.
 
     Raises:
         ConfigError: if there is no such file.
         DataError: if the samples do not fit the model.
     """
     check_files_exist(paths)
-    for file, scores in _score_by_format(run, paths, follow):
+
+    def update_model() -> SavedModel:
+        nonlocal run
+        run = load_newest() if load_newest else run
+        return run
+
+    for file, scores in _score_by_format(update_model, paths, follow):
         yield file, scores if "alarm" in scores else add_alarms(scores, run.alarms.threshold)
 
 
@@ -69,21 +83,30 @@ def get_table_settings(run: SavedModel) -> Csv:
     return config.data.dataset.csv or Csv()
 
 
-def _score_by_format(run: SavedModel, paths: Sequence[Path], follow: bool) -> FileScores:
+def load_predictor(run: SavedModel) -> TorchPredictor:
+    """Return a model's predictor with its threshold; the model's files are not read after this."""
+    run.predictor.threshold = run.alarms.threshold
+    return run.predictor
+
+
+def _score_by_format(load: ModelLoader, paths: Sequence[Path], follow: bool) -> FileScores:
+    run = load()
     dataset = run.config.data.dataset
     reader_class = None if dataset.name else load_reader_class(str(dataset))
     unit = reader_class.prediction_unit if reader_class else "path"
     if reader_class and unit == "file" and STDIN_PATH not in paths:
-        yield from _score_files_with_reader(run, reader_class.suffixes, paths, follow)
+        yield from _score_files_with_reader(load, reader_class.suffixes, paths, follow)
     elif unit != "image" and run.facts.columns and (unit == "csv row" or are_table_files(paths)):
-        run.predictor.threshold = run.alarms.threshold
-        yield from CsvScorer(run.predictor, get_table_settings(run)).score_files(paths, follow)
+        scorer = CsvScorer(
+            run.predictor, get_table_settings(run), load_newest=lambda: load_predictor(load())
+        )
+        yield from scorer.score_files(paths, follow)
     elif run.facts.input_kind == "texts":
-        yield from _score_text_lines(run.predictor, paths, follow)
+        yield from _score_text_lines(load, paths, follow)
     elif STDIN_PATH in paths:
         raise ConfigError("FILE", f"only tables can be on standard input, not data of {dataset}")
     elif unit == "image" or _are_image_paths(run, paths):
-        yield from _score_whole_files(run.predictor, paths, follow)
+        yield from _score_whole_files(load, paths, follow)
     elif follow:
         raise ConfigError(
             "FILE", f"only tables and pictures can be followed, not data of {dataset}"
@@ -106,25 +129,28 @@ def _are_image_paths(run: SavedModel, paths: Sequence[Path]) -> bool:
     return is_trained_on_builtin_dataset(run) and all(path.suffix != ".npz" for path in paths)
 
 
-def _score_text_lines(predictor: TorchPredictor, paths: Sequence[Path], follow: bool) -> FileScores:
+def _score_text_lines(load: ModelLoader, paths: Sequence[Path], follow: bool) -> FileScores:
     """Yield the scores of the lines in text files, or on standard input."""
     if STDIN_PATH in paths:
         text = io.TextIOWrapper(sys.stdin.buffer, "utf-8-sig", "replace")
         lines = LineReader(text, "standard input")
-        yield from ((str(STDIN_PATH), predictor.scores(line)) for line in strip_blank_lines(lines))
+        yield from (
+            (str(STDIN_PATH), load().predictor.scores(line)) for line in strip_blank_lines(lines)
+        )
     elif follow and not all(path.is_dir() for path in paths):
         raise ConfigError("--follow", "needs folders of texts", "For a file: tail -f FILE | ... -")
     else:
-        yield from _score_whole_files(predictor, paths, follow)
+        yield from _score_whole_files(load, paths, follow)
 
 
 def _score_files_with_reader(
-    run: SavedModel, suffixes: Collection[str], paths: Sequence[Path], follow: bool
+    load: ModelLoader, suffixes: Collection[str], paths: Sequence[Path], follow: bool
 ) -> FileScores:
     """Yield the scores of each file's samples, calling the run's reader once per file."""
-    is_sound = run.config.data.dataset.sound is not None
+    is_sound = load().config.data.dataset.sound is not None
 
     def score_file(file: str) -> Iterable[SampleScores]:
+        run = load()
         samples, _ = load_samples_from_path(run, Path(file), targets=False)
         batches = run.predictor.score_prepared_samples(samples)
         if not is_sound:
@@ -143,18 +169,17 @@ def _score_files_with_reader(
     return _score_each_file(score_file, suffixes, file_kind, paths, follow, rereads=is_sound)
 
 
-def _score_whole_files(
-    predictor: TorchPredictor, paths: Sequence[Path], follow: bool
-) -> FileScores:
+def _score_whole_files(load: ModelLoader, paths: Sequence[Path], follow: bool) -> FileScores:
     """Yield the scores of image files or, for a model of texts, of the lines in text files."""
 
     def score_text_file(file: str) -> Iterable[SampleScores]:
-        return [predictor.scores(read_nonempty_lines(Path(file)))]
+        return [load().predictor.scores(read_nonempty_lines(Path(file)))]
 
     def score_image_file(file: str) -> Iterable[SampleScores]:
+        predictor = load().predictor
         return [predictor.scores(UnlabeledImageDataset([file], predictor.image_mode))]
 
-    if predictor.facts.input_kind == "texts":
+    if load().facts.input_kind == "texts":
         return _score_each_file(score_text_file, {".txt"}, ".txt files", paths, follow)
     suffixes = get_readable_image_suffixes()
     return _score_each_file(score_image_file, suffixes, "pictures", paths, follow)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -114,11 +114,21 @@ class CsvScorer:
         settings: the settings of the run's CSV reader. New files may have another dialect; the
             settings supply what a file leaves open, such as the column names after `tail`.
         adds_labels: whether the scores get `label`; see `parse_anomaly_labels`.
+        load_newest: returns the model for rows that have just been read, if it can change; see
+            `BasePredictor.check_same_inputs`.
     """
 
-    def __init__(self, model: BasePredictor, settings: Csv, adds_labels: bool = False) -> None:
+    def __init__(
+        self,
+        model: BasePredictor,
+        settings: Csv,
+        adds_labels: bool = False,
+        load_newest: Callable[[], BasePredictor] | None = None,
+    ) -> None:
         self._adds_labels = adds_labels
         self._model = model
+        self._load_newest = load_newest or (lambda: model)
+        self._columns = model.columns  # open files stay with them when the model changes
         self._decimal = settings.decimal
         self._settings = settings.model_copy(
             update={"target": None, "features": model.facts.sources, "decimal": None}
@@ -165,7 +175,7 @@ class CsvScorer:
         if is_given or file.dialect.separator == self._settings.delimiter:
             file.default_decimal = self._decimal
         file.has_decimal_commas = self._decimal == ","
-        file.locate_columns(self._model.columns.names)
+        file.locate_columns(self._columns.names)
         if isinstance(file.source, WideTableSource) and (count := file.source.count_outage_rows()):
             warn_once_per_folder(
                 file.path,
@@ -174,17 +184,30 @@ class CsvScorer:
             )
         texts = self._series.select_columns(file, file.names, file.sample_cells)
         label = locate_anomaly_label(self._settings, file.names) if self._adds_labels else []
-        return self._model.columns, [*texts, label]
+        return self._columns, [*texts, label]
+
+    def _update_model(self) -> None:
+        """Change to the newest model, whose first windows reach back into the earlier rows."""
+        model = self._load_newest()
+        if model is not self._model:
+            self._earlier_rows = model.columns.convert_rows(self._earlier_rows, self._model.columns)
+            self._unanswered.set_columns(model.columns)
+            self._model = model
+
+    def _convert_rows(self, block: CsvRowBlock) -> Array:
+        return self._model.columns.convert_rows(block.rows, self._columns)
 
     def _score_blocks(self, blocks: Iterable[CsvRowBlock]) -> FileScores:
         """Yield the scores of some rows; an input can begin in earlier ones, and in other files."""
         if not self._model.needs_earlier_rows:
             for block in blocks:
-                yield self._score_block(block, block.rows, 0, np.zeros(0))
+                self._update_model()
+                yield self._score_block(block, self._convert_rows(block), 0, np.zeros(0))
         elif blocks := [*blocks]:
+            self._update_model()
             if self._settings.class_from is not None:
                 self._forget_replaced_recordings(blocks)
-            rows = np.concatenate([self._earlier_rows, *(block.rows for block in blocks)])
+            rows = np.concatenate([self._earlier_rows, *map(self._convert_rows, blocks)])
             for block in blocks:
                 self._series.add_rows(block.path, *block.texts[:-1])
             self._model.fill_missing_cells(rows, self._series)

@@ -50,10 +50,12 @@ def open_scores_file(
         ConfigError: if it cannot be written.
     """
     counts = Counter[str]()
+    header: list[str] = []
 
     def write(scores: SampleScores, file: str) -> None:
         names = [*["file"] * files, "row", *scores]
-        if not counts and not as_json:
+        if names != header and not as_json:  # a newer model can have other outputs
+            header[:] = names
             add(names)
         for values in zip(*(column.tolist() for column in scores.values()), strict=True):
             counts[file] += 1

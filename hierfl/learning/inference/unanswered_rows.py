@@ -24,15 +24,19 @@ class UnansweredRows:
 
     def __init__(self, columns: TableColumns, window: int, allows_nan: bool = False) -> None:
         self._allows_nan = allows_nan
-        self._names = columns.names
-        # A missing word is an input like any other.
-        self._is_number = np.array([at not in columns.encoders for at in range(len(columns.names))])
+        self.set_columns(columns)
         self._window = window
         self._total = 0
         self._incomplete = 0
         self._too_early = 0
         self._missing_cells = Counter[str]()
         self.count = 0
+
+    def set_columns(self, columns: TableColumns) -> None:
+        """Set the columns of the rows that are added from now on."""
+        self._names = columns.names
+        # A missing word is an input like any other.
+        self._is_number = np.array([at not in columns.encoders for at in range(len(columns.names))])
 
     def add_rows(self, rows: Array, chosen: Array, previous_rows: Array) -> None:
         """Count some rows, given the arguments of `BasePredictor.score_rows`."""

@@ -116,6 +116,18 @@ class TableColumns:
         last += [TextIndexer() for _ in facts.texts]
         return cls(facts.sources, dict(enumerate(last, len(facts.sources) - len(last))))
 
+    def convert_rows(self, rows: Array, source: TableColumns) -> Array:
+        """Return rows [n, f] of `source` with this order of the columns and of their categories."""
+        if source is self:
+            return rows
+        places = [source.names.index(name) for name in self.names]
+        rows = rows[:, places]
+        for place, words in self.encoders.items():
+            names = source.encoders[places[place]].names
+            cells = (None if np.isnan(one) else names[int(one)] for one in rows[:, place])
+            rows[:, place] = [words[cell] for cell in cells]
+        return rows
+
     def split_off_texts(self, rows: Array) -> tuple[TableColumns, Array, dict[str, list[str]]]:
         """Split rows [n, f] into the non-text columns, their values, and the texts by column."""
         texts = {
