@@ -49,6 +49,7 @@ from hierfl.learning.tabular.dialect import (
 )
 from hierfl.learning.tabular.lines import LineReader
 from hierfl.learning.tabular.table_source import TableSource, TextSource, UnreadableTableError
+from hierfl.learning.tabular.torn_lines import TornLineFinder
 from hierfl.limits import MAX_COLUMNS, report_memory_error
 from hierfl.quoting import escape_unprintable
 from hierfl.units import format_count
@@ -303,7 +304,7 @@ class CsvFile:
     def read_blocks(
         self, columns: TableColumns, texts: ColumnGroups = (), min_rows_for_truncation: int = 0
     ) -> Iterator[CsvRowBlock]:
-        """Yield all rows of the file, in blocks.
+        """Yield all rows of the file in blocks, except for a few torn lines, which are counted.
 
         Args:
             columns: the columns that are read.
@@ -318,6 +319,8 @@ class CsvFile:
         """
         self._next_row_line = self.dialect.header_lines + 1
         self.resolve_decimal_sign(columns)
+        torn: set[int] | None = None  # the search is slow, so it waits for a sign of damage
+        skipped: list[int] = []
         for first, lines in self._iter_line_chunks():
             last = first + len(lines) - 1
             if min_rows_for_truncation and self._is_truncated_line(
@@ -325,9 +328,26 @@ class CsvFile:
             ):
                 warn_once_per_folder(self.path, f"without its last line, {last}, which is cut off")
                 lines.pop()
-            if lines and (block := self.parse_block(lines, first, columns, texts)).lines:
+            if not lines:
+                continue
+            block = None
+            if torn is None and "\0" not in "".join(lines):
+                block = self._try_parse_block(lines, first, columns, texts)
+            if block is None:
+                torn = self._find_torn_lines(columns) if torn is None else torn
+                for number in torn.intersection(range(first, first + len(lines))):
+                    lines[number - first] = "\n"
+                    skipped.append(number)
+                skipped += [one.line for one in self._trailing_notes if one.line in torn]
+                self._trailing_notes = [one for one in self._trailing_notes if one.line not in torn]
+                block = self.parse_block(lines, first, columns, texts)
+            if block.lines:
                 yield block
         self.drop_trailing_notes()
+        if skipped:
+            self.source.skipped_lines = len(skipped)
+            count = format_count(len(skipped), "torn line")
+            warn_once_per_folder(self.path, f"without {count}, first line {min(skipped)}")
 
     def drop_trailing_notes(self) -> None:
         """Discard the notes (footnotes, sources) below the last row, with a warning."""
@@ -406,6 +426,38 @@ class CsvFile:
                 rows[:, place] = np.fromiter(map(words.__getitem__, cells[column]), np.float64)
         group_texts = [join_text_columns([cells[i] for i in group], len(rows)) for group in texts]
         return CsvRowBlock(self.path, line_numbers, rows, group_texts)
+
+    def _try_parse_block(
+        self, lines: Sequence[str], first: int, columns: TableColumns, texts: ColumnGroups
+    ) -> CsvRowBlock | None:
+        """Return the rows in lines; None if one is damaged, and then they can be parsed again."""
+        position = self._next_row_line, [*self._trailing_notes]
+        try:
+            return self.parse_block(lines, first, columns, texts)
+        except UnreadableTableError:
+            self._next_row_line, self._trailing_notes = position
+            return None
+
+    def _find_torn_lines(self, columns: TableColumns) -> set[int]:
+        if not isinstance(self.source, TextSource):  # other sources make their lines themselves
+            return set()
+        positions = self.locate_columns(columns.names)
+        finder = TornLineFinder(
+            self.dialect,
+            self._count_needed_cells(max(positions) + 1),
+            {at for place, at in enumerate(positions) if place not in columns.encoders},
+            self._header_records,
+            self._missing_texts,
+        )
+        chunks = (self._decode_windows_letters(lines) for _, lines in self._iter_line_chunks())
+        return finder.find_lines(chain.from_iterable(chunks))
+
+    def _count_needed_cells(self, used: int) -> int:
+        """Return how many cells a row must have if the first `used` columns are read."""
+        count = max(used, min(2, len(self.names)))
+        if self.dialect.separator == " ":  # an empty cell would shift the others unnoticed
+            return max(count, count_filled_cells(self.names))
+        return count
 
     def _find_dialect(
         self, lines: Sequence[str], similar_file: CsvFile | None
@@ -533,6 +585,7 @@ class CsvFile:
             if len(record.cells) in self._widths
             and not self._is_note(record.cells)
             and not _is_comment(record.cells)
+            and "\0" not in record.cells[0]  # torn; a later tear changes the number of cells
         ]
 
     def _is_note(self, cells: Sequence[str]) -> bool:
@@ -688,9 +741,7 @@ class CsvFile:
             rows += [*self._trailing_notes, record]
             self._trailing_notes = []
             self._next_row_line = end
-        min_cells = max(used, min(2, width))
-        if self.dialect.separator == " ":  # an empty cell would shift the others unnoticed
-            min_cells = max(min_cells, count_filled_cells(self.names))
+        min_cells = self._count_needed_cells(used)
         for line, _, cells in rows:
             if len(cells) < min_cells or (len(cells) > width and count_filled_cells(cells) > width):
                 raise UnreadableTableError(

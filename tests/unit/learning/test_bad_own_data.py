@@ -53,8 +53,11 @@ def put(folder: Path, text: str | bytes | Mapping[str, np.ndarray], name: str) -
         ("x,y,z\n", "b, csv: there are no samples"),
         ("x,y\n1,0\n", "the column 'z' is missing at b"),
         ("x,z\n1,0\n", "b/rows.csv: there is no column 'y'"),
-        (GOOD + "1,5,3,0\n", "rows.csv, line 14: it has 4 cells, but there are 3 columns (Replace"),
-        (GOOD + "1,0\n", "rows.csv, line 14: it has 2 cells, but there are 3 columns"),
+        (
+            GOOD + "1,5,3,0\n" * 2,
+            "rows.csv, line 14: it has 4 cells, but there are 3 columns (Replace",
+        ),
+        (GOOD + "1,0\n" * 2, "rows.csv, line 14: it has 2 cells, but there are 3 columns"),
         (GOOD + "1,2,\n", "line 14: the cell in column y is empty, not a class"),
         (GOOD + "1,2,0.5\n", "line 14: the cell in column y is 0.5, not a class"),
         (GOOD + "1,2,nan\n", "line 14: the cell in column y is nan, not a class"),
@@ -404,7 +407,7 @@ def test_comparing_models_needs_evaluation_data(tmp_path: Path) -> None:
     message, code = said(config)
     assert "there are no data for their evaluation (Set data.validation" in message
     assert code == 2
-    put(tmp_path / "cloud", GOOD + "1,2\n", "rows.csv")
+    put(tmp_path / "cloud", GOOD + "1,2\n" * 2, "rows.csv")
     assert "cloud, csv: " in said(config)[0]
     put(tmp_path / "cloud", GOOD, "rows.csv")
     assert perform_dry_run(config).metrics_bytes == 0

@@ -118,7 +118,7 @@ def test_values_that_cannot_be_filled_in_are_left_out(tmp_path, caplog):
         "time,lo",
         b"\x8f\xfe\x13\x00\xc3" * 40,
         day(1).partition("\n")[2],
-        day(1).replace("25.5\n", "2"),
+        day(1).replace("5.5\n", ""),
         day(1, wet="ERR"),
     ],
     ids=range(7),
@@ -286,3 +286,47 @@ def test_predictions_say_when_which_column_and_from_which_error_on(hierfl):
     stored = json.loads(Path("a.model/model.json").read_bytes())["threshold"]
     line = hierfl("predict", "a.model", "new/0.csv", "--json").out.splitlines()[0]
     assert json.loads(line)["threshold"] == stored > 0
+
+
+def numbered_rows(start, end):
+    return "".join(f"{i}.5,{i}.25\n" for i in range(start, end))
+
+
+@pytest.mark.parametrize("block_chars", [1, 1 << 16])
+def test_a_torn_line_is_left_out_and_counted(tmp_path, caplog, monkeypatch, block_chars):
+    monkeypatch.setattr(csv_file, "READ_BLOCK_CHARS", block_chars)
+    row, zeros = "77.5,77.25\n", "\0" * 300
+    glued = [start + gap + row for start in ("3.", "3.5,", "3.5,3") for gap in ("", zeros)]
+    others = [f"3{zeros}{row}", f"3.5,3{zeros}\n", "3.\n", "3load,wet\n", '3.5,"3\n', "3.5,3e\n"]
+    for number, torn in enumerate(glued + others):
+        caplog.clear()
+        folder = tmp_path / str(number)
+        put(folder, {0: f"load,wet\n{numbered_rows(0, 6)}{torn}{numbered_rows(6, 12)}"})
+        file = csv_file.CsvFile(folder / "0.csv", Csv())
+        found = [block.rows for block in file.read_blocks(TableColumns(["load", "wet"], {}))]
+        assert np.concatenate(found).tolist() == [[i + 0.5, i + 0.25] for i in range(12)], torn
+        assert file.source.skipped_lines == 1
+        assert "without 1 torn line, first line 8" in caplog.text
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("quote", ["", '"'])
+@pytest.mark.parametrize("gap", ["", "\0" * 99], ids=["glued", "zeros"])
+def test_a_log_with_times_can_be_torn_at_any_byte(tmp_path, gap, quote):
+    lines = [quote + line.replace(",", f"{quote},", 1) for line in day(0).splitlines(True)]
+    for end in range(len(lines[12])):
+        put(tmp_path, {0: "".join([*lines[:12], lines[12][:end], gap, *lines[13:]])})
+        for keys in ({}, {"missing": "previous"}):
+            found = [list(row) for row in rows(tmp_path, **keys)[0] if row[0] != 12]
+            assert found == [[i, i + 0.5] for i in range(24) if i not in (11, 12)], end
+
+
+@pytest.mark.parametrize(
+    "text",
+    [(numbered_rows(0, 20) + "1.5,2,3\n") * 9, numbered_rows(0, 400) + "1.5,2,3\n" * 3],
+    ids=["many", "a new column"],
+)
+def test_other_damage_than_a_few_torn_lines_is_refused(tmp_path, text):
+    put(tmp_path, {0: f"load,wet\n{text}"})
+    with pytest.raises(DataError, match="it has 3 cells"):
+        rows(tmp_path)
