@@ -29,9 +29,9 @@ import hierfl
 from benchmarks._real_data_sets import RealDataSet
 from hierfl.cli.main import get_parser
 from hierfl.config import load_config
-from hierfl.learning.inference.model_folder import read_run_info
 from hierfl.runs.baseline_file import read_baseline_record
 from hierfl.runs.model_choice import choose_model
+from hierfl.runs.model_folder import read_run_info
 
 ADAPTATION_COLUMNS = {f"held out: {kind}": kind for kind in ("alone", "common", "adapted", "used")}
 

@@ -21,7 +21,6 @@ from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.errors import HierflError, format_error
 from hierfl.learning.adaptation.candidates import CandidateTrainer, build_model_like
 from hierfl.learning.adaptation.chosen_folder import describe_choice, save_chosen_model
-from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.inference.node_model import save_device_model
 from hierfl.learning.models.weights_file import load_weights
 from hierfl.learning.training.node_data import load_node_data
@@ -33,6 +32,7 @@ from hierfl.protocol.messages import AdaptRequest, AdaptStatus
 from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND
 from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from hierfl.runs.adapted_folder import HOLDS_KEY
+from hierfl.runs.model_folder import read_model_folder, read_run_info
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from hierfl.link.options import (
     make_idle_options,
     make_options_by_edge,
 )
-from hierfl.link.pause import RunWaiter
+from hierfl.link.run_waiter import RunWaiter
 from hierfl.membership.idle import compute_rows_step
 from hierfl.process.parallel import run_parallel
 from hierfl.rounds.missed_model import fetch_parent_model

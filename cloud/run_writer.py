@@ -21,7 +21,6 @@ from hierfl.cloud.views.state import RunState
 from hierfl.config import Config
 from hierfl.config.paths import BEST_MODEL_FILE, MODEL_WEIGHTS_FILE, PREFERRED_MODEL_KEY
 from hierfl.config.secrets import choose_file_mode
-from hierfl.learning.inference.model_folder import build_model_json
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.link.traffic import FaultCounts
 from hierfl.planning.forecast import forecast_traffic
@@ -34,6 +33,7 @@ from hierfl.runs.coverage import COVERAGE_KEY, Coverage, is_same_group
 from hierfl.runs.interface_counters import read_interface_counters
 from hierfl.runs.metric_keys import get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.missing_metric import explain_missing_metric
+from hierfl.runs.model_folder import build_model_json
 from hierfl.runs.participation import (
     count_participating_nodes,
     describe_missed_rounds,

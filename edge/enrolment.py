@@ -19,7 +19,6 @@ from hierfl.datastats.node_comparison import describe_mismatched_nodes, describe
 from hierfl.edge.forwarding import ProgressForwarder
 from hierfl.edge.hosting import release_while_cut_off
 from hierfl.errors import NodeSkipsRun
-from hierfl.learning.inference.model_folder import read_model_facts
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.listener import ParentListener
@@ -36,6 +35,7 @@ from hierfl.rounds.enrolment import (
     sum_masked_statistics,
 )
 from hierfl.rounds.guest_enrolment import GuestSummaries, encode_guest_summaries
+from hierfl.runs.model_folder import read_model_facts
 from hierfl.secure import MIN_MASKED_BALLOTS
 from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.telemetry.presence import make_enrolment_report

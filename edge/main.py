@@ -29,7 +29,7 @@ from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options, make_idle_options
-from hierfl.link.pause import RunWaiter
+from hierfl.link.run_waiter import RunWaiter
 from hierfl.membership.deadlines import GOODBYE_DURATION_S
 from hierfl.membership.ending import infer_best_round
 from hierfl.membership.idle import compute_rows_step

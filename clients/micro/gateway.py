@@ -45,17 +45,17 @@ from hierfl.errors import (
     RunAlreadyFinished,
     format_error,
 )
-from hierfl.learning.inference.model_folder import read_model_facts
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options
-from hierfl.link.pause import ask_for_next_run, wait_for_run
+from hierfl.link.run_waiter import ask_for_next_run, wait_for_run
 from hierfl.planning.boards import list_layer_sizes, make_layout
 from hierfl.protocol.vectors import hash_model, vector_to_bytes
 from hierfl.rounds.enrolment import enrol_with_facts
 from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND, fetch_parent_model
+from hierfl.runs.model_folder import read_model_facts
 from hierfl.tls.policy import load_identity
 
 log = logging.getLogger(__name__)

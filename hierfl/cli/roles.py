@@ -394,7 +394,7 @@ def _restart_nodes_after_run(
 
     def skip_run() -> None:
         from hierfl.link.options import make_child_options
-        from hierfl.link.pause import WAIT_POLL_S, wait_for_run_end
+        from hierfl.link.run_waiter import WAIT_POLL_S, wait_for_run_end
         from hierfl.tls.policy import load_identity
 
         if waits:

@@ -27,7 +27,7 @@ LATEST_MODEL_FILE = "latest.safetensors"
 """The name of the file with the last saved model of a run that is not finished."""
 
 MODEL_DESCRIPTION_FILE = "model.json"
-"""The name of the file that describes a model; see `hierfl.learning.inference.model_folder`."""
+"""The name of the file that describes a model; see `hierfl.runs.model_folder`."""
 
 COMMON_MODEL_FOLDER = "common.model"
 """The model folder with the common model, inside that of a device which uses another model."""

@@ -18,7 +18,8 @@ from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.frames import BETWEEN_RUNS, choose_goodbye
 from hierfl.link.listener import ParentListener
 from hierfl.link.options import make_parent_options
-from hierfl.link.pause import WAIT_POLL_S, PauseServer
+from hierfl.link.pause import PauseServer
+from hierfl.link.run_waiter import WAIT_POLL_S
 from hierfl.membership.deadlines import GOODBYE_DURATION_S
 from hierfl.membership.idle import get_idle_heartbeat_s
 from hierfl.units import join_names

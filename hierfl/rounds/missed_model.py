@@ -16,13 +16,14 @@ from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.errors import HierflError, ParentUnreachable, RunFailed
-from hierfl.learning.inference.model_folder import replace_model_folder
 from hierfl.link.connector import ParentBusy, ParentConnector, RetryPolicy
 from hierfl.link.options import ChildOptions
-from hierfl.link.pause import WAIT_POLL_S, download_model_parts, read_model_hash
+from hierfl.link.pause import download_model_parts, read_model_hash
+from hierfl.link.run_waiter import WAIT_POLL_S
 from hierfl.membership.deadlines import compute_model_wait_s
 from hierfl.rounds.follower import RoundFollower
 from hierfl.runs.adapted_folder import find_common_model
+from hierfl.runs.model_folder import replace_model_folder
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,6 @@ from hierfl.clients.device import TrainingDevice
 from hierfl.config import Config, load_config
 from hierfl.errors import ConfigError
 from hierfl.learning.inference import node_model
-from hierfl.learning.inference.model_folder import read_run_info
 from hierfl.learning.training.node_data import load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -23,6 +22,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.planning.plan import make_plan, resolve_config
 from hierfl.protocol.messages import Base
 from hierfl.protocol.vectors import vector_to_bytes
+from hierfl.runs.model_folder import read_run_info
 
 SETS = [
     "data.dataset=tests.system.tiny:load",

@@ -20,7 +20,7 @@ from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
 from hierfl.link.options import ChildOptions, make_child_options, make_parent_options
-from hierfl.link.pause import wait_for_run
+from hierfl.link.run_waiter import wait_for_run
 from hierfl.process.program import RUN_SECRET_VARIABLE
 from hierfl.rounds.between_runs import hold_children_between_runs
 from tests.link.raw import RawChild

@@ -18,13 +18,11 @@ from hierfl.config.paths import BEST_MODEL_FILE
 from hierfl.errors import ConfigError, HierflError, format_pip_command
 from hierfl.learning.data.preprocessing import fill_with_mean
 from hierfl.learning.data.samples import Batch
-from hierfl.learning.inference.device_scaling import POOLED_SCALING_KEY, lacks_device_scaling
 from hierfl.learning.inference.export_description import (
     ExportDescription,
     describe_exported_file,
     describe_scores_graph,
 )
-from hierfl.learning.inference.model_folder import read_run_info, write_model_folder
 from hierfl.learning.inference.onnx_model import ONNX_SCORES_FILE
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
@@ -34,7 +32,9 @@ from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.learning.runtime.user_code import is_user_reference
 from hierfl.learning.training.tasks import add_placeholder_targets
 from hierfl.runs.coverage import COVERAGE_KEY
+from hierfl.runs.device_scaling import POOLED_SCALING_KEY, lacks_device_scaling
 from hierfl.runs.metric_keys import get_column_name
+from hierfl.runs.model_folder import read_run_info, write_model_folder
 from hierfl.runs.privacy_records import read_model_records, serialize_records
 from hierfl.runs.results import read_summary
 

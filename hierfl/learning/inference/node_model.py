@@ -12,8 +12,6 @@ from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
 from hierfl.learning.inference.alarm_calibration import calibrate_alarms
-from hierfl.learning.inference.device_scaling import POOLED_SCALING_KEY
-from hierfl.learning.inference.model_folder import write_model_folder
 from hierfl.learning.inference.predict_tables import add_device_dialect
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.weights_file import to_safetensors
@@ -21,6 +19,8 @@ from hierfl.learning.training.setup import build_flat_model, load_task_and_facts
 from hierfl.learning.training.tasks import make_task
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.protocol.vectors import hash_model
+from hierfl.runs.device_scaling import POOLED_SCALING_KEY
+from hierfl.runs.model_folder import write_model_folder
 
 
 def save_device_model(

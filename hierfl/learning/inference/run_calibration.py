@@ -9,10 +9,10 @@ from dataclasses import replace
 from hierfl.config import Config
 from hierfl.errors import HierflError
 from hierfl.learning.inference.alarm_calibration import AlarmCalibration, calibrate_alarms
-from hierfl.learning.inference.device_scaling import NO_THRESHOLD_WARNING
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.training.node_data import load_node_data, prepare_samples, require_facts
 from hierfl.learning.training.tasks import Task
+from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING
 
 MAX_DEVICES = 10
 """The number of devices whose data are read, which bounds time and memory."""

@@ -20,10 +20,8 @@ from hierfl.learning.data.preprocessing import InputStandardizer, StandardizingM
 from hierfl.learning.inference.alarm_calibration import AlarmCalibration
 from hierfl.learning.inference.alarms import add_alarms
 from hierfl.learning.inference.base_predictor import SampleScores
-from hierfl.learning.inference.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
 from hierfl.learning.inference.forecast_times import FORECAST_TIME_COLUMN
 from hierfl.learning.inference.input_checker import InputChecker
-from hierfl.learning.inference.model_folder import read_model_folder, read_run_info
 from hierfl.learning.inference.predictor import TorchPredictor
 from hierfl.learning.inference.run_calibration import calibrate_from_local_data
 from hierfl.learning.inference.target_names import list_prediction_columns, match_columns_to_targets
@@ -50,7 +48,9 @@ from hierfl.process.replace_file import replace_file
 from hierfl.quoting import quote_shell_path
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY
 from hierfl.runs.device_models import choose_device_model
+from hierfl.runs.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
 from hierfl.runs.model_choice import ModelChoice, choose_model
+from hierfl.runs.model_folder import read_model_folder, read_run_info
 
 log = logging.getLogger(__name__)
 

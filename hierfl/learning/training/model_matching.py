@@ -18,8 +18,8 @@ from hierfl.datastats.name_matching import (
 )
 from hierfl.learning.data.preprocessing import InputStandardizer
 from hierfl.learning.models.layer_conversion import ConversionError, ValueMap
-from hierfl.learning.models.stored_model import StoredModel
 from hierfl.learning.training.tasks import Reconstruction, Regression, Task
+from hierfl.runs.stored_model import StoredModel
 from hierfl.units import join_names
 
 _SAME_SCALE_TOLERANCE = 1e-9

@@ -19,10 +19,10 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.formats import get_dotted_value
 from hierfl.config.stored_reading import read_stored_config
 from hierfl.learning.data.identities import Hashes, hash_texts
-from hierfl.learning.models.stored_model import StoredModel
 from hierfl.learning.training.node_data import NodeData
 from hierfl.process.replace_file import replace_file
 from hierfl.runs.repeated import list_runs
+from hierfl.runs.stored_model import StoredModel
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,6 @@ from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.forecaster import Forecaster
 from hierfl.learning.models.forecaster_conversion import convert_forecaster
 from hierfl.learning.models.layer_conversion import ConversionError, convert_network
-from hierfl.learning.models.stored_model import StoredModel, read_stored_model
 from hierfl.learning.models.weights_file import START_FROM_KEY, get_tensor_state, load_weights
 from hierfl.learning.training.model_matching import (
     ModelMatch,
@@ -29,6 +28,7 @@ from hierfl.learning.training.model_matching import (
 from hierfl.learning.training.tasks import Task
 from hierfl.learning.training.trained_samples import describe_other_split
 from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.runs.stored_model import StoredModel, read_stored_model
 
 log = logging.getLogger(__name__)
 

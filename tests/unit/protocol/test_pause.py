@@ -15,7 +15,7 @@ import pytest
 from hierfl.config import Config, load_config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.errors import ParentFailed, PeerRefused
-from hierfl.link import pause
+from hierfl.link import run_waiter
 from hierfl.link.child_state import EMPTY_REPLY
 from hierfl.link.client import LinkClient
 from hierfl.link.connector import CallCancelled, ParentConnector
@@ -24,7 +24,7 @@ from hierfl.link.frames import RELEASED
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
 from hierfl.link.options import make_child_options, make_idle_options
-from hierfl.link.pause import wait_for_run, wait_for_run_end
+from hierfl.link.run_waiter import wait_for_run, wait_for_run_end
 from hierfl.membership import idle
 from hierfl.rounds.between_runs import hold_children_between_runs
 from hierfl.rounds.missed_model import fetch_parent_model
@@ -50,7 +50,7 @@ def until(so: Callable[[], object]) -> None:
 def test_children_wait_for_the_next_run_and_report_their_new_rows(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pause, "WAIT_POLL_S", 0.05)
+    monkeypatch.setattr(run_waiter, "WAIT_POLL_S", 0.05)
     rows = {"east-0": 5, "east-1": 0}
     children = [
         threading.Thread(
@@ -83,7 +83,7 @@ def test_a_child_that_is_still_in_the_last_run_is_dismissed(config: Config) -> N
 def test_children_ask_again_for_the_model_when_their_parent_has_got_one(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pause, "WAIT_POLL_S", 0.05)
+    monkeypatch.setattr(run_waiter, "WAIT_POLL_S", 0.05)
     asked = threading.Event()
     link = make_child_options(config, "east-0", None)
     child = threading.Thread(target=lambda: wait_for_run(link, on_connect=asked.set), daemon=True)
@@ -104,7 +104,7 @@ def test_a_child_that_sits_out_waits_until_the_run_is_over(
     child = threading.Thread(target=wait_for_run_end, args=(link,), daemon=True)
     tries: list[str] = []
     monkeypatch.setattr(
-        pause._EndlessRetryPolicy, "log_once", lambda self, line: tries.append(line)
+        run_waiter._EndlessRetryPolicy, "log_once", lambda self, line: tries.append(line)
     )
     with LinkGrid(link["address"], ["east-0"]) as grid:
         grid.open()
@@ -115,9 +115,11 @@ def test_a_child_that_sits_out_waits_until_the_run_is_over(
 
 
 def test_a_child_waits_until_its_edge_has_heard_of_a_run(config, monkeypatch):
-    monkeypatch.setattr(pause, "WAIT_POLL_S", 0.05)
+    monkeypatch.setattr(run_waiter, "WAIT_POLL_S", 0.05)
     lines = []
-    monkeypatch.setattr(pause._EndlessRetryPolicy, "log_once", lambda _, line: lines.append(line))
+    monkeypatch.setattr(
+        run_waiter._EndlessRetryPolicy, "log_once", lambda _, line: lines.append(line)
+    )
     link = make_child_options(config, "east-0", None)
     child = threading.Thread(target=wait_for_run, args=(link,), daemon=True)
     listener = ParentListener(link["address"], ["east-0"])
@@ -162,7 +164,7 @@ def wait_in_thread(config: Config, link: dict, **options) -> Iterator[threading.
 
     def wait() -> None:
         with suppress(CallCancelled, ValueError):
-            pause.RunWaiter(connector, **options).wait()
+            run_waiter.RunWaiter(connector, **options).wait()
             has_begun.set()
 
     thread = threading.Thread(target=wait, daemon=True)
@@ -176,14 +178,14 @@ def wait_in_thread(config: Config, link: dict, **options) -> Iterator[threading.
 
 @pytest.fixture
 def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pause, "WAIT_POLL_S", 0.05)
+    monkeypatch.setattr(run_waiter, "WAIT_POLL_S", 0.05)
     monkeypatch.setattr(idle, "MIN_CHECK_DELAY_S", 0.1)
 
 
 def test_a_connection_that_a_nat_has_forgotten_is_replaced_before_the_run(
     config, short_delays, monkeypatch
 ):
-    monkeypatch.setattr(pause, "SCHEDULE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(run_waiter, "SCHEDULE_TIMEOUT_S", 1.0)
     connections = threading.Semaphore(0)
     with Wire(config.address_of("east")) as wire:
         link = {"address": wire.address, "heartbeat": 1.0}
@@ -227,7 +229,7 @@ def test_a_node_gets_its_name_back_after_a_power_cut(config, short_delays):
 
 
 def test_a_growing_log_is_reported_in_few_calls_on_one_connection(config, monkeypatch):
-    monkeypatch.setattr(pause, "WAIT_POLL_S", 0.002)
+    monkeypatch.setattr(run_waiter, "WAIT_POLL_S", 0.002)
     rows = iter(range(300))
     with (
         hold_children_between_runs(config, "east") as waiting,

@@ -20,12 +20,12 @@ from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
 from hierfl.config.user_modules import collect_user_code
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
-from hierfl.learning.inference.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
-from hierfl.learning.models.stored_model import STORED_CONFIG_KEYS, parse_model_json
 from hierfl.loader import add_search_folder
 from hierfl.process.replace_file import rename_path, replace_file
 from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY, HOLDS_KEY
+from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
+from hierfl.runs.stored_model import STORED_CONFIG_KEYS, parse_model_json
 
 RUN_INFO_KEYS = (
     "round",

@@ -1,0 +1,240 @@
+"""A child's wait at its parent for the next run; `hierfl.link.pause` is the parent's side."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from fractions import Fraction
+from functools import partial
+
+import grpc
+
+from hierfl.link import frames
+from hierfl.link import link_pb2 as pb
+from hierfl.link.connector import (
+    MethodNotServed,
+    ParentBusy,
+    ParentConnector,
+    RetryPolicy,
+    format_retry_message,
+)
+from hierfl.link.frames import WAIT_METHOD
+from hierfl.link.options import ChildOptions
+from hierfl.link.pause import CALL_AGAIN, SCHEDULE_METHOD
+from hierfl.membership import idle
+
+log = logging.getLogger(__name__)
+
+SCHEDULE_TIMEOUT_S = 10.0
+
+WAIT_POLL_S = 1.0
+"""The fewest seconds between two attempts to reach the parent, or two checks for new data rows."""
+
+MAX_ROWS_DELAY_S = 3600.0
+"""The most seconds for which a child holds back a small change of its number of new rows."""
+
+_TLS_FAILURE = re.compile("certificate|handshake|ssl|socket closed", re.IGNORECASE)
+"""What gRPC reports if either end has rejected the other's certificate."""
+
+
+class _EndlessRetryPolicy(RetryPolicy):
+    """Retries forever, ever more rarely, and does not repeat log lines: a pause can take days.
+
+    Attributes:
+        due_at: the monotonic time of the next run; None if it is unknown.
+    """
+
+    was_admitted = True
+    due_at: float | None = None
+    _last_line = ""
+    _failing_since: float | None = None
+    _is_refused = False
+
+    def reset_timeout(self) -> None:
+        super().reset_timeout()
+        self._failing_since = None
+
+    def compute_delay(self, reason: str) -> float:
+        connector = self.connector
+        self.log_once(format_retry_message(connector, reason))
+        now = time.monotonic()
+        is_duplicate = reason == frames.ALREADY_CONNECTED.format(name=connector.name)
+        is_refused = is_duplicate or bool(connector.credentials and _TLS_FAILURE.search(reason))
+        if self._failing_since is None or is_refused != self._is_refused:
+            self._failing_since = now
+        self._is_refused = is_refused
+        heartbeat = connector.idle_heartbeat or connector.heartbeat
+        seconds_left = None if self.due_at is None else self.due_at - now
+        if is_refused:
+            delay = idle.compute_refusal_delay_s(now - self._failing_since, heartbeat)
+            if seconds_left is not None:  # behind a tunnel, an absent parent looks the same
+                delay = min(delay, idle.compute_check_delay_s(seconds_left))
+        else:
+            delay = idle.compute_absence_delay_s(now - self._failing_since, seconds_left, heartbeat)
+        return max(delay, WAIT_POLL_S)
+
+    def log_once(self, line: str) -> None:
+        if line != self._last_line:
+            log.info("%s", line)
+        self._last_line = line
+
+
+@dataclass
+class RunWaiter:
+    """A child's wait at its parent for the next run, on one connection that is nearly silent.
+
+    Attributes:
+        connector: the link; its `patience` is ignored.
+        count_rows: returns how many new rows this node and those below it have; called each second.
+        list_nodes: returns the nodes that wait with this one, below it or in its process; likewise.
+        on_connect: called whenever the parent has been reached.
+        on_schedule: called with the seconds until the next run; None if the parent does not know.
+        rows_step: the parent learns at once when the rows reach a multiple of this number. Other
+            changes are sent at intervals that double, up to `MAX_ROWS_DELAY_S`.
+        is_waiting: whether the call is open at the parent.
+    """
+
+    connector: ParentConnector
+    count_rows: Callable[[], int] = lambda: 0
+    list_nodes: Callable[[], Collection[str]] = tuple
+    on_connect: Callable[[], object] = lambda: None
+    on_schedule: Callable[[float | None], None] = lambda seconds_left: None
+    rows_step: Fraction | int = 1
+    is_waiting: bool = field(default=False, init=False)
+
+    def wait(self) -> None:
+        """Return when the next run begins, and at once if one is going on.
+
+        Raises:
+            PeerRefused: if the parent does not admit this node.
+        """
+        retries = _EndlessRetryPolicy(self.connector)
+        with self.connector.channels, suppress(MethodNotServed):
+            self.connector.call_with_retries(partial(self._call_parent, retries), retries)
+
+    def _make_request(self, hello: pb.Hello) -> pb.Waiting:
+        nodes = sorted({self.connector.name, *self.list_nodes()})
+        return pb.Waiting(hello=hello, rows=self.count_rows(), nodes=nodes)
+
+    def _call_parent(self, retries: _EndlessRetryPolicy, channel: grpc.Channel) -> None:
+        request = self._make_request(self.connector.make_hello())
+        request.hello.failed_attempts = retries.failed_attempts
+        call = _make_wait_stub(channel).future(request)
+        try:
+            self._hold_call(retries, channel, call, request)
+        except grpc.RpcError as error:
+            name_taken = frames.ALREADY_CONNECTED.format(name=self.connector.name)
+            if error.details() in (CALL_AGAIN, frames.RELEASED, name_taken):
+                raise ParentBusy(error.details()) from None  # the connection is still good
+            raise
+        finally:
+            self.is_waiting = False
+
+    def _hold_call(
+        self,
+        retries: _EndlessRetryPolicy,
+        channel: grpc.Channel,
+        call: grpc.Future,
+        sent: pb.Waiting,
+    ) -> None:
+        """Wait for the call's reply; meanwhile confirm the connection, and report changes."""
+        seconds_left = self._confirm_connection(retries, channel, call)
+        connected_at = sent_at = time.monotonic()
+        checks_at = connected_at + idle.compute_check_delay_s(seconds_left)
+        if not call.done() or call.exception() is None:
+            self.is_waiting = True
+            self.on_connect()
+        rows_delay = WAIT_POLL_S
+        replaced_call = None
+        while True:
+            if time.monotonic() >= checks_at and not call.done():
+                seconds_left = self._confirm_connection(retries, channel, call)
+                now = time.monotonic()
+                checks_at = now + idle.compute_check_delay_s(seconds_left, now - connected_at)
+            with suppress(grpc.FutureTimeoutError):
+                call.result(WAIT_POLL_S)
+                return
+            retries.reset_timeout()
+            retries.log_once(f"waiting for the next run at {self.connector.address}")
+            # One interval later, so that the parent never sees this node without an open call.
+            if replaced_call is not None:
+                replaced_call.cancel()
+                replaced_call = None
+            request = self._make_request(self.connector.make_brief_hello())
+            is_due = request.rows != sent.rows and time.monotonic() >= sent_at + rows_delay
+            is_step = request.rows // self.rows_step != sent.rows // self.rows_step
+            if (is_due or is_step or request.nodes != sent.nodes) and not call.done():
+                replaced_call = call
+                call = _make_wait_stub(channel).future(request)
+                sent = request
+                sent_at = time.monotonic()
+                rows_delay = min(rows_delay * (1 + is_due), MAX_ROWS_DELAY_S)
+
+    def _confirm_connection(
+        self, retries: _EndlessRetryPolicy, channel: grpc.Channel, call: grpc.Future
+    ) -> float | None:
+        """Return the seconds until the next run; raise grpc.RpcError if the connection is lost."""
+        try:
+            seconds_left = _request_schedule(self.connector, channel)
+        except grpc.RpcError as error:
+            if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and not call.done():
+                raise
+            return None  # a parent of 0.3.0 or earlier; other errors end the waiting call, too
+        if seconds_left is not None:
+            retries.due_at = time.monotonic() + seconds_left
+        self.on_schedule(seconds_left)
+        return seconds_left
+
+
+def wait_for_run(
+    parent: ChildOptions,
+    rows: Callable[[], int] = lambda: 0,
+    nodes: Callable[[], Collection[str]] = tuple,
+    on_connect: Callable[[], object] = lambda: None,
+) -> None:
+    """Wait at the parent until the next run begins; see `RunWaiter` for arguments and errors."""
+    RunWaiter(ParentConnector(**parent), rows, nodes, on_connect).wait()
+
+
+def _request_schedule(connector: ParentConnector, channel: grpc.Channel) -> float | None:
+    method = channel.unary_unary(
+        SCHEDULE_METHOD, pb.Waiting.SerializeToString, pb.NextRun.FromString
+    )
+    timeout = max(SCHEDULE_TIMEOUT_S, connector.heartbeat)
+    reply = method(pb.Waiting(hello=connector.make_brief_hello()), timeout=timeout)
+    is_known = reply.HasField("seconds_left") and math.isfinite(reply.seconds_left)
+    return float(reply.seconds_left) if is_known else None
+
+
+def ask_for_next_run(parent: ChildOptions) -> float | None:
+    """Return the seconds until the next run is due; None if the parent does not say."""
+    connector = ParentConnector(**parent)
+    with connector.borrow_channel() as channel, suppress(grpc.RpcError):
+        return _request_schedule(connector, channel)
+    return None
+
+
+def wait_for_run_end(parent: ChildOptions) -> None:
+    """Wait while the parent is in a run, in which this node takes no part."""
+    log.info("waiting for the end of the run at %s", parent["address"])
+    connector = ParentConnector(**parent)
+    request = pb.Waiting(hello=connector.make_brief_hello())
+
+    def probe(channel: grpc.Channel) -> None:
+        try:
+            _make_wait_stub(channel)(request, timeout=WAIT_POLL_S)
+        except grpc.RpcError as error:
+            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                raise ParentBusy("the parent is in a run without this node") from None
+
+    with connector.channels:
+        connector.call_with_retries(probe, _EndlessRetryPolicy(connector))
+
+
+def _make_wait_stub(channel: grpc.Channel) -> grpc.UnaryUnaryMultiCallable:
+    return channel.unary_unary(WAIT_METHOD, pb.Waiting.SerializeToString, pb.Go.FromString)
