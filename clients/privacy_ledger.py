@@ -101,7 +101,7 @@ class PrivacyLedger:
         secret = draw_secret()
         try:
             self._secret_file.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(self._secret_file, secret, mode=0o600, durable=True)
+            replace_file(self._secret_file, secret, mode=0o600)
         except OSError as error:
             raise HierflError(f"cannot write {self._secret_file}: {error.strerror}") from error
         return secret

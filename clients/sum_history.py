@@ -74,7 +74,7 @@ class MaskedSumHistory:
             return
         try:
             if is_first:
-                replace_file(self._file, "".join(self._lines).encode(), mode=0o600)
+                replace_file(self._file, "".join(self._lines).encode(), mode=0o600, durable=False)
             else:
                 with self._file.open("a", encoding="utf-8") as file:
                     file.write(self._lines[-1])

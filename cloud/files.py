@@ -1,4 +1,4 @@
-"""Writes files of the run folder, which stay valid through crashes and full disks.
+"""Writes files of the run folder, which stay valid through crashes, power cuts and full disks.
 
 Error messages explain how to resume the run.
 """
@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.errors import HierflError
-from hierfl.process.replace_file import replace_file
+from hierfl.process.replace_file import replace_file, sync_files
 from hierfl.process.retry import retry_temporary_errors
 from hierfl.report import page
+from hierfl.runs.baseline_file import BASELINE_FILE, BEST_BASELINE_FILE
 from hierfl.runs.results import load_run_result
 
 log = logging.getLogger(__name__)
@@ -55,5 +56,8 @@ def write_summary(out: Path, summary: dict[str, Any]) -> None:
         write_file(out / "report.html", page.render_report([run]).encode())
     except Exception as error:
         log.warning("no report.html was written: %s: %s", type(error).__name__, error)
+    with convert_write_errors(out):  # these change in each round, and are not synced then
+        for name in ("metrics.jsonl", BASELINE_FILE, BEST_BASELINE_FILE):
+            sync_files(out, name)
     text = json.dumps(summary, indent=2, allow_nan=False)
     write_file(out / "summary.json", text.encode() + b"\n")

@@ -194,7 +194,9 @@ class RunWriter:
         """Write a record; the run goes on without it, and readers ignore an older one."""
         text = record.model_dump_json(exclude_none=True)
         try:
-            replace_file(self._out / name, text.encode() + b"\n")
+            replace_file(
+                self._out / name, text.encode() + b"\n", durable=False
+            )  # see `write_summary`
         except OSError as error:
             log.info("round %d: cannot write %s: %s", record.round, name, error.strerror)
 

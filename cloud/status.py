@@ -110,7 +110,7 @@ class StatusFileWriter(PeriodicThread):
                 self._written_status = status
                 self._written_at = now
                 content = {**status, **_build_cost_status(state), "written": now}
-                replace_file(self._file, f"{dump_strict_json(content)}\n".encode())
+                replace_file(self._file, f"{dump_strict_json(content)}\n".encode(), durable=False)
             if self._repeats and self._notified_states != before:
                 replace_file(
                     self._folder.parent / NOTIFIED_STATES_FILE,

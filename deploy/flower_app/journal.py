@@ -199,7 +199,7 @@ class ReplyJournal:
         for part in parts:
             checksum.update(part)
         try:
-            replace_file(file, checksum.digest(), *parts)
+            replace_file(file, checksum.digest(), *parts, durable=False)
         except OSError as error:
             raise self._make_write_error(error) from None
 

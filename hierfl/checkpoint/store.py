@@ -105,7 +105,7 @@ class RunCheckpoints:
         make_private_folder(self._folder)
         _move_aside_if_folder(path)
         _move_aside_if_folder(self._partial_path)
-        replace_file(path, *parts, temporary=self._partial_path, durable=True, mode=0o600)
+        replace_file(path, *parts, temporary=self._partial_path, mode=0o600)
 
     def read(self, round_: int) -> Checkpoint | None:
         """Return the checkpoint of a round, or None if there is no valid one.
@@ -253,7 +253,9 @@ class RunCheckpoints:
         """Write a cache of recomputable results to `notes_path`; unsynced, and may fail."""
         parts = serialize_checkpoint(replace(checkpoint, node=self._name))
         with suppress(OSError):
-            replace_file(self.notes_path, *parts, temporary=self._partial_path, mode=0o600)
+            replace_file(
+                self.notes_path, *parts, temporary=self._partial_path, durable=False, mode=0o600
+            )
 
     def read_notes(self) -> Checkpoint | None:
         """Return the cache that `write_notes` wrote last; None if it is missing or damaged."""

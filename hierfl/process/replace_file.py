@@ -1,8 +1,11 @@
-"""Writes and renames files atomically, on all systems."""
+"""Replaces files and folders atomically, and so that they survive a power failure."""
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import os
+import shutil
 import sys
 import time
 from contextlib import suppress
@@ -12,12 +15,16 @@ BUSY_FILE_TIMEOUT_S = 3.0
 BUSY_FILE_PAUSE_S = 0.02
 """Seconds that `rename_path` retries a file that is in use, and seconds between two attempts."""
 
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
+"""Constants of Linux's renameat2."""
+
 
 def replace_file(
     path: Path,
     *data: bytes | memoryview,
     temporary: Path | None = None,
-    durable: bool = False,
+    durable: bool = True,
     mode: int = 0o666,
 ) -> None:
     """Write a file atomically: write a temporary file, then rename it.
@@ -26,7 +33,7 @@ def replace_file(
         path: the file.
         data: the new content, in one or several pieces.
         temporary: the temporary file, in the same folder; None: PATH.part.
-        durable: whether to call fsync, so that the content survives a power failure.
+        durable: False saves the fsync, for a file that may be empty after a power failure.
         mode: the permissions, from which the umask is subtracted.
 
     Raises:
@@ -71,12 +78,74 @@ def rename_path(old: Path, new: Path) -> None:
             time.sleep(BUSY_FILE_PAUSE_S)
 
 
+def replace_folder(folder: Path, new: Path) -> None:
+    """Sync the folder `new`, and let it take the place of `folder`, which need not exist.
+
+    On Linux this is one step. Elsewhere, `restore_folder` repairs an interruption.
+
+    Raises:
+        OSError: if this fails; `folder` is then whole, old or new.
+    """
+    for inner, _, _ in os.walk(new):
+        sync_files(Path(inner))
+    restore_folder(folder)
+    former = _get_former_path(folder)
+    shutil.rmtree(former, ignore_errors=True)
+    if not _exchange_paths(new, folder):
+        try:
+            if folder.exists():
+                rename_path(folder, former)
+            rename_path(new, folder)
+        finally:
+            restore_folder(folder)
+    _sync_folder(folder.parent)
+    for replaced in (new, former):
+        shutil.rmtree(replaced, ignore_errors=True)
+
+
+def restore_folder(folder: Path) -> None:
+    """Bring back a folder that an interrupted `replace_folder` has moved aside."""
+    with suppress(OSError):
+        if not folder.exists():
+            rename_path(_get_former_path(folder), folder)
+
+
+def sync_files(folder: Path, pattern: str = "*") -> None:
+    """Let the matching files directly in a folder, and its own name, survive a power failure.
+
+    Raises:
+        OSError: if the disk fails.
+    """
+    for path in filter(Path.is_file, folder.glob(pattern)):
+        with path.open("r+b") as file:  # Windows syncs only files that are open for writing
+            os.fsync(file.fileno())
+    _sync_folder(folder)
+    _sync_folder(folder.parent)
+
+
+def _get_former_path(folder: Path) -> Path:
+    return folder.with_name(f"{folder.name}.former")
+
+
+def _exchange_paths(one: Path, other: Path) -> bool:
+    """Swap two paths in one step; return False if one is missing, or the system cannot do it."""
+    rename = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
+    return rename is not None and not rename(
+        _AT_FDCWD, bytes(one), _AT_FDCWD, bytes(other), _RENAME_EXCHANGE
+    )
+
+
 def _sync_folder(folder: Path) -> None:
     """Sync a folder, so that a rename survives a power failure. Windows cannot open folders."""
     if sys.platform == "win32":
         return
-    descriptor = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        descriptor = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        # Some folders may not be listed, and some network file systems cannot sync any.
+        if error.errno not in (errno.EACCES, errno.EINVAL, errno.ENOTSUP):
+            raise

@@ -331,7 +331,7 @@ def report_write_errors(folder: Path) -> Iterator[None]:
 def _store_config(config: Config, file: Path) -> None:
     """Write a run's config.yaml; it keeps the secrets, which a resumed run needs."""
     text = make_paths_absolute(config).to_yaml()
-    replace_file(file, text.encode(), durable=True, mode=choose_file_mode(config))
+    replace_file(file, text.encode(), mode=choose_file_mode(config))
 
 
 def _write_config(config: Config, file: Path, source: Path | None) -> None:

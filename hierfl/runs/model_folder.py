@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
 from hierfl.config.formats import make_format_header
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
@@ -21,7 +22,7 @@ from hierfl.config.user_modules import collect_user_code
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.loader import add_search_folder
-from hierfl.process.replace_file import rename_path, replace_file
+from hierfl.process.replace_file import replace_file, replace_folder
 from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY, HOLDS_KEY
 from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
@@ -113,10 +114,8 @@ def write_model_folder(
         HierflError: if the folder cannot be written; an existing folder is then unchanged.
     """
     with replace_model_folder(folder, config) as new:
-        replace_file(new / MODEL_WEIGHTS_FILE, *weights, durable=True)
-        replace_file(
-            new / MODEL_DESCRIPTION_FILE, build_model_json(config, facts, run_info), durable=True
-        )
+        replace_file(new / MODEL_WEIGHTS_FILE, *weights)
+        replace_file(new / MODEL_DESCRIPTION_FILE, build_model_json(config, facts, run_info))
 
 
 @contextmanager
@@ -126,7 +125,7 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
     Raises:
         HierflError: if the folder cannot be written; an existing folder is then unchanged.
     """
-    new, former = (folder.with_name(f"{folder.name}.{kind}") for kind in ("new", "former"))
+    new = folder.with_name(f"{folder.name}.new")
     code = collect_user_code(config).read_files()
     try:
         shutil.rmtree(new, ignore_errors=True)
@@ -135,16 +134,23 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
             (new / path).parent.mkdir(parents=True, exist_ok=True)
             (new / path).write_bytes(data)
         yield new
-        # A folder cannot be renamed over another, so the old one is moved aside first.
-        if folder.exists():
-            shutil.rmtree(former, ignore_errors=True)
-            rename_path(folder, former)
-        rename_path(new, folder)
-        shutil.rmtree(former, ignore_errors=True)
+        replace_folder(folder, new)
     except OSError as error:
         raise HierflError(f"cannot write {folder}: {error.strerror}") from error
     finally:
         shutil.rmtree(new, ignore_errors=True)
+
+
+def is_model_intact(weights: Path) -> bool:
+    """Return whether a weights file has the length that its header states."""
+    try:
+        with weights.open("rb") as file:
+            entries = read_json_header(file)
+            entries.pop("__metadata__", None)
+            size: int = max(entry["data_offsets"][1] for entry in entries.values())
+            return file.tell() + size == weights.stat().st_size
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return False
 
 
 def read_model_facts(folder: Path) -> Facts | None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from hierfl.config import Config
 from hierfl.errors import HierflError
 from hierfl.process.program import run_in_subprocess
+from hierfl.process.replace_file import replace_file
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +78,7 @@ def save_sample_count(state: Path, name: str, examples: int) -> None:
     """Store a device's number of samples in a run, before the split, in its state folder."""
     with suppress(OSError):  # at worst, the next run starts too early
         state.mkdir(exist_ok=True)
-        _get_sample_count_file(state, name).write_text(f"{examples}\n", encoding="utf-8")
+        replace_file(_get_sample_count_file(state, name), f"{examples}\n".encode())
 
 
 def load_sample_count(state: Path, names: Sequence[str]) -> int:

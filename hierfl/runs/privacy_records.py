@@ -97,7 +97,7 @@ def write_records(file: Path, records: PrivacyRecords, **details: object) -> Non
     text = json.dumps(serialize_records(records) | details, indent=1)
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(file, f"{text}\n".encode(), durable=True)
+        replace_file(file, f"{text}\n".encode())
     except OSError as error:
         raise HierflError(f"cannot write {file}: {error.strerror}") from error
 

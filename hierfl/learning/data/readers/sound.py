@@ -281,7 +281,11 @@ class _ClipLoader:
             # Nodes with the same clips write the same file at the same time.
             temporary = folder / f"{uuid.uuid4().hex}.part"
             replace_file(
-                folder / name, hashlib.sha256(levels).digest(), levels, temporary=temporary
+                folder / name,
+                hashlib.sha256(levels).digest(),
+                levels,
+                temporary=temporary,
+                durable=False,
             )
         except OSError as error:
             log.warning("features of sounds are not kept: %s: %s", folder, error.strerror)
