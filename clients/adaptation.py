@@ -17,22 +17,22 @@ from hierfl.checkpoint.state import Checkpoint
 from hierfl.clients.device import TrainingDevice
 from hierfl.clients.personal import WEIGHTS_ARRAY_NAME
 from hierfl.config import Config
-from hierfl.config.paths import MODEL_WEIGHTS_FILE
-from hierfl.errors import HierflError, format_error
+from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
+from hierfl.errors import DataError, HierflError, format_error
 from hierfl.learning.adaptation.candidates import CandidateTrainer, build_model_like
 from hierfl.learning.adaptation.chosen_folder import describe_choice, save_chosen_model
 from hierfl.learning.inference.node_model import save_device_model
 from hierfl.learning.models.weights_file import load_weights
-from hierfl.learning.training.node_data import load_node_data
+from hierfl.learning.runtime.torch_settings import configure_torch
+from hierfl.learning.training.node_data import load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.planning.adaptation import count_run_gradients
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.protocol.messages import AdaptRequest, AdaptStatus
-from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND
-from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from hierfl.runs.adapted_folder import HOLDS_KEY
-from hierfl.runs.model_folder import read_model_folder, read_run_info
+from hierfl.runs.model_folder import read_run_info
+from hierfl.runs.stored_model import parse_model_json
 
 log = logging.getLogger(__name__)
 
@@ -107,7 +107,7 @@ class _DeviceAdapter:
     def start(self, best: int) -> Future[AdaptationSums] | None:
         """Return the work, which begins with the first call; None without the run's model."""
         device = self._device
-        if device.start.round not in self._jobs and best != NO_IMPROVEMENT_ROUND:
+        if device.start.round not in self._jobs:
             checkpoint = device.read_final_checkpoint(best)
             if checkpoint is None:
                 return None
@@ -156,25 +156,29 @@ class _DeviceAdapter:
         self._progress = share
 
 
-def adapt_fetched_model(config: Config, name: str, folder: Path) -> None:
-    """With `adapt`, adapt the model that a device has fetched after it missed the end of a run.
+def complete_fetched_model(config: Config, name: str, folder: Path, fetched: Path) -> None:
+    """Write a device's model folder from its edge's: with its scaling and threshold, and adapted.
 
-    The run is over, so the figures stay on the device. After a failure, which is logged, the folder
-    still has the common model.
+    The run is over, so the figures of `adapt` stay on the device.
+
+    Raises:
+        HierflError: if the device's data cannot be used, or the folder cannot be written. The
+            folder is unchanged then.
     """
-    run_info = read_run_info(folder)
-    if config.adapt is None or ADAPTATION_KEY in run_info:
-        return
-    try:
-        # A device that starts after the run has not enrolled: only the model has the run's facts.
-        facts = read_model_folder(folder)[1]
-        trainer = make_trainer(config, name, load_node_data(config, name), facts)
-        load_weights(trainer.model, folder / MODEL_WEIGHTS_FILE, "--state")
-    except HierflError as error:
-        log.warning("%s keeps the common model: %s", name, format_error(error))
-        return
-    gradients = count_run_gradients(config, trainer.model.layout)
-    _adapt_and_save(config, name, folder, trainer, run_info.get("round", 0), gradients)
+    configure_torch()
+    # A device that starts after the run has not enrolled: only the model has the run's facts.
+    facts = parse_model_json(fetched / MODEL_DESCRIPTION_FILE)[1]
+    data = load_node_data(config, name)
+    if difference := facts.difference(require_facts(data), "the run", name):
+        raise DataError(difference)
+    trainer = make_trainer(config, name, data, facts)
+    load_weights(trainer.model, fetched / MODEL_WEIGHTS_FILE, "--state")
+    rounds = read_run_info(fetched).get("round", 0)
+    details = {} if config.adapt is None else {HOLDS_KEY: "common"}
+    save_device_model(folder, config, trainer, rounds, details, name)
+    if config.adapt is not None:
+        gradients = count_run_gradients(config, trainer.model.layout)
+        _adapt_and_save(config, name, folder, trainer, rounds, gradients)
 
 
 def _adapt_and_save(

@@ -46,6 +46,7 @@ from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.vectors import FLOAT32_LE
 from hierfl.rounds.evaluation_history import DeviceEvaluationHistory
 from hierfl.rounds.follower import NO_LOCK, RoundFollower, make_base_app
+from hierfl.rounds.outcome import Outcome, decide_outcome
 from hierfl.secure.array_sums import NamedArrays
 
 if TYPE_CHECKING:  # the gateway of boards uses this module without torch
@@ -433,18 +434,17 @@ class TrainingDevice(RoundFollower):
         self.replica.restore_checkpoint(checkpoint, self.start)
         return checkpoint.round - 1
 
-    def read_final_checkpoint(self, best: int) -> Checkpoint | None:
-        """Return the checkpoint with the run's model; None if the device has missed that model.
-
-        Args:
-            best: the round that started from the run's best model; 0: unknown.
-        """
+    def find_outcome(self, best: int) -> Outcome:
+        """Return how the run has ended for the device; `best` is from `infer_best_round`."""
         self.pin_best_round(best)
         checkpoint = self._read_best_checkpoint()
-        if checkpoint is None or checkpoint.round < 2:
-            return None
-        has_last = not self.start.lr or self.config.evaluate.decides
-        return checkpoint if (checkpoint.round == best if best else has_last) else None
+        # No round begins with the last base, unless the run stops early.
+        may_be_last = not self.start.lr or self.config.evaluate.decides
+        return decide_outcome(best, checkpoint.round - 1 if checkpoint else 0, may_be_last)
+
+    def read_final_checkpoint(self, best: int) -> Checkpoint | None:
+        """Return the checkpoint with the run's new model, if there is one; see `find_outcome`."""
+        return self._read_best_checkpoint() if self.find_outcome(best) is Outcome.HELD else None
 
     def export_state(self) -> Checkpoint:
         """Return the whole state, with which another process can continue the round."""

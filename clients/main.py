@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from hierfl.checkpoint.store import CheckpointStore
-from hierfl.clients.adaptation import AdaptationWorker, adapt_fetched_model
+from hierfl.clients.adaptation import AdaptationWorker, complete_fetched_model
 from hierfl.clients.device import TrainingDevice, make_device_app
 from hierfl.clients.edge_gate import EdgeGate
 from hierfl.clients.edge_search import EdgeSearch
@@ -71,12 +71,9 @@ from hierfl.process.heap import freeze_heap
 from hierfl.process.parallel import run_parallel
 from hierfl.rounds.enrolment import enrol_with_facts
 from hierfl.rounds.missed_model import (
-    NO_IMPROVEMENT_ROUND,
-    fetch_missed_model,
-    fetch_parent_model,
-    has_finished_before,
     offers_other_model,
 )
+from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.new_rows import save_sample_count
 from hierfl.telemetry.costs import CostReporter
@@ -122,10 +119,10 @@ class DeviceProcess:
             self._upstream[name] = make_child_options(config, name, identity, token, patience)
             self._upstream[name]["channels"] = self._channels
         self._compute_lock = threading.Lock()  # one device computes at a time
+        self._saving_lock = threading.Lock()  # and one saves, without delaying the votes
         self._resources = ExitStack()
         self._adaptation = self._resources.enter_context(closing(AdaptationWorker()))
-        self._missed_final_model: list[str] = []
-        self._fetched_final_model: list[str] = []
+        self._unconcluded: dict[str, Outcome] = {}  # devices that must ask an edge for the model
         # Filled by `startup`, without the devices that skip this run:
         self._ledgers: dict[str, PrivacyLedger] = {}
         self._unsaved_samples: dict[str, TrainedSamples] = {}
@@ -180,17 +177,22 @@ class DeviceProcess:
             differs = partial(self._has_edge_other_model, name)
             best = infer_best_round(self._config, name, client.best, client.missed_end, differs)
             is_saved = self._adaptation.finish_device(device, best)
-            if self._keeps_model and not is_saved:
-                self._save_model(name, best)
-            if name not in self._missed_final_model:
+            if not self._keeps_model:
                 device.finish_run()
+            elif not device.run_id:  # no edge has admitted the device before the end
+                self._unconcluded[name] = decide_late_outcome(
+                    self._config, self._state_folder, name
+                )
+            elif (outcome := device.find_outcome(best)) is Outcome.MISSED:
+                self._unconcluded[name] = outcome  # waiting here would block the other devices
+            else:
+                self._conclude_run(name, outcome, is_saved)
 
     def shutdown(self) -> None:
         """Stop reporting resource usage; fetch the final model for devices that have missed it."""
         self._resources.close()
-        # In parallel, because each device may have to wait for its edge.
-        run_parallel([partial(self._fetch_missed_model, name) for name in self._missed_final_model])
-        self._adapt_fetched_models()
+        # In parallel, because an edge offers the model only for a short time.
+        run_parallel([partial(self._conclude_run, *item) for item in self._unconcluded.items()])
 
     def _has_edge_other_model(self, name: str) -> bool:
         """Ask only the edge that has sent the final base: another may be in an earlier run."""
@@ -200,25 +202,26 @@ class DeviceProcess:
             return False
         return offers_other_model(self._upstream[name], device)
 
-    def _adapt_fetched_models(self) -> None:
-        """Call this after all downloads: an edge offers the model only for a short time."""
-        for name in self._fetched_final_model:
-            adapt_fetched_model(self._config, name, self._get_folder(name))
+    def _conclude_run(self, name: str, outcome: Outcome, is_saved: bool = False) -> None:
+        """Give a device the run's model; only then is its run finished."""
+        folder = self._get_folder(name)
+        device = self._devices.get(name)
 
-    def _fetch_newer_model(self, name: str) -> None:
-        """Get the edge's model, if it offers another one than the device has."""
-        if fetch_parent_model(self._config, self._upstream[name], self._get_folder(name)):
-            self._fetched_final_model.append(name)
+        def make_own(fetched: Path) -> None:
+            with self._saving_lock:
+                complete_fetched_model(self._config, name, folder, fetched)
 
-    def _fetch_missed_model(self, name: str) -> None:
-        """Get the final model from any of a device's edges; only then is its run finished."""
+        def save_held() -> None:
+            if device is not None and not is_saved:
+                with self._saving_lock:
+                    _save_held_model(device, self._trainers[name], folder)
+
         first = self._upstream[name]
         links = self._make_options_by_edge(name).values()
-        others = [link for link in links if link["address"] != first["address"]]
-        if fetch_missed_model(self._config, first, self._get_folder(name), others):
-            self._fetched_final_model.append(name)
-        if name in self._devices:
-            self._devices[name].finish_run()
+        edges = [first, *(link for link in links if link["address"] != first["address"])]
+        ModelKeeper(self._config, folder, make_own).conclude_run(outcome, edges, save_held)
+        if device is not None:
+            device.finish_run()
 
     def _open_ledgers(self) -> None:
         """Read what each device has spent of its privacy; leave out those at their limit.
@@ -255,11 +258,8 @@ class DeviceProcess:
         except RunAlreadyFinished:
             if self._keeps_model:
                 for name in self._upstream:
-                    if has_finished_before(config, self._state_folder, name):
-                        self._fetch_newer_model(name)
-                    else:
-                        self._fetch_missed_model(name)
-                self._adapt_fetched_models()
+                    self._unconcluded[name] = decide_late_outcome(config, self._state_folder, name)
+                self.shutdown()
             raise
         for name, trainer in self._trainers.items():
             load_previous_model(config, trainer, name, self._state_folder)
@@ -361,18 +361,6 @@ class DeviceProcess:
         """Return the folder in which a device saves the trained model."""
         return self._state_folder / f"{self._own_name or name}.model"
 
-    def _save_model(self, name: str, best: int) -> None:
-        """Write the model folder of a device whose run is over; see `infer_best_round`."""
-        device = self._devices[name]
-        folder = self._get_folder(name)
-        trainer = self._trainers[name]
-        # Without a run's id, no edge has admitted the device before the end.
-        if not device.run_id and has_finished_before(self._config, self._state_folder, name):
-            self._fetch_newer_model(name)
-        elif not (device.run_id and save_device_model(device, trainer, folder, best)):
-            # Left to `shutdown`: waiting for the edge here would block the other devices.
-            self._missed_final_model.append(name)
-
 
 def run(
     config: Config,
@@ -447,32 +435,24 @@ def _load_personal_start(
 def save_device_model(
     device: TrainingDevice, trainer: DeviceTrainer, folder: Path, best: int
 ) -> bool:
-    """Write a device's model folder after a run; return False if it lacks the final model.
-
-    In that case the last model that the device received is saved instead, except with `repeat`.
+    """Conclude the run of a device without a link; return False if it lacks the final model.
 
     Args:
         device: the device, after the run.
         trainer: the device's trainer.
         folder: the model folder.
-        best: the round that started from the run's best model; 0: unknown.
+        best: see `TrainingDevice.find_outcome`.
     """
-    config = device.config
-    if best == NO_IMPROVEMENT_ROUND:
-        log.warning("the model of this run is worse than the last one, which stays: %s", folder)
-        return True
-    has_last = not device.start.lr or config.evaluate.decides  # no round begins with the last base
-    device.pin_best_round(best)
-    rounds = device.restore_best_base()
-    has_final_model = rounds > 0 and (best == rounds + 1 if best else has_last)
-    if rounds > 0 and (has_final_model or config.repeat is None):
-        try:
-            node_model.save_device_model(folder, config, trainer, rounds)
-        except HierflError as error:  # the run has its model nevertheless
-            log.warning("%s", error.message)
-        else:
-            log.info("the model after round %d: %s", rounds, folder)
-    return has_final_model
+    outcome = device.find_outcome(best)
+    save_held = partial(_save_held_model, device, trainer, folder)
+    ModelKeeper(device.config, folder).conclude_run(outcome, [], save_held)
+    return outcome is not Outcome.MISSED
+
+
+def _save_held_model(device: TrainingDevice, trainer: DeviceTrainer, folder: Path) -> None:
+    if rounds := device.restore_best_base():
+        node_model.save_device_model(folder, device.config, trainer, rounds)
+        log.info("the model after round %d: %s", rounds, folder)
 
 
 def _make_trainers(

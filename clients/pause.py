@@ -21,7 +21,8 @@ from hierfl.link.options import (
 from hierfl.link.run_waiter import RunWaiter
 from hierfl.membership.idle import compute_rows_step
 from hierfl.process.parallel import run_parallel
-from hierfl.rounds.missed_model import fetch_parent_model
+from hierfl.process.program import run_in_subprocess
+from hierfl.rounds.outcome import ModelKeeper
 from hierfl.runs.new_rows import NewRowCounter, load_sample_count
 from hierfl.tls.policy import load_identity, wait_for_valid_certificate
 
@@ -57,6 +58,13 @@ def wait_for_next_run(config: Config, names: Sequence[str], state: Path) -> None
     run_parallel([group.wait for group in groups])
 
 
+def _make_keeper(config: Config, name: str, state: Path) -> ModelKeeper:
+    folder = state / f"{name}.model"
+    # In a subprocess, because a waiting device would never get PyTorch's memory back.
+    complete = "hierfl.clients.adaptation:complete_fetched_model"
+    return ModelKeeper(config, folder, partial(run_in_subprocess, complete, config, name, folder))
+
+
 class _WaitingDevices:
     """Devices of one process that may use the same edges; the first waits on behalf of all.
 
@@ -69,7 +77,7 @@ class _WaitingDevices:
     ) -> None:
         self._config = config
         self._names = names
-        self._state_folder = state
+        self._keepers = {name: _make_keeper(config, name, state) for name in names}
         self._count_rows = count_rows
         self._lock = threading.Lock()  # each edge is called in a thread of its own
         self._is_over = False
@@ -123,4 +131,4 @@ class _WaitingDevices:
         with self._lock:
             for name in () if self._is_over else self._names:
                 link = waiting_link if name == waiting_link["name"] else self._links[name][edge]
-                fetch_parent_model(self._config, link, self._state_folder / f"{name}.model")
+                self._keepers[name].fetch(link)

@@ -24,6 +24,7 @@ from hierfl.membership.policy import ExpectedNodes, get_min_children
 from hierfl.process.heap import freeze_heap
 from hierfl.rounds.attendance import AttendancePolicy, await_first_children, is_launched
 from hierfl.rounds.between_runs import hand_out_model
+from hierfl.rounds.model_source import choose_model_source, list_fetching_edges
 from hierfl.runs.repeated import find_run_model
 from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.units import join_names
@@ -75,9 +76,10 @@ def run_cloud_node(
             on_presence=observers.handle_presence,
         )
         on_grid(grid)
+        fingerprint = compute_model_fingerprint(config, initial.model, initial.task.facts)
         with grid, observers.track_link(grid), observers.measure_cloud_costs():
             address = grid.open(
-                model=compute_model_fingerprint(config, initial.model, initial.task.facts),
+                model=fingerprint,
                 run=initial.run_id,
                 max_frame=initial.plan.max_frame_bytes,
                 common=initial.environment.to_text(),
@@ -93,6 +95,8 @@ def run_cloud_node(
             freeze_heap()
             train_on_grid(config, out, state, initial, grid)
             lacking = grid.roster.ask(ParentMembership.list_children_without_model, grid.best)
+            source = choose_model_source(config, fingerprint, initial.model.buffer_layout.d)
+            lacking = sorted({*lacking, *list_fetching_edges(config, grid, source)})
     if not (token or is_launched()):  # a launcher ends all nodes itself
         hand_out_model(config, CLOUD, find_run_model(out), lacking)
 

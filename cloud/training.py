@@ -34,7 +34,7 @@ from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.accelerator import to_host
 from hierfl.planning.plan import collect_config_notes, make_lr_schedule
 from hierfl.protocol.sample_weights import SampleWeights
-from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND
+from hierfl.rounds.outcome import NO_IMPROVEMENT_ROUND
 from hierfl.rounds.placer import make_placer
 from hierfl.rounds.runner import ParentStateWriter, RoundRunner
 from hierfl.rounds.state import ParentState, RoundResult

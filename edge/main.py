@@ -20,31 +20,35 @@ from hierfl.edge.enrolment import enrol_cluster
 from hierfl.edge.executors import ThreadExecutor
 from hierfl.edge.inner_node import AnyInnerNode, make_inner_node, make_inner_node_app
 from hierfl.edge.shell import EdgeShell
-from hierfl.edge.trained_model import save_edge_model
+from hierfl.edge.trained_model import (
+    TrainedWeights,
+    is_torch_installed,
+    save_edge_model,
+    write_plain_model,
+)
 from hierfl.errors import RunAlreadyFinished
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment import EnrolmentServer
+from hierfl.link.frames import REVISION_FETCHES_MODEL
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options, make_idle_options
 from hierfl.link.run_waiter import RunWaiter
-from hierfl.membership.deadlines import GOODBYE_DURATION_S
 from hierfl.membership.ending import infer_best_round
 from hierfl.membership.idle import compute_rows_step
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import ExpectedNodes, get_min_children
 from hierfl.process.heap import freeze_heap, keep_freed_memory
+from hierfl.protocol.vectors import hash_model
 from hierfl.rounds.between_runs import hand_out_model, hold_children_between_runs
 from hierfl.rounds.missed_model import (
-    NO_IMPROVEMENT_ROUND,
-    download_parent_model,
-    fetch_missed_model,
-    fetch_parent_model,
-    has_finished_before,
     offers_other_model,
 )
+from hierfl.rounds.model_source import ModelSource, choose_model_source, list_fetching_edges
+from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome, decide_outcome
+from hierfl.runs.model_folder import read_run_info
 from hierfl.runs.step_record import StepRecordWriter
 from hierfl.tls.policy import load_identity, wait_for_valid_certificate
 
@@ -85,7 +89,11 @@ class EdgeProcess(EdgeShell):
         self.took_part = False
         self._state_folder = state
         self._model_folder = state / f"{name}.model"
-        self._keeps_model = keep
+        self._keeper = ModelKeeper(config, self._model_folder)
+        # With personal parameters, only devices have complete models.
+        self._keeps_model = keep and not config.personal
+        self._tells_late_children = keep and not self._downstream["token"]
+        self._fingerprint = ""  # of the model; from the parent's welcome
         self._on_grid = on_grid
         self._downstream["least"] = get_min_children(config, name)
         # Created by `startup`:
@@ -135,20 +143,27 @@ class EdgeProcess(EdgeShell):
         client = self._client
         differs = partial(offers_other_model, self._upstream, self._node)
         best = infer_best_round(self._config, self._name, client.best, client.missed_end, differs)
-        has_improved = best != NO_IMPROVEMENT_ROUND
+        best_below = self._node.pin_best_round(best)
+        trained = self._node.load_trained_model() if self._keeps_model else None
+        outcome = decide_outcome(best, trained.rounds if trained else 0)
+        if outcome is Outcome.MISSED and not self._node.run_id:
+            outcome = decide_late_outcome(self._config, self._state_folder, self._name)
         # Set before the grid closes: its goodbye message names the best round to the children.
-        self._grid.best = self._node.pin_best_round(best) if has_improved else best
+        self._grid.best = best if outcome is Outcome.NOT_IMPROVED else best_below
         if client.missed_end:  # also an edge with `overlap`, which otherwise names no round
             self._grid.best = self._grid.best or best
         lacking = self._grid.roster.ask(
             ParentMembership.list_children_without_model, self._grid.best
         )
+        buffers = trained.buffers.size if trained else 0
+        source = choose_model_source(self._config, self._fingerprint, buffers)
+        lacking = sorted({*lacking, *list_fetching_edges(self._config, self._grid, source)})
         super().shutdown()
-        # With personal parameters, only devices have complete models.
-        if self._keeps_model and has_improved and not self._config.personal:
-            self._save_model(best)
+        if self._keeps_model:
+            save_held = partial(self._save_held_model, trained, source, outcome)
+            self._keeper.conclude_run(outcome, [self._upstream], save_held)
         self._node.finish_run()
-        if self._keeps_model and not self._downstream["token"]:
+        if self._tells_late_children:
             weights = self._model_folder / MODEL_WEIGHTS_FILE
             hand_out_model(self._config, self._name, weights, lacking)
 
@@ -164,45 +179,37 @@ class EdgeProcess(EdgeShell):
                 self._attendance,
             )
         except RunAlreadyFinished:
-            if self._keeps_model and not self._config.personal:
-                self._fetch_model()
+            if self._keeps_model:
+                outcome = decide_late_outcome(self._config, self._state_folder, self._name)
+                self._keeper.conclude_run(outcome, [self._upstream])
             raise
 
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         """Join the parent's run; called after the first connection and after each reconnection."""
         self._config = adopt_reader_settings(self._config, welcome.common)
+        self._fingerprint = welcome.model
         self._node.parent_revision = welcome.revision
         self._node.join_run(welcome.run)
         self._open_grid(welcome, welcome.max_frame, is_resumed=self._node.position[0] > 0)
 
-    def _save_model(self, best: int) -> None:
-        """Write the model folder, and ask the parent for the run's final model if it is missing.
-
-        Args:
-            best: the result of `infer_best_round`.
-        """
-        config = self._config
-        trained = self._node.load_trained_model()
-        is_final = trained is not None and best in (0, trained.rounds + 1)
-        # Asked first, because the parent stays only briefly, and saving needs to load PyTorch.
-        if not is_final and config.repeat is None:
-            patience = GOODBYE_DURATION_S
-            folder = self._model_folder
-            if download_parent_model(config, self._upstream, folder, patience) is not None:
+    def _save_held_model(
+        self, trained: TrainedWeights | None, source: ModelSource, outcome: Outcome
+    ) -> None:
+        if trained is None or not trained.rounds:
+            return
+        facts = b"" if self._enrolment is None else self._enrolment.merged_summary
+        if source is ModelSource.CHECKPOINT and trained.layout:
+            write_plain_model(trained, self._config, facts, self._model_folder)
+            return
+        parent_stays = self._node.parent_revision >= REVISION_FETCHES_MODEL
+        asks_parent = outcome is Outcome.HELD and (
+            (source is ModelSource.PARENT and parent_stays) or not is_torch_installed()
+        )
+        if asks_parent and self._keeper.wait_for_model([self._upstream]):
+            saved = read_run_info(self._model_folder).get("model_sha256")
+            if saved == hash_model(trained.weights) or not is_torch_installed():
                 return
-        # With `repeat`, an intermediate model must not replace the previous run's final model.
-        if trained is not None and trained.rounds and (is_final or config.repeat is None):
-            facts = b"" if self._enrolment is None else self._enrolment.merged_summary
-            save_edge_model(trained, config, facts, self._model_folder)
-        if not is_final:
-            self._fetch_model()
-
-    def _fetch_model(self) -> None:
-        """Get the final model from the parent; fail without it, unless this node had it before."""
-        if has_finished_before(self._config, self._state_folder, self._name):
-            fetch_parent_model(self._config, self._upstream, self._model_folder)
-        else:
-            fetch_missed_model(self._config, self._upstream, self._model_folder)
+        save_edge_model(trained, self._config, facts, self._model_folder)
 
 
 def run(
@@ -268,13 +275,14 @@ def wait_with_children(config: Config, name: str, state: Path) -> ExpectedNodes:
     """
     wait_for_valid_certificate(config, name)
     previous_model = state / f"{name}.model"
+    keeper = ModelKeeper(config, previous_model)
     parent = make_idle_options(
         config, make_child_options(config, name, load_identity(config, name))
     )
     with hold_children_between_runs(config, name, previous_model / MODEL_WEIGHTS_FILE) as waiting:
 
         def pass_on_model() -> None:
-            if fetch_parent_model(config, parent, previous_model):
+            if keeper.fetch(parent):
                 # Waiting children check for a newer model when they reconnect.
                 waiting.pause_server.request_reconnect()
 

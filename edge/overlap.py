@@ -96,7 +96,9 @@ class OverlappedCluster(RoundFollower):
 
     def load_trained_model(self) -> TrainedWeights | None:
         """Read the cloud's best model, or else its last one; None if there is no checkpoint."""
-        return TrainedWeights.from_checkpoint(self._read_best_checkpoint())
+        trained = TrainedWeights.from_checkpoint(self._read_best_checkpoint())
+        own = self._cluster.load_trained_model()  # only the cluster's checkpoints have the layout
+        return replace(trained, layout=own.layout) if trained and own else trained
 
     @property
     def position(self) -> tuple[int, int]:

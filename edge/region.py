@@ -133,13 +133,14 @@ class RegionNode(InnerNodeFollower):
     def load_trained_model(self) -> TrainedWeights | None:
         """Read the run's best model, or else the last one; None if there is no checkpoint."""
         checkpoint = self._read_best_checkpoint()
-        if checkpoint is None:
+        if checkpoint is None or self._child_rounds is None:
             return None
         round_ = (checkpoint.round - 1) // self._rounds_per_parent_round
         return TrainedWeights(
             round_,
             checkpoint.get_array("parent", FLOAT32_LE),
             checkpoint.get_array("buffers", FLOAT32_LE),
+            self._child_rounds.plan.algorithm.layout.to_json(),
         )
 
     def poll_adaptation(self, round_: int, request: AdaptRequest) -> AdaptStatus:

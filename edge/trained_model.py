@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import logging
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
 
+from hierfl.checkpoint.safetensors_format import RawTensor, serialize_tensors
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.config import Config
+from hierfl.datastats.facts import Facts
 from hierfl.errors import HierflError
+from hierfl.numerics.layout import Layout
 from hierfl.process.program import run_in_subprocess
-from hierfl.protocol.vectors import FLOAT32_LE
+from hierfl.protocol.vectors import FLOAT32_LE, hash_model
+from hierfl.runs.model_folder import write_model_folder
 
 log = logging.getLogger(__name__)
 
@@ -26,11 +33,13 @@ class TrainedWeights:
         rounds: the number of rounds for which the model was trained.
         weights: the parameters, float32[d].
         buffers: the buffers, such as batch-norm statistics, float32[b].
+        layout: the names and shapes of the parameters, as `Layout.to_json`; "" if unknown.
     """
 
     rounds: int
     weights: np.ndarray
     buffers: np.ndarray
+    layout: str = ""
 
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint | None) -> TrainedWeights | None:
@@ -38,11 +47,24 @@ class TrainedWeights:
         if checkpoint is None:
             return None
         buffers = np.frombuffer(checkpoint.get_bytes("payload.buffers"), FLOAT32_LE)
-        return cls(checkpoint.round - 1, checkpoint.get_array("base", FLOAT32_LE), buffers)
+        layout = str(checkpoint.values.get("layout", ""))
+        return cls(checkpoint.round - 1, checkpoint.get_array("base", FLOAT32_LE), buffers, layout)
+
+
+def write_plain_model(trained: TrainedWeights, config: Config, facts: bytes, folder: Path) -> None:
+    """Write the folder of a model that has only trained parameters; see `save_edge_model`."""
+    tensors = {
+        name: RawTensor("float32", part.shape, part.reshape(-1).view(np.uint8))
+        for name, part in Layout.from_json(trained.layout).views(trained.weights).items()
+    }
+    weights = serialize_tensors(tensors, {"format": "pt"})
+    run_info = {"round": trained.rounds, "metrics": {}, "model_sha256": hash_model(trained.weights)}
+    with _log_saving(trained, folder):
+        write_model_folder(folder, weights, config, Facts.from_bytes(facts), run_info)
 
 
 def save_edge_model(trained: TrainedWeights, config: Config, facts: bytes, folder: Path) -> None:
-    """Write a model folder at an edge or a region; a failure is only logged.
+    """Build the network, and write its model folder; a failure is only logged.
 
     A subprocess writes the folder, because that needs PyTorch, whose memory a long-running edge
     would never get back.
@@ -54,10 +76,26 @@ def save_edge_model(trained: TrainedWeights, config: Config, facts: bytes, folde
         folder: the model folder, which is replaced.
     """
     write = "hierfl.learning.inference.node_model:save_edge_model"
-    try:
+    with _log_saving(trained, folder):
+        if not is_torch_installed():
+            raise HierflError("its parent offers none; start the cloud and regions with --stay")
         run_in_subprocess(
             write, folder, config, facts, trained.rounds, trained.weights, trained.buffers
         )
+
+
+def is_torch_installed() -> bool:
+    """Return whether `save_edge_model` can work on this machine."""
+    try:
+        return find_spec("torch") is not None
+    except ImportError:
+        return False
+
+
+@contextmanager
+def _log_saving(trained: TrainedWeights, folder: Path) -> Iterator[None]:
+    try:
+        yield
     except HierflError as error:  # the cloud and the devices have the model nevertheless
         log.warning("this node keeps no model: %s", error.message)
         # Children that fetch this node's model would mistake the previous one for the new one.

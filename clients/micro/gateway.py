@@ -51,10 +51,12 @@ from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options
 from hierfl.link.run_waiter import ask_for_next_run, wait_for_run
+from hierfl.membership.ending import infer_best_round
 from hierfl.planning.boards import list_layer_sizes, make_layout
 from hierfl.protocol.vectors import hash_model, vector_to_bytes
 from hierfl.rounds.enrolment import enrol_with_facts
-from hierfl.rounds.missed_model import NO_IMPROVEMENT_ROUND, fetch_parent_model
+from hierfl.rounds.missed_model import fetch_parent_model
+from hierfl.rounds.outcome import Outcome
 from hierfl.runs.model_folder import read_model_facts
 from hierfl.tls.policy import load_identity
 
@@ -227,14 +229,13 @@ class BoardSession:
 
     def _finish(self, device: BoardDevice, trainer: BoardTrainer, link: LinkClient) -> None:
         """Let the board store the run's model: the best one, or else the last."""
-        if link.best != NO_IMPROVEMENT_ROUND:
-            has_last = not device.start.lr or self._config.evaluate.decides
-            device.pin_best_round(link.best)
-            rounds = device.restore_best_base()
-            is_final = link.best == rounds + 1 if link.best else has_last
-            if rounds and is_final and not link.missed_end:
-                self._store_model(trainer)
-                return
+        best = infer_best_round(self._config, self._name, link.best, link.missed_end, lambda: True)
+        outcome = device.find_outcome(best)
+        if outcome is Outcome.HELD:
+            device.restore_best_base()
+            self._store_model(trainer)
+            return
+        if outcome is Outcome.MISSED:
             if self._deliver_edge_model():
                 return
             log.warning("%s has missed the end of the run, and keeps its model", self._name)
@@ -271,6 +272,9 @@ class BoardSession:
             with suppress(BoardFailed, DataError), treat_bad_reply_as_loss():  # it has no rows yet
                 tag = crc32(os.urandom(4))
                 data = summarize_board_data(self._config, self._request, self._revision, tag)
+            if data is None and self._stored_checksum is not None:
+                log.warning("%s keeps its model: it has no rows for a new threshold", self._name)
+                return False
         trainer = BoardTrainer(self._config, self._request, facts, data)
         trainer.model.weights[:] = weights
         self._store_model(trainer)

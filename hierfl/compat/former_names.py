@@ -2157,8 +2157,10 @@ hierfl.rounds.gather:Combine hierfl.rounds.coordinator:OpeningCombiner
 hierfl.rounds.gather:Gathering hierfl.rounds.coordinator:RoundCoordinator
 hierfl.rounds.gather:LIMIT hierfl.rounds.coordinator:MAX_RECOVERY_SHARE
 hierfl.rounds.gather:Place hierfl.link.child_state:ChildRoundState
-hierfl.rounds.missed_model:NOT_REPLACED hierfl.rounds.missed_model:NO_IMPROVEMENT_ROUND
-hierfl.rounds.missed_model:catch_up hierfl.rounds.missed_model:fetch_missed_model
+hierfl.rounds.missed_model:NOT_REPLACED hierfl.rounds.outcome:NO_IMPROVEMENT_ROUND
+hierfl.rounds.missed_model:NO_IMPROVEMENT_ROUND hierfl.rounds.outcome:NO_IMPROVEMENT_ROUND
+hierfl.rounds.missed_model:catch_up hierfl.compat.adapters.run_end:fetch_missed_model
+hierfl.rounds.missed_model:fetch_missed_model hierfl.compat.adapters.run_end:fetch_missed_model
 hierfl.rounds.missed_model:get_model hierfl.rounds.missed_model:fetch_parent_model
 hierfl.rounds.rounds hierfl.rounds.runner
 hierfl.rounds.rounds:MOST_EXAMPLES hierfl.rounds.runner:MAX_CHILD_EXAMPLES

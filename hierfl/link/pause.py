@@ -11,6 +11,7 @@ import json
 import math
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import grpc
@@ -159,8 +160,12 @@ class PauseServer:
         if not sha256:  # an empty reply would say that the child has the right one
             await context.abort(grpc.StatusCode.NOT_FOUND, "it has no model")
         if sha256 != request.sha256:
-            for name, path in self._files.items():
-                with path.open("rb") as file:
+            with ExitStack() as stack:
+                # Both at once: an edge may replace its folder during a slow download.
+                files = {
+                    name: stack.enter_context(path.open("rb")) for name, path in self._files.items()
+                }
+                for name, file in files.items():
                     while part := file.read(MODEL_PART_BYTES):
                         self._admission.meter.add_reply(
                             request.hello.name, context.peer(), len(part)

@@ -172,6 +172,8 @@ def detach_from_machine() -> None:
         # Its holder starts a thread, which would shift the random order in the first schedule only.
         "learning.runtime.first_call._acquire_file_lock": lambda *arguments, **options: False,
         "cloud.views.factory.open_console_view": lambda *arguments: _NoConsole(),
+        "clients.pause.run_in_subprocess": lambda name, *args: resolve_name(name)(*args),
+        "clients.adaptation.configure_torch": do_nothing,
         "edge.trained_model.run_in_subprocess": lambda name, *args: resolve_name(name)(*args),
     }.items():
         replace_attribute(f"hierfl.{reference}", value)

@@ -1,0 +1,50 @@
+"""Decides where an edge or a region gets the files of a model whose trained values it holds.
+
+Its parent applies the same rule, and so knows whether it must stay after the run to offer them.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from hierfl.config import Config
+from hierfl.config.digest import ConfigDigest
+from hierfl.link.base_grid import BaseGrid
+from hierfl.link.frames import REVISION_FETCHES_MODEL
+
+
+class ModelSource(Enum):
+    """Where the files come from.
+
+    Attributes:
+        CHECKPOINT: the trained parameters and the enrolment's facts are the whole model.
+        PARENT: the edge lacks the names of the buffers, or the facts of a shared data set.
+        NETWORK: frozen parameters can be too large to send, so the network is built if possible.
+    """
+
+    CHECKPOINT = auto()
+    PARENT = auto()
+    NETWORK = auto()
+
+
+def choose_model_source(config: Config, fingerprint: str, buffers: int) -> ModelSource:
+    """Return the source for a model with this `FlatModel.fingerprint` and so many buffer values."""
+    digest = ConfigDigest.from_text(fingerprint)
+    tensors = [] if digest is None else [*digest.keys.values()]
+    is_listed = any(text.endswith(", trained") for text in tensors)  # a long list is only hashed
+    if not is_listed or any(", frozen" in text for text in tensors):
+        return ModelSource.NETWORK
+    return ModelSource.CHECKPOINT if config.data.is_own and not buffers else ModelSource.PARENT
+
+
+def list_fetching_edges(config: Config, grid: BaseGrid, source: ModelSource) -> list[str]:
+    """Return the connected edges and regions that will ask their parent for the model's files."""
+    if source is not ModelSource.PARENT or config.personal:
+        return []
+    return [
+        name
+        for node_id, name in grid.names.items()
+        if name in config.tree.children
+        and grid.is_attached(node_id)
+        and grid.roster[name].revision >= REVISION_FETCHES_MODEL
+    ]
