@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from hierfl.errors import ConfigError, HierflError, NodeSkipsRun, ParentFailed, format_error
 from hierfl.learning.runtime.torch_settings import configure_torch
-from hierfl.process.program import PythonProgram
+from hierfl.process.program import build_python_command
+from hierfl.process.restart_loop import RESTART_EXIT_CODE, enter_restart_loop
 from hierfl.quoting import quote_shell_path
 
 if TYPE_CHECKING:
@@ -25,9 +26,6 @@ if TYPE_CHECKING:
     from hierfl.runs.repeated import NextRun
 
 log = logging.getLogger(__name__)
-
-RESTART_EXIT_CODE = 75
-"""The exit code that asks `spawn_process_per_run` for a new process; EX_TEMPFAIL."""
 
 PER_RUN_PROCESS_VARIABLE = "HIERFL_APART"
 """The environment variable that marks a child process of `spawn_process_per_run`."""
@@ -215,17 +213,8 @@ def spawn_process_per_run(endpoint: HttpEndpoint | None = None) -> None:
         environment[PAGE_ADDRESS_VARIABLE] = endpoint.address
         # Each child binds the same port again, so this process must let go of it.
         endpoint.listener.close()
-    code = RESTART_EXIT_CODE
-    while code == RESTART_EXIT_CODE:
-        program = PythonProgram(["-m", "hierfl", *sys.argv[1:]], environment)
-        try:
-            code = program.wait()
-        except KeyboardInterrupt:
-            program.request_stop()
-            program.wait()
-            raise
-    # A negative code is a signal's number, which shells report as 128 + the number.
-    sys.exit(code if code >= 0 else 128 - code)
+    command = [*build_python_command("program"), "-m", "hierfl", *sys.argv[1:]]
+    enter_restart_loop(command, environment)
 
 
 def exit_for_restart() -> None:
