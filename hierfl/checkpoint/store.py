@@ -60,6 +60,7 @@ class RunCheckpoints:
         self.pinned_rounds: Sequence[int] = ()
         # Cached, since listing is slow if many devices share the folder.
         self._written_rounds: list[int] | None = None
+        self._has_failed = False
 
     def write(self, checkpoint: Checkpoint, needed: int | None = None) -> None:
         """Write a checkpoint, and remove those that are not needed any more.
@@ -74,8 +75,13 @@ class RunCheckpoints:
         parts = serialize_checkpoint(replace(checkpoint, config=self._config, node=self._name))
         path = self.get_path(checkpoint.round)
         try:
-            retry_temporary_errors(lambda: self._write(parts, path), f"write {path}")
+            if self._has_failed:  # a disk that stays full must not hold up every round
+                self._write(parts, path)
+            else:
+                retry_temporary_errors(lambda: self._write(parts, path), f"write {path}")
+            self._has_failed = False
         except OSError as error:
+            self._has_failed = True
             raise CheckpointError(
                 f"cannot write {path}: {error.strerror}",
                 "Free disk space or repair the folder, and start again: the last valid checkpoint "

@@ -511,10 +511,12 @@ class ChildRoster:
         self.handle(events.ChildConnected(name))
 
     def status(self, name: str) -> tuple[str, str]:
-        """Return a child's problem ("turned away", "late" or "") and its reason."""
+        """Return a child's problem ("turned away", "abstaining", "late" or "") and its reason."""
         child = self[name]
         if child.exclusion is not None:
             return "turned away", child.reason
+        if child.member.failure:
+            return "abstaining", child.member.failure
         if not child.member.missed:  # a child that has just joined is not awaited, but not late
             return "", ""
         return (

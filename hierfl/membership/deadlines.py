@@ -56,6 +56,8 @@ class ParentDeadlines:
         first_connection: with `failover`, for a child to find a parent that was started again.
         reconnection: with `failover`, for a child that has lost its connection.
         move: with `failover`, for a device to leave an edge that it has lost.
+        settling: with `failover`, at the start of a run, for edges and devices that were there
+            before this parent to find their own parents.
         restart: with a quorum below 1, for an edge or a region that has lost its connection.
         stall: for a connected child that has too few children of its own.
         first_stall: the same, if it has not had enough of them yet.
@@ -75,6 +77,7 @@ class ParentDeadlines:
     first_stall: float = math.inf
     retry: float = 0.0
     suspension: float = SUSPENSION_S
+    settling: float = 0.0
 
     @classmethod
     def from_config(cls, config: Config, parent: str, is_launched: bool = False) -> ParentDeadlines:
@@ -97,6 +100,7 @@ class ParentDeadlines:
             first_connection=quorum.step_timeout,
             reconnection=after if tiers == 1 else 2 * after,
             move=after,
+            settling=min(max(after, quorum.heartbeat), start / 2) if config.failover else 0.0,
             restart=DEVICE_STARTUP_S,
             stall=quorum.heartbeat,
             first_stall=grace if is_tolerant else 2 * DEVICE_STARTUP_S,

@@ -89,6 +89,13 @@ class ChildDismissed(ChildEvent):
 
 
 @dataclass(frozen=True)
+class ChildFailed(ChildEvent):
+    """The child has replied with an error, for example because its disk is full."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
 class ReportedDevices(ChildEvent):
     """With `failover`, an edge has said which devices are connected to it, its own or others."""
 

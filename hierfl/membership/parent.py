@@ -133,6 +133,7 @@ class ParentMembership:
                     self._note_arrival(member, now)
             case events.ChildRestarted():
                 member.restarts += 1
+                member.failure = ""
                 member.bases = range(0)  # it may have lost its disk
             case events.ChildDisconnected():
                 yield from self._lose_child(member, now)
@@ -141,15 +142,13 @@ class ParentMembership:
                 if not was_awaited and member.standing is MemberStanding.AWAITED:
                     yield LogLine(logging.INFO, f"{member.name} is back")
             case events.ReplyMissed():
-                member.missed += 1
-                if was_awaited and member.missed >= self.policy.max_missed:
-                    self._apply_tables(member, events.FellBehind, now)
-                    text = "is late: steps do not wait for it until it replies in time"
-                    yield LogLine(logging.WARNING, f"{member.name} {text}")
+                yield from self._note_missed_reply(member, now)
             case events.BaseAcknowledged():
                 self._note_acknowledgement(member, event)
             case events.ChildDismissed(_, reason, level):
                 yield from self._dismiss(member, reason, level)
+            case events.ChildFailed(_, reason) if member.in_round:
+                yield from self._note_failure(member, reason, now)
             case events.ReportedDevices(_, devices):
                 member.devices = devices
 
@@ -178,6 +177,33 @@ class ParentMembership:
         if is_crashing and self.policy.suspends_crashing and self.phase is ParentPhase.RUNNING:
             self._apply_tables(member, events.KeptCrashing, now)
             yield LogLine(logging.WARNING, self.explain_suspension(member, now))
+
+    def _note_missed_reply(self, member: MemberState, now: float) -> Iterator[LogLine]:
+        member.missed += 1
+        if member.standing is MemberStanding.AWAITED and member.missed >= self.policy.max_missed:
+            self._apply_tables(member, events.FellBehind, now)
+            text = "is late: steps do not wait for it until it replies in time"
+            yield LogLine(logging.WARNING, f"{member.name} {text}")
+
+    def _note_failure(self, member: MemberState, reason: str, now: float) -> Iterator[LogLine]:
+        """Treat a child that has failed like one that is off, unless too many have failed.
+
+        In that case the child stays in the round, which ends with its error: a mistake in the task
+        makes all devices fail, and waiting would only hide it.
+        """
+        member.failure = reason or "it has failed"
+        if self.policy.least:
+            self._apply_tables(member, events.FellBehind, now)
+        if self.min_members is None or not (self.policy.fails_over or self.policy.least):
+            return
+        others = (one for one in self.members.values() if one is not member)
+        if sum(one.in_round or self._may_return(one) for one in others) >= self.min_members:
+            yield from self._dismiss(member, reason, logging.ERROR)
+
+    def _may_return(self, member: MemberState) -> bool:
+        """Return whether a child that is out of the open round is expected in a later one."""
+        has_joined = member.name not in self.policy.later or member.last_heard_at > -math.inf
+        return self.policy.fails_over and has_joined and not (member.is_guest or member.failure)
 
     def _note_arrival(self, member: MemberState, now: float) -> None:
         # Only a first arrival prolongs a wait, so that a crashing child cannot.
@@ -254,10 +280,13 @@ class ParentMembership:
         missing = [member for member in self._children if not self._is_ready(member)]
         has_minimum = len(self._children) - len(missing) >= start.min_children
         for member in missing:
-            if member.presence is not MemberPresence.EXCUSED and (
-                not has_minimum or self._may_come(member)
-            ):
+            if member.presence is MemberPresence.EXCUSED:
+                continue
+            if not has_minimum or self._may_come(member):
                 yield self._plan_start_wait(member)
+            elif member.presence is not MemberPresence.REFUSED:
+                # Its devices may have left it only because this parent was late.
+                yield ChildWait(member.name, self._began_at + self.policy.deadlines.settling)
 
     def _plan_start_wait(self, member: MemberState) -> ChildWait:
         start = self._gathering.policy
@@ -327,8 +356,10 @@ class ParentMembership:
         self.quorum = self._count_quorum()
 
     def _close_round(self, finishers: Collection[str]) -> None:
-        for name in finishers:
-            self.members[name].restarts = 0
+        for member in map(self.members.__getitem__, finishers):
+            member.restarts = 0
+            if member.in_round:
+                member.failure = ""
 
     def _dismiss(
         self, member: MemberState, reason: str, level: int = logging.WARNING
@@ -383,7 +414,8 @@ class ParentMembership:
             return -math.inf, "it has not joined"
         devices = self._placed.by_edge.get(member.name)
         if devices is not None and self._are_elsewhere(devices):
-            at = -math.inf if member.is_lost else since + limits.move
+            limit = max(limits.move, limits.settling if self._placed.round == 1 else 0.0)
+            at = -math.inf if member.is_lost else since + limit
             return at, "its devices are at other edges"
         limit = limits.reconnection
         if member.is_lost:
@@ -418,6 +450,21 @@ class ParentMembership:
             return max([now, *(wait.until for wait in self._iter_start_waits())])
         waits = self._iter_round_deadlines() if self.phase is ParentPhase.RUNNING else ()
         return max(now, min((wait.until for wait in waits), default=math.inf))
+
+    def is_settling(self, now: float) -> bool:
+        """Return whether the first round waits for devices to get from other edges to their own.
+
+        Edges admit nobody before their parent is there. So if that was late, devices are calling
+        all edges, and chance decides which answers first.
+        """
+        if self._placed.round != 1:
+            return False
+        for name, devices in self._placed.by_edge.items():
+            edge = self.members[name]
+            is_new = edge.is_connected and now < edge.since + self.policy.deadlines.settling
+            if is_new and any(self._are_elsewhere([one]) for one in {*devices} - edge.devices):
+                return True
+        return False
 
     def explain_absence(self, member: MemberState, now: float) -> str:
         """Return why a round that begins now leaves a child out; "" if it does not."""

@@ -88,6 +88,7 @@ class MemberState:
         standing: see `MemberStanding`.
         in_round: whether the child belongs to the open round; always, unless devices can move.
         absence: why the child was last dismissed from a round; "" if it has taken part since.
+        failure: the child's last error; "" if it has finished a round or was started again since.
         since: when `presence` last changed.
         first_call_at: when the child began to prepare.
         last_heard_at: when a call or stream of the child last began or ended.
@@ -107,6 +108,7 @@ class MemberState:
     standing: MemberStanding = MemberStanding.AWAITED
     in_round: bool = True
     absence: str = ""
+    failure: str = ""
     since: float = -math.inf
     first_call_at: float = math.inf
     last_heard_at: float = -math.inf

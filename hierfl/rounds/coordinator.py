@@ -483,9 +483,7 @@ class RoundCoordinator:
         roster = self.grid.roster
         name = roster.names[node_id]
         reason = sanitize_peer_message(reason)
-        roster.joins(name)  # with a minimum of children, a failed one counts as absent
-        if self._can_dismiss_failed_child(node_id):
-            roster.dismiss(roster[name], reason, logging.ERROR)
+        roster.handle(events.ChildFailed(name, reason))
         quorum = roster.quorum
         if not roster[name].member.in_round:  # it was dismissed, so the quorum does not count it
             self.get_child_state(node_id).is_out = True
@@ -499,13 +497,6 @@ class RoundCoordinator:
             is_partial_quorum = quorum < len(roster.names)
             share = f" ({remaining} are left, the quorum is {quorum})" if is_partial_quorum else ""
             raise RunFailed(f"{name}: {reason}{share}", hint)
-
-    def _can_dismiss_failed_child(self, node_id: int) -> bool:
-        """If devices can move, return whether a minimum of children is met without this member."""
-        roster = self.grid.roster
-        if not roster.least or roster.min_members is None or not roster.of(node_id).member.in_round:
-            return False
-        return sum(not child.place.is_out for child in roster) > roster.min_members
 
     def check_enough_members(self) -> None:
         """If devices can move, raise TooFewMembers if too few children are left in the round."""

@@ -82,9 +82,12 @@ class EnrolmentCollector:
         """
         roster = self.enrolment.listener.roster
         roster.handle(events.GatheringBegan(attendance))
+        # An edge's devices may have left it only because this parent was late.
+        settled_at = time.monotonic() + roster.membership.policy.deadlines.settling
         while True:
             received = self.enrolment.get_summaries()
-            known = {**self.get_stand_ins(), **received}
+            stand_ins = self.get_stand_ins() if time.monotonic() >= settled_at else {}
+            known = {**stand_ins, **received}
             summaries = {name: known[name] for name in self.names if name in known}
             refused = self.enrolment.get_refusals()
             compatible = self._select_compatible(summaries)

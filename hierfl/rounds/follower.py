@@ -111,6 +111,7 @@ class RoundFollower(ABC):
         self._total_rounds = rounds
         self._store = store
         self._checkpoints: RunCheckpoints | None = None
+        self._unwritten: Checkpoint | None = None  # of the present round, if writing has failed
         self._best = 0
         self._references: list[int] = []  # `Base.references` of the last base
         self._has_final_base = False
@@ -125,6 +126,7 @@ class RoundFollower(ABC):
         """
         if run != self.run_id and self._store is not None:
             self.run_id = run
+            self._unwritten = None
             self._checkpoints = self._store.join_run(run)
             self._checkpoints.restore_last(self._resume_from_checkpoint)
 
@@ -186,6 +188,10 @@ class RoundFollower(ABC):
         # The base after the last round is the final model; its learning rate is 0.
         check_round_and_step(round_, self._total_rounds + 1)
         lr = decode_learning_rate(base.lr)
+        if self._unwritten is not None:
+            # While this fails, the node asks for no model. Then it goes on as after a restart.
+            self._write_checkpoint(self._unwritten)
+            self._restart_round(self.start.round)
         current_round = self.start.round
         self.pin_best_round(base.best)
         self._references = base.references
@@ -258,7 +264,9 @@ class RoundFollower(ABC):
         """
         if self._checkpoints is not None:
             self._checkpoints.pinned_rounds = self._list_pinned_rounds()
+            self._unwritten = checkpoint
             self._checkpoints.write(checkpoint)
+            self._unwritten = None
 
     def _list_pinned_rounds(self) -> list[int]:
         """Return the checkpoints to keep: the best, and the last, which may become the best."""

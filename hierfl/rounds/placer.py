@@ -283,7 +283,10 @@ class DevicePlacer:
                 if not grid.roster.ask(ParentMembership.explain_absence, child.member)
             ]
             connected = sum(grid.is_attached(child.node_id) for child in children)
-            if connected >= compute_quorum_size(self._config.quorum.edges, len(children)):
+            has_quorum = connected >= compute_quorum_size(self._config.quorum.edges, len(children))
+            # Only before the first placement, so that a crashing edge cannot prolong it.
+            is_settling = not self._serial and grid.roster.ask(ParentMembership.is_settling)
+            if has_quorum and not is_settling:
                 return [child.name for child in children]
             grid.requests.inbox.run_one(grid.now() + RETRY_PAUSE_S)
 

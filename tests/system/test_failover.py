@@ -27,9 +27,6 @@ from tests.system.harness import (
 
 pytestmark = pytest.mark.system
 
-AFTER_S = 5
-"""Longer than the cloud's start lags behind the devices', or they may begin at another edge."""
-
 
 def slow(test):
     return pytest.mark.slow(pytest.mark.timeout(4 * WAIT_S)(test))
@@ -46,8 +43,7 @@ def site(tmp_path):
 def test_secure_sums_go_on_when_an_edge_or_its_third_device_is_killed(tmp_path, victim):
     topology = tmp_path / "tree.yaml"
     topology.write_text(
-        "edges: [{name: east, devices: 3}, {name: west, devices: 3}]\n"
-        f"failover: {{after: {AFTER_S}}}\n"
+        "edges: [{name: east, devices: 3}, {name: west, devices: 3}]\nfailover: {after: 1}\n"
         "hosts: {rest: [east-1, east-2, west-0, west-1, west-2]}\nprivacy: {kind: secure-sum}\n"
         "evaluate: {at: devices, keep_best: true}\nsecurity: {certs: certs}\n"
         "algorithm: {name: ef-lion, rounds: 20}\ntask: paced:Paced\n"
@@ -75,8 +71,7 @@ def test_hierfl_run_goes_on_when_an_edge_is_killed(tmp_path: Path) -> None:
     topology = tmp_path / "tree.yaml"
     topology.write_text(
         "edges: [{name: east, devices: [a]}, {name: west, devices: [b]}]\n"
-        f"failover: {{after: {AFTER_S}}}\n"
-        "reach: {a: [west, east]}\nhosts: {both: [a, b]}\n"
+        "failover: {after: 1}\nreach: {a: [west, east]}\nhosts: {both: [a, b]}\n"
         "algorithm: {name: ef-lion, rounds: 40}\ntask: paced:Paced\n"
     )
     (tmp_path / "paced.py").write_text(PACED_TASK)

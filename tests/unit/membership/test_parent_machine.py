@@ -154,3 +154,29 @@ def test_a_hash_vouches_for_a_child_until_the_model_is_replaced(base, verified):
     play(edge, 1, events.BaseChosen(2, "b", True), events.BaseAcknowledged("east-0", 2))
     play(edge, 2, events.BaseChosen(*base))
     assert edge.members["east-0"].verified_round == verified
+
+
+def test_failed_devices_are_dismissed_until_none_is_left_that_could_work():
+    edge = make_machine("east", FAILOVER)
+    play(edge, 1, events.RoundOpened([*edge.members], 1))
+    play(edge, 2, *(events.ChildFailed(name, "disk full") for name in edge.members))
+    assert [one.in_round for one in edge.members.values()] == [False, False, True]
+    play(edge, 3, events.RoundOpened([*edge.members], 1), events.RoundClosed(["east-1"]))
+    assert [one.failure for one in edge.members.values()] == ["disk full", "", "disk full"]
+
+
+def test_a_failed_device_is_dismissed_while_the_others_are_only_off():
+    edge = make_machine("east", FAILOVER)
+    play(edge, 1, events.RoundOpened(["east-0"], 1), events.ChildFailed("east-0", "disk full"))
+    assert not edge.members["east-0"].in_round
+
+
+def test_the_first_round_waits_briefly_for_a_device_that_has_found_another_edge_first():
+    cloud = make_machine("cloud", "failover={after: 1}")
+    device = frozenset(["east-0"])
+    play(
+        cloud, 1, events.DevicesPlaced(1, {"east": device}), events.ReportedDevices("west", device)
+    )
+    assert cloud.is_settling(9) and not cloud.is_settling(10)
+    play(cloud, 2, events.ReportedDevices("east", device))
+    assert not cloud.is_settling(2)
