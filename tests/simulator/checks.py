@@ -24,8 +24,9 @@ from hierfl.rounds.runner import RoundRunner
 from hierfl.rounds.state import RoundResult
 from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from tests.simulator.federation import Federation, Machine
+from tests.simulator.recovery import RecoveryChecks
 from tests.simulator.scheduler import EPOCH_S, Process
-from tests.simulator.schedules import REPEAT_PERIOD_S, ROUNDS
+from tests.simulator.schedules import REPEAT_PERIOD_S
 
 PROGRESS_BOUND_S = 150.0
 """Seconds within which a round ends, while the required nodes can reach each other."""
@@ -61,6 +62,9 @@ class Referee:
         self._run_starts: dict[Path, float] = {}
         self._silent_checks = 0
         self._is_over = False
+        self._rounds = federation.schedule.rounds
+        self._recovery = RecoveryChecks(federation, self._require)
+        federation.on_process_end = self._check_process_end
 
     def run(self) -> None:
         """Run the schedule, and check it."""
@@ -98,10 +102,22 @@ class Referee:
                 is_true = (device in result.absent) != (device in votes)
                 self._require(is_true, f"summary: wrong about the absence of {device}")
         if parent.node == "cloud":
-            for device in self.federation.schedule.must_vote if result.round == ROUNDS else ():
+            for device in (
+                self.federation.schedule.must_vote if result.round == self._rounds else ()
+            ):
                 self._require(device not in result.absent, f"progress: {device} is left out")
+            self._recovery.check_attendance(result)
             self._round_ended_at = self._scheduler.now
             self.federation.count_round()
+
+    def _check_process_end(self, machine: Machine) -> None:
+        self._recovery.note_process_end(machine)
+        if machine is self._cloud and "cannot write" in machine.error:
+            self._require(not self._can_work("cloud"), "progress: one bad disk has ended the run")
+
+    def read_final_hash(self) -> str | None:
+        """Return the hash of the last run's model; None if that run is not finished."""
+        return _read_result_hash(self._list_runs()[-1])
 
     def _require(self, holds: object, message: str) -> None:
         if not holds:  # not raised, since the running node would catch it
@@ -109,7 +125,7 @@ class Referee:
 
     def _check_summary(self, run: Path) -> None:
         lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
-        if [line["round"] for line in lines] != [*range(1, ROUNDS + 1)]:
+        if [line["round"] for line in lines] != [*range(1, self._rounds + 1)]:
             raise Violation("summary: metrics.jsonl does not have each round once")
         absences = Counter(name for line in lines for name in line.get("absent") or ())
         if absences != Counter(_read_json(run / "summary.json").get("missed_rounds")):
@@ -154,6 +170,7 @@ class Referee:
         now = self._scheduler.now
         federation = self.federation
         self._note_run_starts()
+        self._recovery.check_usable_models()
         is_due = self._is_round_due()
         if not (is_due and self._can_work("cloud")):
             self._blocked_at = now
@@ -188,7 +205,7 @@ class Referee:
     def _is_healthy(self, name: str) -> bool:
         machine = self._machines[name]
         is_down = machine.outages or machine.crash_loops or self.federation.network.silent[name]
-        return not is_down and machine.exit_code is None
+        return not (is_down or machine.disk_faults) and machine.exit_code is None
 
     def _can_work(self, name: str) -> bool:
         """Return whether a node has all that the manual says it needs for a round."""
@@ -257,7 +274,8 @@ class Referee:
         """Return whether nothing more is to be expected."""
         finished = self._list_finished_runs()
         if self._config.repeat is not None:
-            is_done = len(finished) >= 2 and quiet_s > STATUS_BOUND_S and not self._is_round_due()
+            has_all = len(finished) >= self.federation.schedule.nights
+            is_done = has_all and quiet_s > STATUS_BOUND_S and not self._is_round_due()
             return is_done or quiet_s > END_BOUND_S
         if not finished and self._cloud.exit_code is None:
             return quiet_s > 2 * PROGRESS_BOUND_S  # a single run waits for its quorum without limit
@@ -281,7 +299,7 @@ class Referee:
         A node that has finished its run takes no part in a new one, whether it exits or stays. So
         with `of_any_cloud`, the run in a folder that the cloud had earlier counts as well.
         """
-        runs = self._list_finished_runs()[-1:]
+        runs = [run for run in self._list_finished_runs() if not _is_worse(run)][-1:]
         if name == "cloud":
             return bool(runs)
         if of_any_cloud:
@@ -291,7 +309,9 @@ class Referee:
         return model.get("model_sha256", "") in map(_read_result_hash, runs)
 
     def _check_models(self) -> None:
-        must_finish = self.federation.schedule.must_finish
+        schedule = self.federation.schedule
+        has_recovered = schedule.step_s and not self.federation.open_faults
+        must_finish = self._machines if has_recovered else schedule.must_finish
         for name, machine in self._machines.items():
             needs_model = machine.exit_code == 0 or name in must_finish
             if needs_model and not self._has_final_model(name, name not in must_finish):
@@ -302,6 +322,11 @@ class Referee:
                     raise Violation(f"model: {name} has not adapted it")
             if machine.exit_code == 2:
                 raise Violation(f"end: {name} blames the configuration: {machine.error}")
+
+
+def _is_worse(run: Path) -> bool:
+    """Return whether a run has not improved the model, so that nodes keep the one before."""
+    return bool(_read_json(run / "summary.json").get("worse_than_former"))
 
 
 def _read_result_hash(run: Path) -> str | None:

@@ -6,6 +6,7 @@ import copy
 import json
 import shutil
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -19,7 +20,7 @@ from tests.simulator.network import Network
 from tests.simulator.nodes import run_command
 from tests.simulator.rpc import route_grpc
 from tests.simulator.scheduler import Process
-from tests.simulator.schedules import FOREVER, ROUNDS, Fault, Schedule
+from tests.simulator.schedules import DISK_FAULT_KINDS, FOREVER, Fault, Schedule
 from tests.simulator.system import SYSTEM
 
 MAX_RESTARTS = 8
@@ -40,6 +41,8 @@ class Machine:
         crash_loops: the number of faults that kill the node whenever it works on a round.
         changed_at: when a process last began or ended.
         failed_at: when a process last ended with an error.
+        disk_faults: the kinds of the faults that its disk has now.
+        lost_disks: how often its disk was replaced by an empty one.
     """
 
     name: str
@@ -53,6 +56,8 @@ class Machine:
     restarts: int = 0
     changed_at: float = 0.0
     failed_at: float = 0.0
+    disk_faults: list[str] = field(default_factory=list)
+    lost_disks: int = 0
 
 
 class Federation:
@@ -61,13 +66,15 @@ class Federation:
     Attributes:
         pending_changes: the number of faults and repairs whose timers are running.
         changed_at: when a fault last began or ended.
+        open_faults: the number of faults that have begun and are not repaired.
+        on_process_end: called when a process has exited or was killed.
     """
 
     def __init__(self, schedule: Schedule, folder: Path) -> None:
         self.schedule = schedule
         self.scheduler = SYSTEM.reset(schedule.seed)
         self._topology = folder / "tree.yaml"
-        self._topology.write_text(json.dumps(_complete_topology(schedule.topology)))
+        self._topology.write_text(json.dumps(_complete_topology(schedule)))
         self.config = roles.load_resolved_config(self._topology, [])
         tree = self.config.tree
         hosts = {self.config.address_of(name): name for name in tree.children}
@@ -77,6 +84,8 @@ class Federation:
         self.machines = {name: Machine(name, folder / name) for name in names}
         self.pending_changes = 0
         self.changed_at = 0.0
+        self.open_faults = 0
+        self.on_process_end: Callable[[Machine], None] = lambda machine: None
         self._rounds = count()
         self._pids = count(2)
         self._pauses = Counter[Process]()
@@ -103,6 +112,12 @@ class Federation:
                 self.changed_at = self.scheduler.now
             self._start_soon(machine, 3.0)
             self.scheduler.block()
+
+    def find_disk_fault(self, path: str) -> str:
+        """Return the kind of fault that keeps the running process from writing a path, or ""."""
+        machine = self.machines.get(getattr(self.scheduler.process, "name", ""))
+        is_broken = machine and machine.disk_faults and path.startswith(str(machine.folder))
+        return machine.disk_faults[-1] if is_broken else ""
 
     # -- processes -------------------------------------------------------------------------------
 
@@ -133,6 +148,12 @@ class Federation:
             code = error.exit_code
             machine.error = error.message
             machine.failed_at = self.scheduler.now
+        except OSError as error:  # the command line turns it into a message
+            if not machine.disk_faults:
+                raise
+            code = 1
+            machine.error = str(error)
+            machine.failed_at = self.scheduler.now
         self.scheduler.note(machine.name, f"exits with {code} {machine.error}")
         self._end_process(machine)
         machine.exit_code = code
@@ -149,6 +170,7 @@ class Federation:
             self.network.close_sockets(machine.process)
             machine.process = None
             machine.changed_at = self.scheduler.now
+            self.on_process_end(machine)
         self.scheduler.call_later(15.0, self._raise_firewall, machine)
 
     def _raise_firewall(self, machine: Machine) -> None:
@@ -182,6 +204,7 @@ class Federation:
             process.is_paused = True
         elif fault.kind == "lost disk":
             shutil.rmtree(machine.folder, ignore_errors=True)
+            machine.lost_disks += 1
         elif fault.kind == "new run":
             machine.former_folders.append(machine.folder)
             machine.folder = machine.folder.with_name(f"{machine.folder.name}-new")
@@ -193,11 +216,17 @@ class Federation:
         machine = self.machines[fault.node]
         if fault.kind == "pause" and not self._pauses[process]:
             self.scheduler.resume(process)
+        elif fault.kind in DISK_FAULT_KINDS and machine.exit_code != 0:
+            if fault.node in self.config.tree.children:  # the manual asks for a restart
+                self._end_process(machine)
+            machine.restarts = 0
+            self._start(machine)
         elif machine.exit_code is None:
             self._start(machine)
 
     def _count_fault(self, fault: Fault, process: Process | None, change: int) -> None:
         machine = self.machines[fault.node]
+        self.open_faults += change
         if fault.kind in ("pause", "power cut"):
             self.network.silent[fault.node] += change
         if fault.kind == "cut":
@@ -206,14 +235,17 @@ class Federation:
             machine.crash_loops += change
         elif fault.kind == "pause":
             self._pauses[process] += change
+        elif fault.kind in DISK_FAULT_KINDS:
+            (machine.disk_faults.append if change > 0 else machine.disk_faults.remove)(fault.kind)
         else:
             machine.outages += change
 
 
-def _complete_topology(keys: dict[str, Any]) -> dict[str, Any]:
+def _complete_topology(schedule: Schedule) -> dict[str, Any]:
     """Return a schedule's topology with the task, the algorithm and addresses."""
+    keys = schedule.topology
     task = "TinySharedTask" if "data" in keys else "TinyTask"
-    algorithm = {"rounds": ROUNDS, "edge_steps": 2, "batch_size": 4, "momentum": 0.9}
+    algorithm = {"rounds": schedule.rounds, "edge_steps": 2, "batch_size": 4, "momentum": 0.9}
     topology = {
         "model": "linear",
         "task": f"hierfl.simulated_tasks:{task}",

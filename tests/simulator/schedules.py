@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 FOREVER = math.inf
@@ -13,6 +13,10 @@ ROUNDS = 3
 REPEAT_PERIOD_S = 300
 
 FAULT_KINDS = ("kill", "power cut", "crash loop", "pause", "cut", "late start", "lost disk")
+DISK_FAULT_KINDS = ("full disk", "read-only disk")
+
+FIRST_LONG_SEED = 10_000
+"""From this seed on, all faults are repaired, and the federation goes on long after that."""
 
 _KEEP_BEST = {"keep_best": True, "prefer_best": True}
 
@@ -22,7 +26,7 @@ class Fault:
     """One fault.
 
     Attributes:
-        kind: one of `FAULT_KINDS`, or "new run": the cloud is started with another folder.
+        kind: of `FAULT_KINDS` or `DISK_FAULT_KINDS`, or "new run": the cloud gets another folder.
         node: the node; in a cut, the one whose packets to `peer` are dropped.
         lasts_s: the seconds until it is repaired.
         after_round: it begins after so many rounds of the cloud, counted over all runs,
@@ -49,6 +53,10 @@ class Schedule:
         must_finish: the nodes that must end with the model, whatever they say.
         must_vote: the devices that must count in the last round.
         must_replay: whether `replay` must give the hash, even after a warning.
+        must_keep_hash: whether the final model must be the same as without the faults.
+        rounds: those of each run.
+        nights: the number of runs, with `repeat`.
+        step_s: the time that a device needs for a ballot.
     """
 
     topology: dict[str, Any]
@@ -59,6 +67,10 @@ class Schedule:
     must_finish: tuple[str, ...] = ()
     must_vote: tuple[str, ...] = ()
     must_replay: bool = False
+    must_keep_hash: bool = False
+    rounds: int = ROUNDS
+    nights: int = 2
+    step_s: float = 0.0
 
 
 def make_edge(name: str, devices: int, **keys: Any) -> dict[str, Any]:
@@ -76,6 +88,8 @@ def iter_links(parent: str, node: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 def draw_schedule(seed: int) -> Schedule:
     """Return the schedule of a seed."""
+    if seed >= FIRST_LONG_SEED:
+        return _draw_long_schedule(seed)
     draw = random.Random(seed)
     topology = _draw_topology(draw)
     delay_s = draw.choice([0.002, 0.1, 0.1, 0.4])
@@ -84,6 +98,39 @@ def draw_schedule(seed: int) -> Schedule:
     if draw.random() < 0.6:
         topology |= _draw_project_keys(draw, topology)
     return Schedule(topology, faults, seed, delay_s, is_deployed)
+
+
+def _draw_long_schedule(seed: int) -> Schedule:
+    """Return one long run or several nights of a deployed federation."""
+    draw = random.Random(seed)
+    topology: dict[str, Any] = {"edges": [make_edge("east", 2), make_edge("west", 1)]}
+    if draw.random() < 0.75:
+        topology["failover"] = {"after": 10}
+    else:
+        topology["cloud"] = {"min_edges": 1}
+        topology["edges"][0]["min_devices"] = 1
+    topology |= _draw_project_keys(draw, topology)
+    schedule = Schedule(topology, seed=seed, is_deployed=True, rounds=18, step_s=5)
+    durations_s = [3, 25, 40]
+    if draw.random() < 0.4:  # the labels are noise, so many nights are no better than the last
+        topology["repeat"] = {"every": f"{REPEAT_PERIOD_S}s"}
+        schedule = replace(schedule, rounds=ROUNDS, nights=5)
+        durations_s.append(1.3 * REPEAT_PERIOD_S)
+    faults = []
+    for _ in range(draw.choice([1, 2, 2])):
+        node, parent = draw.choice([*iter_links("cloud", topology)])
+        kind = draw.choice([*FAULT_KINDS, *DISK_FAULT_KINDS, "cut", "reboots"])
+        lasts_s = draw.choice(durations_s)
+        first = draw.randint(1, 4)
+        delay_s = round(draw.uniform(0, draw.choice([1, 10])), 3)
+        if kind == "reboots":
+            faults += [Fault("kill", node, 3, first + later, delay_s) for later in (0, 3, 6)]
+        elif kind == "late start":
+            faults.append(Fault(kind, draw.choice([node, parent]), lasts_s))
+        else:
+            node = "cloud" if kind in ("kill", "power cut") and draw.random() < 0.3 else node
+            faults.append(Fault(kind, node, lasts_s, first, delay_s, parent * (kind == "cut")))
+    return replace(schedule, faults=faults)
 
 
 def _draw_project_keys(draw: random.Random, topology: dict[str, Any]) -> dict[str, Any]:
@@ -183,7 +230,24 @@ _REGION_LOSES_DISK = [
     Fault("kill", "cloud", 60, after_round=2, delay_s=0.001),
 ]
 
+
+def _make_late_cloud(**keys: Any) -> Schedule:
+    topology = {"edges": _SMALL_EDGES, "failover": {"after": 1}, **keys}
+    return Schedule(topology, [Fault("late start", "cloud", 12)], delay_s=0.4, must_keep_hash=True)
+
+
+def _make_bad_card(kind: str, device: str, **keys: Any) -> Schedule:
+    topology = {"edges": [_TWO_EDGES[0], _SMALL_EDGES[1]], **keys}
+    fault = Fault(kind, device, 45, after_round=1, delay_s=1)
+    return Schedule(topology, [fault], must_finish=(device,), rounds=9, step_s=5)
+
+
 NAMED_SCHEDULES = {
+    "late-cloud": _make_late_cloud(data={"partition": {"kind": "iid"}}),
+    "late-cloud-with-own-data": _make_late_cloud(),
+    "full-card": _make_bad_card("full disk", "e2", failover={"after": 10}),
+    "only-device-has-a-bad-card": _make_bad_card("read-only disk", "w1", failover={"after": 10}),
+    "bad-card-without-failover": _make_bad_card("full disk", "w1", cloud={"min_edges": 1}),
     "no-fault": Schedule({"edges": _TWO_EDGES}, must_finish=("east", "e1", "w2")),
     "device-off": Schedule(_FAILOVER, [Fault("late start", "e2")], must_finish=("east", "e1")),
     "device-off-at-each-edge": Schedule(

@@ -7,13 +7,14 @@ import re
 import tempfile
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
 
 from hierfl.link import options
 from tests.simulator.checks import Referee, Violation
+from tests.simulator.disks import install_disk_faults
 from tests.simulator.federation import Federation
 from tests.simulator.nodes import (
     cache_pure_functions,
@@ -21,7 +22,7 @@ from tests.simulator.nodes import (
     replace_attribute,
     use_libyaml,
 )
-from tests.simulator.schedules import NAMED_SCHEDULES, draw_schedule
+from tests.simulator.schedules import NAMED_SCHEDULES, Schedule, draw_schedule
 from tests.simulator.system import SYSTEM
 
 MEMORY_FOLDER = Path("/dev/shm")
@@ -35,6 +36,7 @@ class Outcome:
     failure: str
     replay: str
     timeline: str
+    hash: str | None
 
 
 class Simulator(logging.Handler):
@@ -49,12 +51,21 @@ class Simulator(logging.Handler):
         logging.basicConfig(level=logging.INFO, handlers=[self], force=True)
         self._observe("edge.cluster.EdgeCluster._train_round", self._end_cluster_round)
         self._observe("rounds.runner.RoundRunner.collect_reports", self._end_round)
-        self._observe("clients.device.TrainingDevice.vote", self._crash_if_looping)
+        self._observe("clients.device.TrainingDevice.vote", self._end_vote)
         self._observe_summed_statistics()
+        install_disk_faults(self._find_disk_fault)
 
     def run(self, name: str) -> Outcome:
         """Run the schedule with a name or a seed."""
         schedule = NAMED_SCHEDULES.get(name) or draw_schedule(int(name))
+        outcome = self._run_schedule(name, schedule)
+        if schedule.must_keep_hash and not outcome.failure:
+            undisturbed = self._run_schedule(name, replace(schedule, faults=[]))
+            if outcome.hash != undisturbed.hash:
+                return replace(outcome, failure="hash: it differs from that without faults")
+        return outcome
+
+    def _run_schedule(self, name: str, schedule: Schedule) -> Outcome:
         options._METERS_BY_PROCESS.clear()  # each schedule uses the same process ids
         failure = details = ""
         parent = MEMORY_FOLDER if MEMORY_FOLDER.is_dir() else None
@@ -68,9 +79,10 @@ class Simulator(logging.Handler):
             except Exception as error:
                 failure = f"crash: {error!r}"
                 details = traceback.format_exc()
+            final_hash = referee.read_final_hash()
         lines = [str(schedule), *SYSTEM.scheduler.timeline, details]
         timeline = re.sub(r"\S*hierfl-(simulator|replay)-\w+/", "", "\n".join(lines))
-        return Outcome(name, failure, referee.replay_outcome, timeline)
+        return Outcome(name, failure, referee.replay_outcome, timeline, final_hash)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Add a node's log line to the timeline; tracebacks, violations and bad files fail."""
@@ -112,7 +124,15 @@ class Simulator(logging.Handler):
 
         replace_attribute(function, observed)
 
-    def _crash_if_looping(self, *_: object) -> None:
+    def _find_disk_fault(self, path: str) -> str:
+        return self._referees[-1].federation.find_disk_fault(path) if self._referees else ""
+
+    def _end_vote(self, device: object, ballot: object) -> None:
+        self._crash_if_looping()
+        if seconds := self._referees[-1].federation.schedule.step_s:
+            SYSTEM.sleep(seconds)
+
+    def _crash_if_looping(self) -> None:
         self._referees[-1].federation.crash_if_looping()
 
     def _end_cluster_round(self, edge: Any, report: object) -> None:
