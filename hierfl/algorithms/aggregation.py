@@ -25,6 +25,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
@@ -33,7 +34,7 @@ from hierfl.algorithms.base import State, Step, ZeroSignPolicy
 from hierfl.algorithms.mean import MAX_BALLOT_MAGNITUDE
 from hierfl.errors import PayloadError
 from hierfl.numerics import agreement, robust, signs
-from hierfl.numerics.buffers import Vector
+from hierfl.numerics.buffers import Vector, iter_blocks
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +48,12 @@ ROBUST_AGGREGATORS = {
 
 CLIP_FACTOR = 4.0
 """Scales, or their norms, are clipped at this multiple of the cluster's median."""
+
+BLOCK_COORDINATES = 1 << 16
+"""The coordinates that an edge processes at a time, so that it needs no temporary whole vectors."""
+
+SliceReader = Callable[[slice], np.ndarray]
+"""Returns a slice of a vector, float32, that need not exist as a whole."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +87,24 @@ class BallotAggregator:
         return robust.clip_to_median_multiple(
             scales, CLIP_FACTOR, use_max_where_median_is_zero=self.zeros == "cancel"
         )
+
+    def clip_scale_readers(self, d: int, scales: Sequence[SliceReader]) -> list[SliceReader]:
+        """Do the same as `clip_scales`, but keep at most one vector of d values in memory."""
+        if self.method == "clip-norm":
+            wholes = (read(slice(0, d)) for read in scales)
+            factors = robust.compute_norm_factors(wholes, CLIP_FACTOR)
+            return [partial(_read_scaled, *pair) for pair in zip(scales, factors, strict=True)]
+        if self.method not in ("clip", "trust"):
+            return list(scales)
+        limit = compute_median_of_readers(d, scales)
+        robust.scale_median_to_limit(limit, CLIP_FACTOR, self.zeros == "cancel")
+
+        def is_clipped(read: SliceReader) -> bool:
+            return any((read(one) > limit[one]).any() for one in iter_blocks(d, BLOCK_COORDINATES))
+
+        return [
+            partial(_read_limited, read, limit) if is_clipped(read) else read for read in scales
+        ]
 
     def initial_edge_state(self) -> State:
         """Return the arrays that the method `trust` keeps at an edge; {} for other methods.
@@ -157,9 +182,24 @@ class BallotAggregator:
         if robust_mean := ROBUST_AGGREGATORS.get(self.method):
             return robust_mean(d, lambda block: np.stack([vector(block) for vector in vectors]))
         mean = np.zeros(d, np.float32)
-        for weight, vector in zip(weights, vectors, strict=True):
-            mean += np.float32(weight) * vector(slice(0, d))
+        for block in iter_blocks(d, BLOCK_COORDINATES):
+            for weight, vector in zip(weights, vectors, strict=True):
+                mean[block] += np.float32(weight) * vector(block)
         return mean
+
+
+def compute_median_of_readers(d: int, vectors: Sequence[SliceReader]) -> Vector:
+    """Return the element-wise median of vectors, float32[d]."""
+    return robust.compute_column_median(d, lambda block: np.stack([one(block) for one in vectors]))
+
+
+def _read_scaled(read: SliceReader, factor: np.float32, block: slice) -> Vector:
+    return read(block) * factor
+
+
+def _read_limited(read: SliceReader, limit: Vector, block: slice) -> Vector:
+    limited: Vector = np.minimum(read(block), limit[block])
+    return limited
 
 
 def _make_empty_trust_state(cluster_size: int) -> State:

@@ -23,13 +23,20 @@ correction is that of SCAFFOLD (arXiv 1910.06378) between edges, with quantized 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.aggregation import AGGREGATION_METHODS, BallotAggregator, check_scales
+from hierfl.algorithms.aggregation import (
+    AGGREGATION_METHODS,
+    BLOCK_COORDINATES,
+    BallotAggregator,
+    SliceReader,
+    check_scales,
+    compute_median_of_readers,
+)
 from hierfl.algorithms.base import (
     Algorithm,
     Change,
@@ -45,13 +52,18 @@ from hierfl.algorithms.mean import sum_weighted_reports
 from hierfl.codecs import Codec, Float32, Rounding, Sign
 from hierfl.codecs.scales import ScalesCodec
 from hierfl.errors import PayloadError
-from hierfl.numerics import robust, signs, tally
+from hierfl.numerics import signs, tally
 from hierfl.numerics.accelerator import move_to_device_of
+from hierfl.numerics.buffers import iter_blocks
 from hierfl.numerics.layout import Layout
 
 BETA_1 = np.float32(0.9)
 BETA_2 = np.float32(0.95)
 DRIFT_CORRECTION_DAMPING = np.float32(20)
+
+MAX_EXPANDED_SCALES = 1 << 22
+"""Up to this number for all devices together, an edge keeps the scales of single coordinates.
+Beyond it, each step computes them from the row and column means."""
 
 
 def compute_correction_gain(steps: int, lr: np.float32) -> np.float32:
@@ -173,18 +185,35 @@ class EFLion(Algorithm):
             tallies.append((report.share, report.payload[:size]))
             deltas.append(WeightedReport(report.weight, report.payload[size:]))
         model = tally.sum_weighted_tallies(tallies, -float(at.lr), d, steps)
-        mean_delta = sum_weighted_reports(deltas, self.control_variate_codec.decode, d)
+        blocks = self._sum_deltas(deltas)
         if at.regrouped:
             state["mean"][:] = 0
-        state["mean"] += mean_delta
+        for block, mean_delta in blocks:
+            state["mean"][block] += mean_delta
         if self.settings.corrects_regions:  # the target depends on other tiers, too
             return Change(model)
         return Change(model, self.move_common(state, state["mean"]))
 
+    def _sum_deltas(self, deltas: Sequence[WeightedReport]) -> Iterator[tuple[slice, np.ndarray]]:
+        """Return the weighted sum in slices of float64; raise PayloadError before the first."""
+        codec = self.control_variate_codec
+        if type(codec) is not Rounding:
+            return iter([(slice(None), sum_weighted_reports(deltas, codec.decode, self.layout.d))])
+
+        def add(*parts: tuple[slice, np.ndarray]) -> tuple[slice, np.ndarray]:
+            total = np.zeros(parts[0][1].size)
+            for delta, (_, values) in zip(deltas, parts, strict=True):
+                total += delta.share * values
+            return parts[0][0], total
+
+        decoded = [codec.decode_blocks(delta.payload) for delta in deltas]
+        return (add(*parts) for parts in zip(*decoded, strict=True))
+
     def move_common(self, state: State, target: np.ndarray) -> bytes:
         """Move the global control variate towards `target`, [d]; return the payload for edges."""
-        difference = (target - state["common"]).astype(np.float32)
+        difference = np.subtract(target, state["common"], out=np.empty_like(state["common"]))
         payload = self.control_variate_codec.encode(difference)
+        del difference  # its memory is needed for decoding
         state["common"] += self.control_variate_codec.decode(payload)
         return payload
 
@@ -209,9 +238,9 @@ class EFLionRound(TallyRound):
         super().__init__(algorithm.layout.d, state)
         self._algorithm = algorithm
         self._cluster_size = len(examples)
-        self._scales: dict[int, np.ndarray] = {}
-        self._clipped_scales: dict[int, np.ndarray] = {}
-        self._median_scales = np.zeros(0, np.float32)
+        self._scales: dict[int, SliceReader] = {}
+        self._clipped_scales: dict[int, SliceReader] = {}
+        self._median_scales: SliceReader | None = None
         self._ballots: dict[int, np.ndarray] = {}
         self._sum_of_means = np.zeros(self._d, np.float32)
 
@@ -222,8 +251,9 @@ class EFLionRound(TallyRound):
         scales_bytes = len(ballot) - signs.count_packed_bytes(d)
         bits = signs.check_packed_bits(ballot[max(scales_bytes, 0) :], d)
         if scales_bytes:
-            self._scales[device] = check_scales(scales.decode(ballot[:scales_bytes]))
-            self._clipped_scales.clear()
+            check_scales(scales.decode(ballot[:scales_bytes]))
+            self._scales[device] = scales.make_slice_decoder(ballot[:scales_bytes])
+            self._forget_derived_scales()
         elif not self._scales:
             raise PayloadError("a first ballot without scales")
         self._ballots[device] = bits
@@ -249,11 +279,14 @@ class EFLionRound(TallyRound):
         mean = self.combine(at)
         self._sum_of_means += mean
         steps = max(self._algorithm.settings.steps, at.step)  # with `round_time` there may be more
-        mean += compute_correction_gain(steps, at.lr) * (state["common"] - state["own"])
-        momentum = state["momentum"]
-        bits = at.signs(BETA_1 * momentum + (1 - BETA_1) * mean)
-        momentum *= BETA_2
-        momentum += (1 - BETA_2) * mean
+        gain = compute_correction_gain(steps, at.lr)
+        for block in iter_blocks(self._d, BLOCK_COORDINATES):
+            corrected = mean[block] + gain * (state["common"][block] - state["own"][block])
+            momentum = state["momentum"][block]
+            mean[block] = BETA_1 * momentum + (1 - BETA_1) * corrected
+            momentum *= BETA_2
+            momentum += (1 - BETA_2) * corrected
+        bits = at.signs(mean)
         self._tally.add(bits)
         return bits.tobytes()
 
@@ -264,21 +297,31 @@ class EFLionRound(TallyRound):
 
         def vector(block: slice) -> np.ndarray:
             part = bits[block.start // 8 : signs.count_packed_bytes(block.stop)]
-            return scales[block] * signs.unpack(part, block.stop - block.start)
+            return scales(block) * signs.unpack(part, block.stop - block.start)
 
         return vector
 
-    def _get_clipped_scales(self, device: int) -> np.ndarray:
+    def _get_clipped_scales(self, device: int) -> SliceReader:
         """Return a device's scales, after clipping.
 
         A device whose first ballot arrived too late has the median of the cluster's scales.
         """
+        d = self._d
+        if device not in self._scales:
+            if self._median_scales is None:
+                median = compute_median_of_readers(d, [*self._scales.values()])
+                self._median_scales = median.__getitem__
+            return self._median_scales
         if not self._clipped_scales:
-            scales = list(self._scales.values())
-            self._median_scales = robust.compute_elementwise_median(scales)
-            clipped = self._algorithm.aggregation.clip_scales(scales)
+            clipped = self._algorithm.aggregation.clip_scale_readers(d, [*self._scales.values()])
+            if d * len(clipped) <= MAX_EXPANDED_SCALES:
+                clipped = [read(slice(0, d)).__getitem__ for read in clipped]
             self._clipped_scales = dict(zip(self._scales, clipped, strict=True))
-        return self._clipped_scales.get(device, self._median_scales)
+        return self._clipped_scales[device]
+
+    def _forget_derived_scales(self) -> None:
+        self._clipped_scales.clear()
+        self._median_scales = None
 
     def report(self, at: Step) -> bytes:
         """Update the edge's control variate, and return the payload for the cloud.
@@ -287,11 +330,16 @@ class EFLionRound(TallyRound):
         """
         state = self._state
         algorithm = self._algorithm
-        control_variate_error = self._sum_of_means / np.float32(self._tally.steps) - state["own"]
+        # The link refers to this object until the next round's steps, so its vectors are freed now.
+        self._forget_derived_scales()
+        control_variate_error, self._sum_of_means = self._sum_of_means, np.zeros(0, np.float32)
+        control_variate_error /= np.float32(self._tally.steps)
+        control_variate_error -= state["own"]
         control_variate_error *= np.float32(algorithm.settings.participation)
         if at.regrouped:
             control_variate_error += state["own"]
             state["own"][:] = 0
         delta = algorithm.control_variate_codec.encode(control_variate_error)
+        del control_variate_error
         state["own"] += algorithm.control_variate_codec.decode(delta)
         return super().report(at) + delta

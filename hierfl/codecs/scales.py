@@ -8,6 +8,8 @@ smaller have codes. A vector has one float32 scale.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -95,17 +97,36 @@ class RowColumnMeans:
 
         In a matrix it is row mean * column mean / the mean of the column means.
         """
-        scales = np.empty(self._layout.d, np.float32)
+        return self.expand_slice(means, slice(0, self._layout.d))
+
+    def expand_slice(self, means: Vector, block: slice) -> Vector:
+        """Return a slice of `expand_to_scales`, without computing the rest."""
+        scales = np.empty(block.stop - block.start, np.float32)
         for tensor, shape, means_slice in zip(
             self._layout.slices, self.shapes, self.slices, strict=True
         ):
+            start = max(block.start, tensor.start)
+            stop = min(block.stop, tensor.stop)
+            if start >= stop:
+                continue
+            part = scales[start - block.start : stop - block.start]
             if shape:
-                r, c = np.split(means[means_slice], [shape[0]])
-                c = c / max(c.mean(), np.finfo(np.float32).tiny)
-                np.outer(r, c, out=scales[tensor].reshape(shape))
+                _expand_matrix(means[means_slice], shape[0], start - tensor.start, part)
             else:
-                scales[tensor] = means[means_slice]
+                part[:] = means[means_slice]
         return scales
+
+
+def _expand_matrix(means: Vector, rows: int, offset: int, out: Vector) -> None:
+    """Fill `out` with the scales of a flattened matrix, from `offset` on."""
+    c = means[rows:]
+    c = c / max(c.mean(), np.finfo(np.float32).tiny)
+    first_row, skipped = divmod(offset, c.size)
+    r = means[first_row : -(-(offset + out.size) // c.size)]
+    if r.size * c.size == out.size:
+        np.outer(r, c, out=out.reshape(r.size, c.size))
+    else:
+        out[:] = np.outer(r, c).reshape(-1)[skipped : skipped + out.size]
 
 
 class ScalesCodec:
@@ -144,6 +165,17 @@ class ScalesCodec:
         Raises:
             PayloadError: if the length is wrong or a scale is not finite.
         """
+        with np.errstate(over="ignore"):
+            scales = self._means.expand_to_scales(self._decode_means(payload))
+        if not np.isfinite(scales).all():
+            raise PayloadError("a scale that is not finite")
+        return scales
+
+    def make_slice_decoder(self, payload: BytesLike) -> Callable[[slice], Vector]:
+        """Return a function for slices of the scales, given a payload that `decode` accepts."""
+        return partial(self._means.expand_slice, self._decode_means(payload))
+
+    def _decode_means(self, payload: BytesLike) -> Vector:
         data = check_length(view_as_uint8(payload), self.size, "scales")
         means = np.empty(self._means.size, np.float32)
         with np.errstate(over="ignore"):
@@ -155,7 +187,4 @@ class ScalesCodec:
                 if shape:  # the exponent of c cancels in c / mean(c)
                     r = means[means_slice][: shape[0]]
                     r[:] = np.ldexp(r, part[0].view(np.int8))
-            scales = self._means.expand_to_scales(means)
-        if not np.isfinite(scales).all():
-            raise PayloadError("a scale that is not finite")
-        return scales
+        return means

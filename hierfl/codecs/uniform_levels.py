@@ -59,21 +59,30 @@ class UniformQuantizer:
         self._bucket_count = -(-layout.d // bucket)
 
     def decode(self, payload: BytesLike) -> Vector:
+        blocks = self.decode_blocks(payload)
+        x = np.empty(self._d, np.float32)
+        for block, values in blocks:
+            x[block] = values
+        return x
+
+    def decode_blocks(self, payload: BytesLike) -> Iterator[tuple[slice, Vector]]:
+        """Return the slices of `decode` with their values; errors are raised at once."""
         data = check_length(payload, self.sizes().most, self.name)
         head = 4 * self._bucket_count
         scales = decode_scales(data[:head])
         planes = check_bit_planes(data[head:], self._d, self._bits)
         if mask_greater_than(planes, 2 * self._positive_levels).any():
             raise PayloadError(f"a {self.name} payload with a level above {self._positive_levels}")
-        x = np.empty(self._d, np.float32)
+        return self._iter_values(scales, planes)
+
+    def _iter_values(self, scales: Vector, planes: np.ndarray) -> Iterator[tuple[slice, Vector]]:
         for block, stored, buckets in self._iter_bucket_blocks():
-            part = x[block]
-            codes = unpack_bit_planes(planes[:, stored], part.size)
-            np.subtract(codes, self._positive_levels, out=part, dtype=np.float32)
+            codes = unpack_bit_planes(planes[:, stored], block.stop - block.start)
+            part = np.subtract(codes, self._positive_levels, dtype=np.float32)
             part /= np.float32(self._positive_levels)  # before the scale: no overflow
             rows = part.reshape(buckets.stop - buckets.start, -1)
             rows *= scales[buckets, None]
-        return x
+            yield block, part
 
     def sizes(self) -> PayloadSizes:
         return PayloadSizes.exactly(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -135,10 +135,16 @@ def clip_to_median_multiple(
     >>> clip_to_median_multiple([np.array([x], np.float32) for x in (1, 2, 100)], 4)
     [array([1.], dtype=float32), array([2.], dtype=float32), array([8.], dtype=float32)]
     """
-    limit = np.float32(factor) * compute_elementwise_median(magnitudes)
-    if use_max_where_median_is_zero:
-        limit[limit == 0] = limit.max(initial=0)
+    limit = compute_elementwise_median(magnitudes)
+    scale_median_to_limit(limit, factor, use_max_where_median_is_zero)
     return [np.minimum(magnitude, limit) for magnitude in magnitudes]
+
+
+def scale_median_to_limit(median: Vector, factor: float, use_max_where_zero: bool) -> None:
+    """Turn a median, float32[n], into the limit of `clip_to_median_multiple`, in place."""
+    median *= np.float32(factor)
+    if use_max_where_zero:
+        median[median == 0] = median.max(initial=0)
 
 
 def clip_norms_to_median_multiple(vectors: Sequence[Vector], factor: float) -> list[Vector]:
@@ -151,13 +157,18 @@ def clip_norms_to_median_multiple(vectors: Sequence[Vector], factor: float) -> l
     >>> np.array(clip_norms_to_median_multiple([*vectors], 2.5)).tolist()
     [[1.0, 0.0], [2.0, 0.0], [0.0, 6.0], [6.0, 8.0]]
     """
+    factors = compute_norm_factors(vectors, factor)
+    return [
+        vector * one if one < 1 else vector for vector, one in zip(vectors, factors, strict=True)
+    ]
+
+
+def compute_norm_factors(vectors: Iterable[Vector], factor: float) -> list[np.float32]:
+    """Return the number by which `clip_norms_to_median_multiple` multiplies each vector."""
     # Not `np.linalg.norm`: the sums of BLAS depend on the processor.
     norms = [float(np.sqrt(np.square(vector, dtype=np.float64).sum())) for vector in vectors]
     limit = factor * float(np.median([norm for norm in norms if norm] or [0.0]))
-    return [
-        vector * np.float32(limit / norm) if norm > limit else vector
-        for vector, norm in zip(vectors, norms, strict=True)
-    ]
+    return [np.float32(limit / norm if norm > limit else 1) for norm in norms]
 
 
 def compute_elementwise_median(magnitudes: Sequence[Vector]) -> Vector:
