@@ -23,6 +23,7 @@ from hierfl.deploy.flower_app.app import (
 from hierfl.deploy.flower_app.attendance import PLACEMENT_KEY, PlacementNotice, pop_record
 from hierfl.deploy.flower_app.node_metrics import NODE_METRICS_KEY
 from hierfl.flower import unchanged_arrays
+from hierfl.flower.mod import onebit
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient, serve_clients
 from hierfl.link.connections import ConnectionPool
@@ -46,15 +47,16 @@ class DeviceClientApp(ClientApp):
     Messages are addressed to the context's node id, which is unique in the whole tree, instead of
     the device's id at its edge. The record that hierfl adds for edges is removed.
     As in Flower's simulation, an exception undoes what the app has written to `context.state` for
-    that message.
+    that message. With `one_bit`, the mod `onebit` comes before the app's own.
 
     Attributes:
         omits_unchanged_arrays: whether replies omit the arrays that the app has not changed.
     """
 
-    def __init__(self, app: ClientApp) -> None:
+    def __init__(self, app: ClientApp, *, one_bit: bool = False) -> None:
         super().__init__()
         self._app = app
+        self._one_bit = one_bit
         self.omits_unchanged_arrays = False
 
     def __call__(self, message: Message, context: Context) -> Message:
@@ -64,7 +66,11 @@ class DeviceClientApp(ClientApp):
         message.metadata.dst_node_id = context.node_id
         state = deepcopy(context.state)  # cheap: the immutable bytes of arrays are not copied
         try:
-            reply = self._app(message, context)
+            reply = (
+                onebit()(message, context, self._app)
+                if self._one_bit
+                else self._app(message, context)
+            )
         except BaseException:
             context.state = state
             raise
@@ -168,6 +174,7 @@ def run_app_device(config: Config, name: str | Sequence[str], own_name: str | No
         log.warning("%s", line)
     app = load_app_component(flower_app.client_reference, "clientapp", ClientApp, flower_app.folder)
     fingerprint = fingerprint_app(config, flower_app).to_text()
+    one_bit = bool(config.app and config.app.one_bit)
     node_ids = assign_node_ids(config.tree)
     node_configs = AppNodeConfigs(config)
     connections = ConnectionPool(shared=len(names) > 1)
@@ -177,7 +184,7 @@ def run_app_device(config: Config, name: str | Sequence[str], own_name: str | No
         warn_of_expiry(identity)
         run_config = dict(flower_app.run_config)
         context = Context(0, node_ids[name], node_configs.resolve(name), RecordDict(), run_config)
-        device = _AppDevice(DeviceClientApp(app), context, connections)
+        device = _AppDevice(DeviceClientApp(app, one_bit=one_bit), context, connections)
         options = make_child_options(config, name, identity)
         options["common"] = fingerprint
         parent = config.tree.parent_of(name)

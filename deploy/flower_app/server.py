@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import asdict
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from time import monotonic
@@ -52,6 +53,8 @@ from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError, RunFailed
 from hierfl.flower.batching import BatchingGrid
+from hierfl.flower.compressed_grid import CompressedGrid
+from hierfl.flower.compression import ModelCompressor
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
 from hierfl.link.options import make_parent_options
@@ -139,12 +142,12 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         await_first_children(config, CLOUD, grid, AttendancePolicy.from_config(config, CLOUD))
         with closing(rounds), interceptor.intercept_strategies():
             node_config = AppNodeConfigs(config).resolve(CLOUD)
-            arguments = app, grid, flower_app.run_config, node_config, edge_grid
+            run_app = partial(_run_server_app, app, grid, flower_app.run_config, node_config)
             try:
-                seconds = _run_server_app(*arguments)
+                seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
             except NodesChanged:
                 journal.seed_global_rngs()  # a resumed run has drawn from other nodes until here
-                seconds = _run_server_app(*arguments)
+                seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
         notice.announce()  # if the journal had all replies
         summary = _build_summary(display_config, grid, rounds, seconds)
         write_summary(out, add_app_aliases(summary.to_json()))
@@ -221,24 +224,32 @@ def _format_message_totals(traffic: TwoWayTraffic, seconds: float) -> str:
     )
 
 
+def _make_app_grid(config: Config, app: ServerApp, grid: Grid) -> Grid:
+    """Return a grid with what `app.one_bit` and Flower's older interface need around it."""
+    inner = grid
+    if config.app is not None and config.app.one_bit:
+        grid = CompressedGrid(grid, ModelCompressor("sign", "sign"))
+    if not is_legacy_app(app):
+        return grid
+    if not isinstance(inner, ServerAppGrid):
+        return BatchingGrid(grid)
+    inner.prefer_relay()
+    return BatchingGrid(grid, inner.allow_averaging)
+
+
 def _run_server_app(
     app: ServerApp,
     grid: FlowerAppGrid,
     run_config: Mapping[str, AppConfigValue],
     node_config: dict[str, AppConfigValue] | None = None,
-    edge_grid: ServerAppGrid | None = None,
+    app_grid: Grid | None = None,
 ) -> float:
-    """Run the ServerApp; return the seconds that it took."""
+    """Run the ServerApp on `grid`, or on `app_grid` around it; return the seconds that it took."""
     began = monotonic()
-    app_grid: Grid = edge_grid or grid
-    if is_legacy_app(app) and edge_grid is not None:
-        edge_grid.prefer_relay()
-        app_grid = BatchingGrid(edge_grid, edge_grid.allow_averaging)
-    elif is_legacy_app(app):
-        app_grid = BatchingGrid(grid)
     try:
         app(
-            app_grid, Context(grid.run.run_id, 0, node_config or {}, RecordDict(), dict(run_config))
+            app_grid or grid,
+            Context(grid.run.run_id, 0, node_config or {}, RecordDict(), dict(run_config)),
         )
     except HierflError:
         raise

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from hierfl.config import Config
@@ -79,6 +80,8 @@ class ServerAppGrid(GridWrapper):
 
     def hold_nodes(self) -> AbstractContextManager[int]:
         """See `FlowerAppGrid.hold_nodes`."""
+        if not (self.is_relaying or self._link.exchange_members.minimum):
+            return nullcontext(sys.maxsize)  # `min_devices` says nothing of the number of edges
         return self._grid.hold_nodes()
 
     def get_node_ids(self) -> list[int]:

@@ -91,6 +91,9 @@ def run(
             " can run so, else relay.",
         ),
     ] = None,
+    one_bit: Annotated[
+        bool, typer.Option("--one-bit", help="Compress the models to about one bit per coordinate.")
+    ] = False,
     process_count: Annotated[
         int | None,
         typer.Option(
@@ -120,6 +123,8 @@ def run(
     from hierfl.deploy.flower_app.processes import create_app_processes, preload_app_modules
     from hierfl.process.resources import count_usable_cores
 
+    if one_bit:
+        sets = [*sets, "app.one_bit=true"]
     if process_count == 0:
         process_count = count_usable_cores()
     # The fork server imports Flower at the same time as this process.

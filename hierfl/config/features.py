@@ -317,7 +317,9 @@ APP_WITHOUT_EDGES = _make_feature(
     lambda c: c.app and not any(c.tree.clusters.values()),
 )
 RELAYING_EDGES = _make_feature(
-    "`app.edge_mode: relay` or `average`", lambda c: c.app and c.app.relays
+    "`app.edge_mode: relay` or `average`",
+    lambda c: c.app and c.app.relays,
+    {"app.edge_mode": "strategy"},
 )
 EDGE_STRATEGY = _make_feature(
     "`app.edge_rounds`, `app.edge_strategy` or a region's `rounds`",

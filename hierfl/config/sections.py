@@ -617,6 +617,7 @@ class App(ConfigSection):
         edge_mode: `relay`: the ServerApp sees the devices, and edges average models only where that
             gives the same result. `average`: likewise, but they always do. `strategy`: it sees the
             edges, which run a strategy. null: `strategy` if the app can run so, else `relay`.
+        one_bit: whether models are compressed as by `OneBit`, without a change of the app.
     """
 
     path: ConfigPath
@@ -625,6 +626,7 @@ class App(ConfigSection):
     edge_strategy: NonEmptyText | None = None
     edge_rounds: Annotated[Int, Field(ge=1)] = 1
     edge_mode: Literal["relay", "average", "strategy"] | None = None
+    one_bit: Bool | None = None
 
     @property
     def relays(self) -> bool:

@@ -431,9 +431,9 @@ class ModelCompressor:
 
 
 def _has_model(message: Message) -> bool:
-    """Return whether a message has arrays; the older interface sends an empty one for none."""
+    """Return whether a message has uncompressed arrays; "none" may be an empty one."""
     model = next(iter(message.content.array_records.values()), ArrayRecord())
-    return any(array.data for array in model.values())
+    return ONEBIT_RECORD_KEY not in message.content and any(array.data for array in model.values())
 
 
 def _is_reply_to(reply: Message, request: Message) -> bool:

@@ -29,7 +29,8 @@ PROTOCOL_REVISION = 7
    say which nodes were absent from a round, and which devices an evaluation covers.
 6: with `secure-sum`, devices mask their metrics and their time step; a region reports its control
    variate, and can send the exact model together with a change.
-7: edges and regions report their links' IP bytes; short frames are deflated; a child that waits
+7: edges and regions report their links' IP bytes, and relay the messages of Flower apps;
+   short frames are deflated; a child that waits
    for a run confirms its connection before that run is due.
 """
 
