@@ -46,11 +46,13 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=10)
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--processes", type=int, default=0)
     chosen = parser.parse_args()
     nodes = str(chosen.nodes)
     rounds = str(chosen.rounds)
     run = [tool("hierfl"), "flower", "run", str(EXAMPLE), "--nodes", nodes]
     run += ["--run-config", f"num-server-rounds={rounds}"]
+    run += ["--processes", str(chosen.processes)]
     imports = "import digits.client_app, torch._dynamo; print('imported')"
     commands: dict[str, tuple[list[str], list[Path]]] = {
         "hierfl flower run": (run, []),

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import logging
+import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
@@ -46,6 +47,7 @@ class Setting:
         batch: its batch size.
         nodes: the number of nodes.
         every: the number of rounds between two evaluations.
+        fraction: the share of the nodes that train in a round.
     """
 
     data: str
@@ -56,15 +58,16 @@ class Setting:
     batch: int
     nodes: int = 5
     every: int = 5
+    fraction: float = 1.0
 
 
 SETTINGS = {
     "digits": Setting("digits", "mlp", 1437, 30, 0.05, 16),
     "fashion": Setting("fashion-mnist", "cnn", 6000, 20, 0.05, 32),
 }
-STRATEGIES: dict[str, Callable[[], Strategy]] = {
-    "fedavg": lambda: FedAvg(fraction_evaluate=0.0),
-    "fedadam": lambda: FedAdam(fraction_evaluate=0.0, eta=0.01),
+STRATEGIES: dict[str, Callable[[float], Strategy]] = {
+    "fedavg": lambda fraction: FedAvg(fraction_train=fraction, fraction_evaluate=0.0),
+    "fedadam": lambda fraction: FedAdam(fraction_train=fraction, fraction_evaluate=0.0, eta=0.01),
 }
 
 
@@ -132,7 +135,11 @@ class Sizes:
 
     def _of(self, content: RecordDict) -> int:
         record: Any = content.config_records.get(ONEBIT_RECORD_KEY, ConfigRecord())
-        payloads = [*record.get("changes", []), record.get("update", b"")]
+        payloads = [
+            *record.get("changes", []),
+            record.get("update", b""),
+            record.get("snapshot", b""),
+        ]
         return sum(map(len, payloads)) + sum(
             len(array.data)
             for record in content.array_records.values()
@@ -144,6 +151,7 @@ def run(setting: Setting, strategy: str, codecs: Sequence[Any] | None, seed: int
     """Run one setting; return the final accuracy in %, and the payload relative to float32."""
     split = Split(setting, seed)
     torch.manual_seed(seed)
+    random.seed(seed)  # Flower samples the nodes with it
     net = BUILTIN_MODELS[setting.model](ModelShapes(split.shape, 10, (10,)))
     sizes = Sizes()
     start = ArrayRecord(net.state_dict())
@@ -156,7 +164,7 @@ def run(setting: Setting, strategy: str, codecs: Sequence[Any] | None, seed: int
             for n, share in enumerate(split.train, 1)
         }
     )
-    inner = STRATEGIES[strategy]()
+    inner = STRATEGIES[strategy](setting.fraction)
     whole = inner if codecs is None else OneBit(inner, codec=codecs[0], downlink=codecs[1])
     curve = []
 
@@ -173,8 +181,15 @@ def run(setting: Setting, strategy: str, codecs: Sequence[Any] | None, seed: int
     rounds = (
         setting.rounds if codecs is None else setting.rounds - 0.5
     )  # the first model is not encoded
-    share = sizes.total / (2 * 4 * d * setting.nodes * rounds)
-    return {"accuracy": curve[-1], "curve": [round(each, 1) for each in curve], "share": share}
+    share = sizes.total / (2 * 4 * d * setting.nodes * setting.fraction * rounds)
+    float32 = 4 * d * setting.nodes * setting.fraction * setting.rounds
+    saving = {way: round(float32 / grid.ledger.total(way).payload, 2) for way in ("down", "up")}
+    return {
+        "accuracy": curve[-1],
+        "curve": [round(each, 1) for each in curve],
+        "share": share,
+        "saving": saving,
+    }
 
 
 def spec(text: str) -> Any:
@@ -194,6 +209,7 @@ def main() -> None:
     )
     for option, kind in ("--lr", float), ("--batch", int), ("--nodes", int), ("--every", int):
         parser.add_argument(option, type=kind, help="in place of that of the data set")
+    parser.add_argument("--fraction", type=float, help="the share of nodes in a round")
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     chosen = parser.parse_args()
     logging.getLogger("flwr").disabled = True
@@ -202,14 +218,16 @@ def main() -> None:
     for data, strategy, codec in product(chosen.data, chosen.strategy, chosen.codec):
         codecs = None if codec == "none" else (spec(codec), spec(chosen.downlink or codec))
         given = {
-            name: getattr(chosen, name) for name in ("rounds", "lr", "batch", "nodes", "every")
+            name: getattr(chosen, name)
+            for name in ("rounds", "lr", "batch", "nodes", "every", "fraction")
         }
         setting = replace(SETTINGS[data], **{name: x for name, x in given.items() if x})
         results = [run(setting, strategy, codecs, seed) for seed in chosen.seeds]
         for seed, result in zip(chosen.seeds, results, strict=True):
             print(
                 f"{data} {strategy} {codec} seed {seed}: {result['accuracy']:.2f}, payload 1/"
-                f"{1 / result['share']:.1f}  {result['curve']}",
+                f"{1 / result['share']:.1f}  {result['curve']}  "
+                f"saving with the first models: {result['saving']}",
                 flush=True,
             )
         accuracy = mean(result["accuracy"] for result in results)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 from collections import Counter
@@ -84,8 +85,9 @@ def site(tmp_path):
         yield site
 
 
-def configure(site, text, **at_cloud):
+def configure(site, text, edge_mode=None, **at_cloud):
     app = {"path": "app", "node_config": {"name": "{name}", "cloud": at_cloud or {"onebit": False}}}
+    app["edge_mode"] = edge_mode
     site.configure(f"app: {json.dumps(app)}\nquorum: {{heartbeat: 3}}\n{text}", task=None)
 
 
@@ -272,3 +274,36 @@ def test_copies_of_an_app_are_compared_like_modules(site):
     site.start("a", options=["--set=app.path=same"])
     site.wait_for_round(lambda line: "absent" not in line)
     finish(site)
+
+
+@pytest.mark.slow
+def test_edges_that_relay_fail_over_and_survive_a_restarted_cloud(site):
+    configure(site, FAILOVER + TWO_EDGES, "relay")
+    start_all(site)
+    site.kill("west")
+    site.wait_for_round(lambda line: line.get("away") == AWAY and line["quorum"] == {"east": 4})
+    logged = int(re.search(r"round (\d+): c moves", site.read("cloud.log"))[1])
+    site.kill("d")
+    site.wait_for_round(lambda line: line["quorum"] == {"east": 3})
+    site.kill("cloud")
+    site.start("cloud", "west", "d")
+    site.wait_for_round(lambda line: line["quorum"] == {"east": 2, "west": 2})
+    lines = finish(site)
+    moved = next(line["round"] for line in lines if "c" in line.get("away", ()))
+    assert logged in (moved - 1, moved)  # it may move for an evaluation
+    nodes = {name for line in lines for name in line.get("node_costs", {}).get("nodes", ())}
+    assert nodes >= {"cloud", "east"}
+
+
+@pytest.mark.slow
+def test_a_quorum_ends_a_relayed_sample_that_has_a_dead_device(site):
+    edges = "cloud: {address: PORT}\nedges: [{name: east, address: PORT, devices: [a, b, c, d]}]"
+    configure(site, edges, "relay", options=json.dumps({"fraction_train": 0.5}))
+    options = ["--set=quorum.devices=0.75", "--set=quorum.step_timeout=2"]
+    site.start(*site.config.tree.roles, options=options)
+    site.wait_for_round(lambda line: line["round"] > 1 and "absent" not in line)
+    site.kill("d")
+    site.wait_for_round(lambda line: line.get("absent") == ["d"] and line["quorum"] == {"east": 2})
+    site.start("d", options=options)
+    site.wait_for_round(lambda line: "absent" not in line)
+    finish(site, is_exact=False)

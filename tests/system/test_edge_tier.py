@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.flower_apps import OLDER, write_app
+from tests.system.flower_apps import write_app
 from tests.system.harness import hierfl, line_with, nodes, started
 from tests.system.test_accelerate import free_ports
 
@@ -315,25 +315,6 @@ def test_an_app_that_fails_everywhere_ends_in_one_screen(tmp_path: Path) -> None
     assert re.search("every node failed; edge-[01] said", done.stderr), done.stderr
     assert "KeyError" in done.stderr
     assert "Traceback" not in done.stderr and len(done.stderr.splitlines()) < 25
-
-
-@pytest.mark.slow
-def test_an_app_with_flowers_legacy_api_is_refused(tmp_path: Path) -> None:
-    app = write_app(tmp_path / "app", OLDER)
-    done = hierfl(
-        "flower",
-        "run",
-        str(app),
-        "--nodes",
-        "4",
-        "--edges",
-        "4",
-        "--run-config",
-        f'results="{tmp_path / "r.json"}"',
-        cwd=tmp_path,
-    )
-    assert "older interface" in done.stdout + done.stderr
-    assert done.returncode == 2, "it is refused before the start"
 
 
 @pytest.mark.slow

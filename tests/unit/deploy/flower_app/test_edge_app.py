@@ -175,10 +175,9 @@ def test_the_messages_type_and_all_its_records_reach_the_devices() -> None:
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (RecordDict({"fitins.parameters": ArrayRecord([])}), "older interface"),
         (RecordDict({"config": ConfigRecord({})}), "has no ArrayRecord"),
     ],
-    ids=["older", "no-model"],
+    ids=["no-model"],
 )
 def test_a_message_that_no_edge_can_answer(content: RecordDict, said: str) -> None:
     (reply,) = tree([2]).send_and_receive([Message(content, 1, "train")])

@@ -263,7 +263,7 @@ def test_trees_are_not_averaged() -> None:
     model = ArrayRecord([np.frombuffer(b'{"learner": {}}', np.uint8)])
     message = Message(RecordDict({"arrays": model}), 1, "train")
     (reply,) = tree([2]).send_and_receive([message])
-    assert "FedXgbBagging" in str(reply.error.reason) and "--edges" in str(reply.error.reason)
+    assert "FedXgbBagging" in str(reply.error.reason) and "relay" in str(reply.error.reason)
     for name in ("FedXgbBagging", "FedXgbCyclic"):
         with pytest.raises(ConfigError, match=f"an edge cannot run {name}"):
             create_edge_strategy(f"flwr.serverapp.strategy:{name}", None, 2)
