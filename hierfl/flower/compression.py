@@ -222,6 +222,8 @@ class ReferenceModel:
         _, changes, snapshot, is_whole = (
             self._whole_model if whole else self._choose_catch_up(node_version)
         )
+        # Error feedback does not help a node that seldom replies, so its update needs more bits.
+        is_rarely_asked = bool(snapshot) or self._snapshot_version == self.version
         down = DownlinkRecord(
             session=self.session,
             version=self.version,
@@ -232,7 +234,7 @@ class ReferenceModel:
             codecs=json.dumps(
                 [self._uplink, self._recent_changes_codec if changes else self._downlink]
             ),
-            early=self._model_count <= EARLY_ROUND_COUNT,
+            early=self._model_count <= EARLY_ROUND_COUNT or is_rarely_asked,
             numbers=self.tensors.layout.d if changes or snapshot else 0,
             finest=True,
             exact_names=self.exact_names,
