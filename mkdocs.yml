@@ -49,6 +49,7 @@ nav:
       - Raspberry Pi: raspberry-pi.md
       - Microcontrollers: micro.md
       - The C library: micro-c.md
+      - Flower scripts: flower-scripts.md
       - Flower apps: flower-apps.md
       - Flower's engine: flower.md
       - Errors and reliability: reliability.md
