@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import replace
+from importlib.util import find_spec
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import split_address
 from hierfl.config.hosts import list_process_nodes
 from hierfl.config.reach import EdgeReach
 from hierfl.deploy.doctor import flower, network, tls
+from hierfl.deploy.doctor.capacity import check_capacity
 from hierfl.deploy.doctor.finding import (
     DoctorFinding,
     make_failure,
@@ -26,7 +28,7 @@ from hierfl.deploy.flower_app.app import fingerprint_app, read_topology_app
 from hierfl.deploy.launcher.local import group_devices_into_processes
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.process.ports import PortReservations
-from hierfl.process.resources import read_available_memory
+from hierfl.process.resources import read_available_memory, read_total_memory
 from hierfl.units import format_count
 
 
@@ -70,6 +72,10 @@ def run_checks(config: Config, node: str | None) -> Iterator[DoctorFinding]:
         common = yield from check_flower_app(config)
     else:
         model = yield from _check_workload(config, node)
+        # The parents that listen here share this machine with the node.
+        neighbours = {name: role_by_node[name] for name in _list_local_parents(config)}
+        if node is not None and neighbours.keys() - {node}:
+            yield check_capacity(neighbours | {node: role_by_node[nodes[0]]}, read_total_memory())
     yield from filter(
         None,
         (
@@ -88,6 +94,10 @@ def run_checks(config: Config, node: str | None) -> Iterator[DoctorFinding]:
 
 def _check_workload(config: Config, node: str | None) -> Generator[DoctorFinding, None, str]:
     """Check data, disk space and memory; return the fingerprint of the model, or ""."""
+    nodes = _list_local_nodes(config) if node is None else list_process_nodes(config, node)
+    if {config.tree.roles[name] for name in nodes} == {"edge"} and find_spec("torch") is None:
+        yield make_ok("torch", "is not needed by an edge; without it, no model's size is checked")
+        return ""
     try:
         # Imported here, so that a broken PyTorch becomes a finding instead of a traceback.
         from hierfl.deploy.doctor import workload
@@ -95,7 +105,6 @@ def _check_workload(config: Config, node: str | None) -> Generator[DoctorFinding
         remedy = format_pip_command("--force-reinstall", "torch")
         yield make_failure("torch", f"cannot be imported: {error}.", remedy)
         return ""
-    nodes = _list_local_nodes(config) if node is None else list_process_nodes(config, node)
     if node is None and (hosts := group_devices_into_processes(config, read_available_memory()[0])):
         config = config.model_copy(update={"hosts": hosts})  # as `hierfl run` does
     return (yield from workload.check_workload(config, nodes))
@@ -186,15 +195,18 @@ def _get_listen_addresses(config: Config) -> dict[str, tuple[str, str]]:
     return dict(zip(config.tree.children, config.addresses().items(), strict=True))
 
 
-def _list_local_nodes(config: Config) -> list[str]:
-    """Return the parents that listen on this machine; if all of them do, all nodes."""
-    listen_addresses = _get_listen_addresses(config)
-    local_parents = [
+def _list_local_parents(config: Config) -> list[str]:
+    return [
         node
-        for node, (_, address) in listen_addresses.items()
+        for node, (_, address) in _get_listen_addresses(config).items()
         if network.is_local_host(split_address(address)[0])
     ]
-    return list(config.tree.roles) if len(local_parents) == len(listen_addresses) else local_parents
+
+
+def _list_local_nodes(config: Config) -> list[str]:
+    """Return the parents that listen on this machine; if all of them do, all nodes."""
+    parents = _list_local_parents(config)
+    return list(config.tree.roles) if len(parents) == len(config.tree.children) else parents
 
 
 # -- what is installed -----------------------------------------------------------------------------

@@ -9,12 +9,15 @@ from contextlib import closing, suppress
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from ipaddress import ip_address
+from pathlib import Path
 
 from hierfl.config import Config
 from hierfl.config.addresses import split_address
 from hierfl.deploy.doctor.finding import DoctorFinding, make_failure, make_ok, make_warning
 from hierfl.link.options import choose_proxy
 from hierfl.link.proxy import HTTPS_PROXY_PROBLEM, HttpProxy, parse_proxy_url
+
+HOSTS_FILE = Path("/etc/hosts")
 
 PROXY_VARIABLES = tuple(
     name
@@ -43,7 +46,8 @@ def check_host_name(host: str, listens: bool) -> DoctorFinding | None:
         return make_failure(
             subject,
             f"does not resolve here ({error.strerror}).",
-            "Correct it in the topology, or add it to DNS or to /etc/hosts of this machine.",
+            "Correct it in the topology, or add it to DNS or to /etc/hosts of this machine."
+            + _describe_hosts_template(),
         )
     addresses = list(dict.fromkeys(str(entry[4][0]) for entry in found))
     text = f"is {', '.join(addresses)}"
@@ -52,9 +56,20 @@ def check_host_name(host: str, listens: bool) -> DoctorFinding | None:
             subject,
             f"{text} on this machine: other machines cannot reach a node that listens there.",
             "Remove the name from /etc/hosts (Debian maps it to 127.0.1.1), or use this machine's "
-            "address.",
+            "address." + _describe_hosts_template(),
         )
     return make_ok(subject, text)
+
+
+def _describe_hosts_template() -> str:
+    """Return a further sentence of advice if cloud-init has written the hosts file; else ""."""
+    with suppress(OSError):
+        if b"manage_etc_hosts" in HOSTS_FILE.read_bytes():
+            return (
+                " cloud-init rewrites /etc/hosts at each boot, so also change its template in "
+                "/etc/cloud/templates."
+            )
+    return ""
 
 
 def check_proxy_variables(environment: Mapping[str, str]) -> DoctorFinding | None:
