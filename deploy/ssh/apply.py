@@ -11,7 +11,6 @@ import shlex
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -25,6 +24,7 @@ from hierfl.deploy.ssh.desired_state import (
 )
 from hierfl.deploy.ssh.host_facts import HostFacts
 from hierfl.deploy.ssh.inventory import HostPaths
+from hierfl.deploy.ssh.journal import MAX_JOURNAL_MIB, build_journal_script
 from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import PI_FIRMWARE_GROUP
@@ -58,7 +58,9 @@ def apply_desired_state(
     """
     current = HostFacts(remote, desired)
     package = (
-        replace(package, extras=desired.extras) if package and desired.installs_package else None
+        package.select_parts(desired.extras, desired.needs_torch)
+        if package and desired.installs_package
+        else None
     )
     _check_host(desired, current, report)
     user = desired.host.user
@@ -80,9 +82,10 @@ def apply_desired_state(
     if package_to_install:
         report(f"installing {package_to_install.name} into {paths.venv}")
         _install_package(remote, paths, package_to_install)
+    journal = _sync_journal(remote, desired, current, report)
     files = _sync_files(remote, desired, current, report)
     started = _restart_changed_units(remote, desired, package, current, report)
-    if not (package_to_install or files or started):
+    if not (package_to_install or journal or files or started):
         report("nothing to change")
 
 
@@ -248,6 +251,22 @@ def _sync_files(
     for path in extra:
         report(f"{path} removed")
     return bool(script)
+
+
+def _sync_journal(
+    remote: RemoteShell, desired: DesiredHostState, current: HostFacts, report: LineReporter
+) -> bool:
+    """Let a Pi keep its journal while it has nodes; return whether that was a change."""
+    keeps = bool(desired.units)
+    if current.journal != ("volatile" if keeps else "kept"):
+        return False
+    remote.run_as_root(build_journal_script(keeps))
+    report(
+        f"the journal is now kept on the card, up to {MAX_JOURNAL_MIB} MiB"
+        if keeps
+        else "the journal has the system's settings again"
+    )
+    return True
 
 
 def _create_app_folders(remote: RemoteShell, desired: DesiredHostState) -> None:

@@ -14,7 +14,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.node_config import AppNodeConfigs, NodeConfig
 from hierfl.config.paths import find_model_description, make_path_relative
-from hierfl.config.requirements import TopologyRequirements
+from hierfl.config.requirements import TopologyRequirements, needs_torch
 from hierfl.config.secrets import drop_cloud_secrets, has_secrets
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.package import InstallPackage
@@ -115,6 +115,7 @@ class DesiredHostState:
         app_folders: the working folders of a Flower app's nodes, which their user creates.
         installs_package: whether a package is installed into a venv on the host.
         extras: the extras of hierfl that its nodes need.
+        needs_torch: whether its nodes need PyTorch.
         encoder: the pretrained network that its nodes need, or None.
         kept_folders: folders, with a final slash, whose files stay although they are not in
             `entries`: that of an encoder which this machine cannot fetch at present.
@@ -141,6 +142,8 @@ class DesiredHostState:
         self.entries = list[HostFileEntry]()
         self.host_only_keys = list[str]()
         self.extras = needs.extras if needs else ()
+        roles = {unit.role for unit in self.units}
+        self.needs_torch = needs_torch(config, roles, (code or {}).values())
         self.encoder = needs.encoder if needs else None
         self.kept_folders: tuple[str, ...] = ()
         self.app_folders = list[str]()

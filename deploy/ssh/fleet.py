@@ -7,6 +7,7 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +22,12 @@ from hierfl.deploy.flower_app.app import read_topology_app
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState, EncoderFiles, TopologyFileCache
 from hierfl.deploy.ssh.inventory import InventoryHost, read_inventory
-from hierfl.deploy.ssh.package import InstallPackage, prepare_install_package, read_tested_versions
+from hierfl.deploy.ssh.package import (
+    InstallPackage,
+    build_running_wheel,
+    prepare_install_package,
+    read_tested_versions,
+)
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.systemctl import (
     ACTION_BY_VERB,
@@ -244,7 +250,12 @@ class HostFleet:
             return None
         extras = tuple(sorted({extra for one in installing for extra in one.extras}))
         former = HostVersions.read(self._versions_file)
-        return prepare_install_package(wheel, constraints, self._code.requirements, extras, former)
+        package = prepare_install_package(
+            wheel, constraints, self._code.requirements, extras, former
+        )
+        if wheel is not None or all(one.needs_torch for one in installing):
+            return package
+        return replace(package, wheel_without_torch=build_running_wheel(requires_torch=False)[1])
 
     def _print_app_folder(self) -> None:
         """Print where a ServerApp saves its files, and a command that fetches them."""
@@ -291,6 +302,8 @@ def _describe_host(
         yield f"  python3 -m venv {host.paths.venv}; install {package}"
     elif host.python is not None:
         yield f"  {host.python}, which has hierfl"
+    if not desired.needs_torch:
+        yield "  hierfl needs no PyTorch there"
     if desired.extras:
         verb = "with" if desired.installs_package else "it needs"
         yield f"  {verb} {format_hierfl_requirement(desired.extras)}"

@@ -10,6 +10,7 @@ from hierfl.deploy.ssh.desired_state import (
     FOLDER_HASH,
     DesiredHostState,
 )
+from hierfl.deploy.ssh.journal import build_journal_check
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import (
     PI_FIRMWARE_DEVICES,
@@ -26,6 +27,7 @@ class HostFacts:
         has_user: whether the nodes' user exists.
         lacks_firmware_group: whether the host is a Raspberry Pi whose sensors the user cannot read.
         limits_memory: whether systemd can limit the memory of units.
+        journal: "volatile" by a Pi's default, "kept" by hierfl's settings, or "".
         hierfl_version: the version of hierfl in the host's own interpreter; "": it has none.
         package_fingerprint: the fingerprint of the package that is installed in the venv.
         entries: path -> hash of the content, mode and owner, for the desired entries.
@@ -49,6 +51,7 @@ class HostFacts:
         self.has_user = "user" in lines_by_kind
         self.lacks_firmware_group = "lacks_firmware_group" in lines_by_kind
         self.limits_memory = "limits_memory" in lines_by_kind
+        self.journal = "".join(lines_by_kind["journal"])
         self.hierfl_version = "".join(lines_by_kind["python"])
         self.package_fingerprint = "".join(lines_by_kind["package"])
         self.topology = "\n".join(lines_by_kind["topology"])
@@ -95,6 +98,7 @@ if stat -c %G {" ".join(PI_FIRMWARE_DEVICES)} 2>/dev/null | grep -qx {PI_FIRMWAR
 fi
 if grep -qsw memory /sys/fs/cgroup/cgroup.controllers || grep -qs '^memory.*1$' /proc/cgroups
 then echo limits_memory; fi
+{build_journal_check()}
 {python}
 if {host.paths.venv}/bin/python -c 'import hierfl' 2>/dev/null; then
   if [ -f {stamp_file} ]; then echo package $(cat {stamp_file}); fi

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import io
-import os
 import tomllib
 import zipfile
 from base64 import urlsafe_b64encode
@@ -13,31 +12,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from packaging.requirements import Requirement
 from packaging.version import Version
 
 from hierfl.deploy.ssh.versions import HostVersions, resolve_host_versions
 from hierfl.errors import ConfigError
-from hierfl.package_paths import BUNDLED_PATHS, PACKAGE_DIR, SOURCE_DIR
+from hierfl.package_paths import PACKAGE_DIR, SOURCE_DIR
 
-PACKAGED_SUFFIXES = {
-    ".html",
-    ".json",
-    ".md",
-    ".proto",
-    ".py",
-    ".pyi",
-    ".toml",
-    ".txt",
-    ".typed",
-    ".yaml",
-}
-"""The file types that go into the wheel; other files in a clone may be private keys."""
-
-TOP_LEVEL_FILES = {
-    "hierfl_former_names.pth": "compat/former_names.pth",
-    "_hierfl_former_roles.py": "compat/former_roles.py",
-}
-"""Files at the top level of the wheel -> their paths inside the package in a source clone."""
+TORCH_PACKAGES = ("torch", "torchvision")
 
 
 @dataclass(frozen=True)
@@ -52,6 +34,7 @@ class InstallPackage:
         extras: the extras of hierfl that the host's nodes need.
         versions: the versions that were chosen for `requirements`, and are in `constraints`.
         preferences: a constraints file that pip tries first, for platforms without chosen versions.
+        wheel_without_torch: the wheel for hosts that need no PyTorch; None: they get `wheel`.
     """
 
     name: str
@@ -61,6 +44,12 @@ class InstallPackage:
     extras: tuple[str, ...] = ()
     versions: HostVersions | None = None
     preferences: bytes = b""
+    wheel_without_torch: bytes | None = None
+
+    def select_parts(self, extras: tuple[str, ...], needs_torch: bool) -> InstallPackage:
+        """Return the package for one host."""
+        wheel = self.wheel if needs_torch else self.wheel_without_torch or self.wheel
+        return replace(self, wheel=wheel, extras=extras)
 
     def compute_fingerprint(self) -> str:
         """Return the SHA-256, in hex, of the wheel, constraints, requirements and extras."""
@@ -134,17 +123,21 @@ def _read_option_file(option: str, file: Path) -> bytes:
 # -- the wheel ------------------------------------------------------------------------------------
 
 
-def build_running_wheel() -> tuple[str, bytes]:
+def build_running_wheel(requires_torch: bool = True) -> tuple[str, bytes]:
     """Return the running version as a wheel: its file name and its bytes.
 
     The same files give the same bytes. The format is described in
     https://packaging.python.org/en/latest/specifications/binary-distribution-format/.
+
+    Args:
+        requires_torch: whether `TORCH_PACKAGES` are among the wheel's dependencies.
     """
-    files = {f"hierfl/{path}": content for path, content in _read_package_files().items()}
-    for name, source in TOP_LEVEL_FILES.items():
-        file = PACKAGE_DIR / source  # in a clone; an installation has it beside the package
-        files[name] = (file if file.exists() else PACKAGE_DIR.with_name(name)).read_bytes()
+    files = {name: file.read_bytes() for name, file in sorted(list_package_files().items())}
     project = tomllib.loads(files["hierfl/pyproject.toml"].decode())["project"]
+    if not requires_torch:
+        project["dependencies"] = [
+            text for text in project["dependencies"] if Requirement(text).name not in TORCH_PACKAGES
+        ]
     release = f"hierfl-{Version(project['version'])}"
     tag = "py3-none-any"
     texts = {
@@ -168,18 +161,21 @@ def build_running_wheel() -> tuple[str, bytes]:
     return f"{release}-{tag}.whl", stream.getvalue()
 
 
-def _read_package_files() -> Mapping[str, bytes]:
-    """Return the contents of the package's files, by their paths in it."""
-    found = {SOURCE_DIR / name: name for name in BUNDLED_PATHS if (SOURCE_DIR / name).is_file()}
-    for top, above in [
-        (PACKAGE_DIR, PACKAGE_DIR),
-        *((SOURCE_DIR / name, SOURCE_DIR) for name in BUNDLED_PATHS),
-    ]:
-        for folder, _, names in os.walk(top):
-            for file in (Path(folder, name) for name in names):
-                found[file] = file.relative_to(above).as_posix()
-    files = sorted((name, file) for file, name in found.items() if file.suffix in PACKAGED_SUFFIXES)
-    return {name: file.read_bytes() for name, file in files}
+def list_package_files() -> dict[str, Path]:
+    """Return the files that pyproject.toml puts into a wheel, by their paths there."""
+    settings = tomllib.loads((SOURCE_DIR / "pyproject.toml").read_text(encoding="utf-8"))
+    wheel = settings["tool"]["hatch"]["build"]["targets"]["wheel"]
+    files = {}
+    for pattern in wheel["include"]:
+        top, _, below = pattern.removeprefix("/").partition("/")
+        folder = SOURCE_DIR / top if top in wheel["sources"] else PACKAGE_DIR
+        for file in folder.glob(below):
+            files[f"{wheel['sources'].get(top, top)}/{file.relative_to(folder).as_posix()}"] = file
+    for source, name in wheel["force-include"].items():
+        files.pop(source, None)
+        is_installed = SOURCE_DIR == PACKAGE_DIR
+        files[name] = PACKAGE_DIR.parent / (name if is_installed else source)
+    return files
 
 
 def _iter_metadata_lines(project: Mapping[str, Any]) -> Iterator[str]:

@@ -788,7 +788,7 @@ hierfl.deploy.ssh.inventory:There hierfl.deploy.ssh.inventory:HostPath
 hierfl.deploy.ssh.inventory:User hierfl.deploy.ssh.inventory:UserName
 hierfl.deploy.ssh.inventory:read_hosts hierfl.deploy.ssh.inventory:read_inventory
 hierfl.deploy.ssh.package:HOME hierfl.package_paths:PACKAGE_DIR
-hierfl.deploy.ssh.package:KINDS hierfl.deploy.ssh.package:PACKAGED_SUFFIXES
+hierfl.deploy.ssh.package:KINDS hierfl.compat.adapters.package:PACKAGED_SUFFIXES
 hierfl.deploy.ssh.package:Package hierfl.deploy.ssh.package:InstallPackage
 hierfl.deploy.ssh.package:SOURCE hierfl.package_paths:SOURCE_DIR
 hierfl.deploy.ssh.package:package hierfl.deploy.ssh.package:prepare_install_package

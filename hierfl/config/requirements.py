@@ -13,7 +13,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from hierfl.config.schema import Config
 from hierfl.config.sections import MetricExporters
-from hierfl.config.user_modules import UserCodeBundle, collect_user_code
+from hierfl.config.user_modules import UserCodeBundle, collect_user_code, iter_module_references
 from hierfl.errors import ConfigError
 
 ALL_ROLES = ("cloud", "edge", "device")
@@ -127,6 +127,21 @@ def find_requirements(
     rules = list_extra_rules(config, roles)
     encoder = get_pretrained_name(config) if {*roles} & {*ROLES_WITH_DATA} else None
     return TopologyRequirements(tuple(rules), code or collect_user_code(config), encoder)
+
+
+def needs_torch(config: Config, roles: Collection[str], code: Iterable[bytes]) -> bool:
+    """Return whether nodes with these roles may import PyTorch.
+
+    Args:
+        config: the configuration.
+        roles: the roles of the nodes.
+        code: the contents of the user's own files.
+    """
+    if config.app is not None:
+        return any(b"torch" in content for content in code)
+    sections = {key.partition(".")[0] for _, key in iter_module_references(config)}
+    edges_run_own_code = bool(sections - {"task", "model", "data"})
+    return edges_run_own_code or not {*roles}.isdisjoint(ROLES_WITH_DATA)
 
 
 def parse_requirements(texts: Iterable[str], source: str = "dependencies") -> list[Requirement]:

@@ -18,7 +18,6 @@ import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from hierfl.deploy.ssh.package import TOP_LEVEL_FILES
 from tests.system.harness import summary
 from tests.system.test_installed import ROOT, first_commands, first_environment
 
@@ -93,9 +92,15 @@ def check_wheel(wheel: Path, version: str) -> None:
         ["git", "ls-files", "hierfl", *roles], cwd=ROOT, capture_output=True, text=True, check=True
     ).stdout
     files = {name if name.startswith("hierfl/") else f"hierfl/{name}" for name in listed.split()}
-    missing = files - held - {f"hierfl/{name}" for name in (*TOP_LEVEL_FILES.values(), *roles)}
+    moved = ("compat/former_names.pth", "compat/former_roles.py")
+    missing = files - held - {f"hierfl/{name}" for name in (*moved, *roles)}
     assert not missing, f"{wheel.name} lacks {sorted(missing)}"
-    expected = {"hierfl", *TOP_LEVEL_FILES, f"hierfl-{version}.dist-info"}
+    expected = {
+        "hierfl",
+        "hierfl_former_names.pth",
+        "_hierfl_former_roles.py",
+        f"hierfl-{version}.dist-info",
+    }
     others = {name.partition("/")[0] for name in held} - expected
     assert not others, f"{wheel.name} holds {sorted(others)}"
     assert "hierfl/docs/topology.md" in held

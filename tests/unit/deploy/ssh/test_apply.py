@@ -16,7 +16,7 @@ import yaml
 from hierfl.config import Cloud, Config, Edge, load_config
 from hierfl.config.sections import Algorithm, Repeat, Security
 from hierfl.deploy.ssh import fleet as fleet_module
-from hierfl.deploy.ssh import units
+from hierfl.deploy.ssh import journal, units
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.fleet import HostFleet
@@ -32,6 +32,7 @@ CONFIG = Config(cloud=Cloud(address="127.0.0.1:4700"), edges=(Edge(name="east", 
 PROGRAMS = {
     "ssh": 'for last; do :; done; exec sh -c "$last"',
     "systemctl": 'echo "$*" >> "$(dirname "$0")/systemctl.log"; echo yes',
+    "journalctl": "",
     "stat": 'echo "$*" >> "$(dirname "$0")/stat.log"; PATH=/usr/bin:/bin exec stat "$@"',
 }
 
@@ -46,6 +47,8 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InventoryHost:
     monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
     for module in (units, fleet_module):
         monkeypatch.setattr(module, "SYSTEMD_UNIT_FOLDER", str(tmp_path))
+    monkeypatch.setattr(journal, "PI_VOLATILE_FILE", str(tmp_path / "volatile.conf"))
+    monkeypatch.setattr(journal, "SETTINGS_FILE", str(tmp_path / "journald" / "hierfl.conf"))
     places = {name: str(tmp_path / name) for name in ("venv", "config", "state")}
     return InventoryHost(name="here", nodes=("pi",), user="nobody", paths=HostPaths(**places))
 
@@ -298,3 +301,16 @@ def test_a_device_gets_the_extra_and_the_files_of_its_encoder(
     network.rename(network.with_name("gone"))  # the host may have the only copy now
     deploy("nets/small")
     assert (copy / "model.safetensors").read_text() == "model.safetensors"
+
+
+@pytest.mark.medium
+def test_a_pi_keeps_its_journal_while_it_has_nodes(host: InventoryHost) -> None:
+    settings = Path(journal.SETTINGS_FILE)
+    told(host)
+    assert not settings.exists()
+    Path(journal.PI_VOLATILE_FILE).touch()
+    assert told(host) == ["the journal is now kept on the card, up to 64 MiB"]
+    assert settings.read_text() == "[Journal]\nStorage=persistent\nSystemMaxUse=64M\n"
+    assert told(host) == ["nothing to change"]
+    told(host.model_copy(update={"nodes": ()}))
+    assert not settings.exists()

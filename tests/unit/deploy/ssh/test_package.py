@@ -74,6 +74,7 @@ def test_keys_that_lie_in_a_clone_stay_there(
     """An installed package gives the same wheel again, whatever was added to it."""
     unpacked(made, tmp_path)
     monkeypatch.setattr(module, "PACKAGE_DIR", tmp_path / "hierfl")
+    monkeypatch.setattr(module, "SOURCE_DIR", tmp_path / "hierfl")
     (certs := tmp_path / "hierfl/deploy/certs").mkdir()
     for name in ("ca.key", "east.ssh", "module.pyc"):
         (certs / name).write_text("secret")
