@@ -18,6 +18,7 @@ from hierfl.cli.options import (
 )
 from hierfl.cli.run_context import open_page_endpoint, open_run_state
 from hierfl.errors import ConfigError
+from hierfl.process.flower_log import silence_flower_log
 
 flower = typer.Typer(
     help="Run Flower apps over hierfl's link, or hierfl on Flower's SuperLinks and SuperNodes.",
@@ -182,6 +183,7 @@ def edge(
     from hierfl.flower.scripts.edge import run_script_edge
 
     setup_node_logging()
+    silence_flower_log()
     pair = (certificate.read_bytes(), key.read_bytes()) if certificate and key else None
     run_script_edge(listen, server, root_certificates, pair)
 

@@ -136,6 +136,7 @@ def cloud(
             endpoint = (endpoint or open_page_endpoint(page, published_at)) if stay else None
             _serve_finished_run(config, out, endpoint, stay)
         return
+    silence_flower_log()
     if sys.stderr.isatty():  # the live view shows which edges are attached
         logging.getLogger().setLevel(logging.WARNING)
     claim_options = {
@@ -226,6 +227,7 @@ def edge(
     config = load_resolved_config(topology, sets)
     folder = get_state_folder(config, state)
     if gateway:
+        silence_flower_log()
         run_gateway(config, name, folder)
         return
     start_gateway(config, name, topology, sets, folder)
@@ -293,6 +295,7 @@ def device(
         run_board(config, devices[0], get_state_folder(config, state))
         return
     if bench:
+        silence_flower_log()
         configure_torch()
         from hierfl.clients.bench import run_benchmark
 
@@ -446,6 +449,7 @@ def _enter_node_context(
     from hierfl.runs.folder import lock_node_state
     from hierfl.tls.policy import wait_for_valid_certificate
 
+    silence_flower_log()
     tree = config.tree
     folder = get_state_folder(config, state)
     with ExitStack() as stack:
@@ -505,8 +509,8 @@ def setup_node_logging() -> None:
     """Set up logging in the process of a node.
 
     The root logger gets no handler, so that `logging.basicConfig` works in the user's code.
+    `silence_flower_log` follows when a run begins, since Flower takes memory during the wait.
     """
-    silence_flower_log()
     root = logging.getLogger()
     hierfl_logger = logging.getLogger("hierfl")
     if root.handlers:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import grpc
 
@@ -18,9 +19,12 @@ from hierfl.errors import HierflError, ParentUnreachable
 from hierfl.link.connector import ParentBusy, ParentConnector, RetryPolicy
 from hierfl.link.options import ChildOptions
 from hierfl.link.pause import download_model_parts, read_model_hash
-from hierfl.rounds.follower import RoundFollower
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.model_folder import replace_model_folder
+
+if TYPE_CHECKING:  # a node that waits for a run does not import Flower
+    from hierfl.rounds.follower import RoundFollower
+
 
 log = logging.getLogger(__name__)
 

@@ -6,9 +6,9 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
+from typing import TYPE_CHECKING
 
 from hierfl.link.enrolment import EnrolmentServer
-from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRoster
 from hierfl.membership.parent import ParentMembership, ParentPhase
 from hierfl.process.periodic import PeriodicThread
@@ -19,6 +19,10 @@ from hierfl.telemetry.progress import (
     DeviceStates,
     NodeProgress,
 )
+
+if TYPE_CHECKING:  # a node that waits for a run does not import Flower
+    from hierfl.link.link_grid import LinkGrid
+
 
 PRESENCE_STATES = ("attached", "missing", "late", "abstaining", "turned away")
 """`attached`: connected. `missing`: not connected. `late`: the last reply was late. `abstaining`:

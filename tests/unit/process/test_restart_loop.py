@@ -41,3 +41,12 @@ def test_it_frees_its_memory_and_stops_its_program():
         assert parent.stdout.read() == "ended\n"
     assert parent.returncode == 130
     assert memory < 30_000_000
+
+
+def test_a_device_and_the_cloud_wait_without_flower():
+    code = (
+        "import sys, hierfl.clients.pause, hierfl.cloud.between_runs, hierfl.cli.roles\n"
+        "hierfl.cli.roles.setup_node_logging()\n"
+        "assert not {'flwr', 'torch'} & {*sys.modules}"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
