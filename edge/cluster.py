@@ -146,7 +146,9 @@ class EdgeCluster(InnerNodeFollower):
 
     def load_trained_model(self) -> TrainedWeights | None:
         """Read the run's best model, or else the last one; None if there is no checkpoint."""
-        return TrainedWeights.from_checkpoint(self._read_best_checkpoint())
+        # Without the algorithm's state, which can be several times as large.
+        checkpoint = self._read_best_checkpoint(("base", "payload.buffers"))
+        return TrainedWeights.from_checkpoint(checkpoint)
 
     def finish_run(self) -> None:
         """Mark the run as finished, and delete the saved vote results, which no device needs."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
@@ -81,8 +81,10 @@ def serialize_tensors(
     return [head, *(tensor.data.data for _, tensor in ordered)]
 
 
-def read_tensors(file: BinaryIO) -> dict[str, np.ndarray]:
+def read_tensors(file: BinaryIO, names: Container[str] | None = None) -> dict[str, np.ndarray]:
     """Read the safetensors data at a file's position; each array gets its own memory.
+
+    With `names`, the other arrays are left out.
 
     Raises:
         OSError: if the file cannot be read.
@@ -92,6 +94,8 @@ def read_tensors(file: BinaryIO) -> dict[str, np.ndarray]:
     start = file.tell()
     arrays = {}
     for name, entry in head.items():
+        if names is not None and name not in names:
+            continue
         first, end = entry["data_offsets"]
         file.seek(start + first)
         values = np.empty(_require_bytes_left(file, end - first), np.uint8)

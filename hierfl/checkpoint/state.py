@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import BinaryIO, TypeVar
@@ -196,10 +196,11 @@ def _to_raw_tensor(array: np.ndarray) -> RawTensor:
     return RawTensor(array.dtype.name, array.shape, data)
 
 
-def read_checkpoint(file: BinaryIO) -> Checkpoint:
+def read_checkpoint(file: BinaryIO, arrays: Container[str] | None = None) -> Checkpoint:
     """Read a checkpoint file from its start; see `serialize_checkpoint`.
 
     The file is read twice, because nothing is allocated before its checksum is known to be right.
+    With `arrays`, only those with these names are loaded.
 
     Raises:
         OSError: if the file cannot be read.
@@ -225,7 +226,8 @@ def read_checkpoint(file: BinaryIO) -> Checkpoint:
         node, run, round_, config, facts = (head[name] for name in kinds)
         if [type(head[name]) for name in kinds] != list(kinds.values()):
             raise TypeError("the header has values of the wrong type")
-        return Checkpoint(run, round_, safetensors_format.read_tensors(file), facts, config, node)
+        tensors = safetensors_format.read_tensors(file, arrays)
+        return Checkpoint(run, round_, tensors, facts, config, node)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise CheckpointError(f"the checkpoint is damaged: {error}") from error
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -124,28 +124,33 @@ class RunCheckpoints:
         """Return the last valid checkpoint, or None."""
         return self.restore_last(_return_unchanged)
 
-    def read_best_or_last(self) -> Checkpoint | None:
+    def read_best_or_last(self, arrays: Container[str] | None = None) -> Checkpoint | None:
         """Return the best model's checkpoint (first valid of `pinned_rounds`), or else the last."""
-        return next(filter(None, map(self.read, self.pinned_rounds)), None) or self.read_last()
+        rounds = [*self.pinned_rounds, *reversed(self.list_rounds())]
+        found = (self.restore(round_, _return_unchanged, arrays) for round_ in rounds)
+        return next(filter(None, found), None)
 
     def restore_last(self, unpack: Callable[[Checkpoint], T]) -> T | None:
         """Apply `unpack` to the newest usable checkpoint and return the result; None if none is."""
         found = (self.restore(round_, unpack) for round_ in reversed(self.list_rounds()))
         return next((result for result in found if result is not None), None)
 
-    def restore(self, round_: int, unpack: Callable[[Checkpoint], T]) -> T | None:
+    def restore(
+        self, round_: int, unpack: Callable[[Checkpoint], T], arrays: Container[str] | None = None
+    ) -> T | None:
         """Apply `unpack` to a round's checkpoint and return the result; None if it is unusable.
 
         Args:
             round_: the round.
             unpack: called with the checkpoint. If it raises HierflError, it must not have changed
                 anything.
+            arrays: the names of the arrays to load; None: all.
 
         Raises:
             IncompatibleReleaseError: if only another release can read the checkpoint.
         """
         try:
-            return unpack(self._load(round_))
+            return unpack(self._load(round_, arrays))
         except FileNotFoundError:
             return None
         except IncompatibleReleaseError:
@@ -164,9 +169,9 @@ class RunCheckpoints:
                 found.append(self._load(round_).round)
         return found
 
-    def _load(self, round_: int) -> Checkpoint:
+    def _load(self, round_: int, arrays: Container[str] | None = None) -> Checkpoint:
         with _open_regular_file(self.get_path(round_)) as file:
-            checkpoint = read_checkpoint(file)
+            checkpoint = read_checkpoint(file, arrays)
         if checkpoint.node != self._name:
             raise CheckpointError(f"the checkpoint belongs to {checkpoint.node}")
         if checkpoint.round != round_:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
+from collections.abc import Container
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -155,12 +156,12 @@ class RoundFollower(ABC):
         """Return the `hash_model` of the base after the last round; "" if the node lacks it."""
         return self._hash_base() if self.start.round > self._total_rounds else ""
 
-    def _read_best_checkpoint(self) -> Checkpoint | None:
+    def _read_best_checkpoint(self, arrays: Container[str] | None = None) -> Checkpoint | None:
         """Return the checkpoint with the best base, or else the last one; None: there is none."""
         if self._checkpoints is None:
             return None
         self._checkpoints.pinned_rounds = self._list_pinned_rounds()
-        return self._checkpoints.read_best_or_last()
+        return self._checkpoints.read_best_or_last(arrays)
 
     @property
     def position(self) -> tuple[int, int]:
