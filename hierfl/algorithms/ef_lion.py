@@ -182,17 +182,18 @@ class EFLion(Algorithm):
         deltas = []
         for report, report_steps in zip(reports, steps, strict=True):
             size = tally.count_tally_bytes(d, report_steps, held=False)
+            tally.check_tally(report.payload[:size], d, report_steps)  # before the state changes
             tallies.append((report.share, report.payload[:size]))
             deltas.append(WeightedReport(report.weight, report.payload[size:]))
-        model = tally.sum_weighted_tallies(tallies, -float(at.lr), d, steps)
         blocks = self._sum_deltas(deltas)
         if at.regrouped:
             state["mean"][:] = 0
         for block, mean_delta in blocks:
             state["mean"][block] += mean_delta
-        if self.settings.corrects_regions:  # the target depends on other tiers, too
-            return Change(model)
-        return Change(model, self.move_common(state, state["mean"]))
+        # With regions, the target depends on other tiers, too.
+        edges = b"" if self.settings.corrects_regions else self.move_common(state, state["mean"])
+        # Last, so that this vector and those of `move_common` never exist together.
+        return Change(tally.sum_weighted_tallies(tallies, -float(at.lr), d, steps), edges)
 
     def _sum_deltas(self, deltas: Sequence[WeightedReport]) -> Iterator[tuple[slice, np.ndarray]]:
         """Return the weighted sum in slices of float64; raise PayloadError before the first."""

@@ -127,6 +127,11 @@ def sum_weighted_tallies(
     return result
 
 
+def check_tally(payload: BytesLike, d: int, steps: int) -> None:
+    """Raise the PayloadError that `decode_tally` would, without decoding."""
+    _make_block_decoder(payload, d, steps)
+
+
 def _make_block_decoder(payload: BytesLike, d: int, steps: int) -> Callable[[slice], NDArray[Any]]:
     """Check a payload; return a function that decodes a slice, which starts at a multiple of 8."""
     held = view_as_uint8(payload).size != count_tally_bytes(d, steps, False)

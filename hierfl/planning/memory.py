@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 
+from hierfl.algorithms.ef_lion import EFLion
 from hierfl.config import Role
 from hierfl.learning.runtime.torch_settings import measure_torch_baseline_bytes
 from hierfl.planning.plan import RunPlan
@@ -30,6 +31,9 @@ MODEL_COPIES_BY_ROLE = {"cloud": 3.1, "edge": 3.3, "device": 1.9}
 
 STATE_AND_MESSAGE_COPIES = 3
 """The number of copies of the algorithm's state and of each message while sending or storing."""
+
+SLICED_STATE_COPIES = 1.2
+"""The same for the state of `ef-lion` at edges and the cloud, which work on slices of it."""
 
 
 def estimate_process_memory(role: Role, forked: bool = False) -> int:
@@ -80,7 +84,9 @@ def estimate_model_memory(plan: RunPlan, role: Role, children: int = 1) -> int:
     model = 4 * algorithm.layout.d + sizes.buffers
     connections = 0 if role == "device" else children * CHILD_CONNECTION_BYTES
     state = measure_state_bytes(plan, role)
-    held = round(MODEL_COPIES_BY_ROLE[role] * model) + STATE_AND_MESSAGE_COPIES * state
-    # An edge reads a checkpoint back to save its model, after the run's last messages.
-    checkpoint = model + state if role == "edge" else 0
+    is_sliced = type(algorithm) is EFLion and role != "device"
+    state_copies = SLICED_STATE_COPIES if is_sliced else STATE_AND_MESSAGE_COPIES
+    held = round(MODEL_COPIES_BY_ROLE[role] * model + state_copies * state)
+    # An edge reads its model back to save it, after the run's last messages.
+    checkpoint = model if role == "edge" else 0
     return held + max(STATE_AND_MESSAGE_COPIES * messages, checkpoint) + connections

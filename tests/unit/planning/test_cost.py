@@ -164,7 +164,7 @@ def test_the_table_names_the_bottleneck() -> None:
     ("algorithm", "device", "edge", "cloud"),
     [
         ("hier-signsgd", 5.0, 4.5, 3.9),
-        ("ef-lion", 7.1, 17.3, 12.8),
+        ("ef-lion", 7.1, 8.8, 7.8),
         ("hier-sgd", 16.2, 22.4, 9.0),
     ],
 )
