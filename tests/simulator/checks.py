@@ -107,8 +107,19 @@ class Referee:
             ):
                 self._require(device not in result.absent, f"progress: {device} is left out")
             self._recovery.check_attendance(result)
+            self._check_cause_is_shown(result)
             self._round_ended_at = self._scheduler.now
             self.federation.count_round()
+
+    def _check_cause_is_shown(self, result: RoundResult) -> None:
+        """In a long run whose only fault is a device's disk, the status must say so."""
+        schedule = self.federation.schedule
+        if len(schedule.faults) == 1 and schedule.step_s and self._config.repeat is None:
+            name = schedule.faults[0].node
+            is_absent_device = name in self._tree.devices and name in result.absent
+            if is_absent_device and self._machines[name].disk_faults:
+                status = (self._cloud.folder / "status.json").read_text()
+                self._require("cannot write" in status, f"status: silent about the disk of {name}")
 
     def _check_process_end(self, machine: Machine) -> None:
         self._recovery.note_process_end(machine)

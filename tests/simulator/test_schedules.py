@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulator.schedules import NAMED_SCHEDULES
+from tests.simulator.schedules import FIRST_LONG_SEED, NAMED_SCHEDULES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the simulator forks")
 
@@ -19,6 +19,18 @@ RARE_SEEDS = {
     8197: "an edge's only device has moved there for the final model",
     9174: "the status must name the devices whose masked statistics are missing",
 }
+
+RECOVERY_SEEDS = {
+    10_000: "an edge that reboots now and then is not suspended",
+    10_001: "a dismissed device takes part again",
+    10_002: "a night that is no better leaves the models alone",
+    10_005: "a device that has missed a night adapts the model",
+    10_008: "a suspended edge is admitted again",
+    10_009: "a device returns to its edge",
+    10_011: "a device goes on after its disk is repaired",
+    10_044: "an edge admits its devices when its uplink is back",
+}
+"""Each of these fails if the code for what it describes is taken out."""
 
 
 def simulate(*arguments: str) -> str:
@@ -37,6 +49,19 @@ def test_a_few_random_schedules() -> None:
 def test_known_faults_and_random_schedules() -> None:
     known = [*NAMED_SCHEDULES, *map(str, RARE_SEEDS)]
     assert f"{len(known) + 26} schedules" in simulate(*known, "0-25")
+
+
+@pytest.mark.medium
+@pytest.mark.timeout(600)
+def test_nodes_recover() -> None:
+    assert f"{len(RECOVERY_SEEDS)} schedules" in simulate(*map(str, RECOVERY_SEEDS))
+
+
+@pytest.mark.slow
+@pytest.mark.schedules
+@pytest.mark.timeout(3600)
+def test_long_schedules() -> None:
+    assert "50 schedules" in simulate(f"{FIRST_LONG_SEED}-{FIRST_LONG_SEED + 49}")
 
 
 @pytest.mark.slow
