@@ -30,7 +30,9 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.planning.adaptation import count_run_gradients
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.protocol.messages import AdaptRequest, AdaptStatus
+from hierfl.protocol.vectors import hash_model
 from hierfl.runs.adapted_folder import HOLDS_KEY
+from hierfl.runs.alone_record import plan_alone_comparison, save_alone_record
 from hierfl.runs.model_folder import read_run_info
 from hierfl.runs.stored_model import parse_model_json
 
@@ -200,6 +202,11 @@ def _adapt_and_save(
             logged_at = time.monotonic()
             log.info("%s adapts the model: %.0f%%", name, 100 * share)
 
+    record = plan_alone_comparison(
+        config, folder, trainer.examples, hash_model(trainer.model.weights)
+    )
+    if not record.is_comparison_due:
+        gradients = 0
     try:
         chosen = CandidateTrainer(config, name, trainer, gradients, log_progress).choose_model()
         save_chosen_model(folder, config, trainer, rounds, chosen, name)
@@ -208,6 +215,8 @@ def _adapt_and_save(
     except Exception:  # such as a lack of memory; the run has its model nevertheless
         log.exception("%s keeps the common model", name)
     else:
+        if config.repeat and config.adapt and config.adapt.alone:
+            save_alone_record(folder, None if chosen.kind == "alone" else record)
         for line in describe_choice(name, trainer, chosen):
             log.info("%s", line)
         return chosen.sums

@@ -128,3 +128,17 @@ def test_a_new_device_needs_data_that_fit(topology, tmp_path):
             run_command(
                 "adapt", run.folder, "--data", tmp_path / "new.csv", "--out", tmp_path / "m"
             )
+
+
+@pytest.mark.medium
+def test_a_lost_comparison_with_training_alone_is_not_repeated(topology, tmp_path):
+    config = topology.replace(repeat={"every": "1s", "accept_worse": True}).config
+    nights = []
+    for _ in range(2):
+        planned = NextRun.from_config(config, tmp_path / "runs")
+        run = hierfl.run(planned.config, out=planned.folder, progress=False)
+        nights.append([read_description(run.folder, name) for name in ("a", "b", "odd")])
+    assert any(first["holds"] != "alone" for first in nights[0])
+    for first, second in zip(*nights, strict=True):
+        assert "alone" in first["adaptation"]["metrics"]
+        assert ("alone" in second["adaptation"]["metrics"]) == (first["holds"] == "alone")

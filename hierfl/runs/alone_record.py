@@ -1,0 +1,69 @@
+"""Remembers over repeated runs that a device has not chosen the model that it trained alone."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from hierfl.config import Config
+from hierfl.config.digest import shared_config_values
+from hierfl.process.replace_file import replace_file
+
+COMPARISON_PERIOD = 10
+"""A device trains alone for at least one in so many models."""
+
+
+class AloneRecord(BaseModel):
+    """The circumstances in which training alone has last lost on a device.
+
+    Attributes:
+        settings: a hash of the settings that all nodes share.
+        samples: the number of the device's training samples.
+        models: the hashes of the common model then, and of those that it has adapted since.
+    """
+
+    settings: str
+    samples: int
+    models: list[str]
+
+    @property
+    def is_comparison_due(self) -> bool:
+        """Whether the device trains alone for the last of `models`."""
+        return len(self.models) == 1
+
+
+def plan_alone_comparison(config: Config, folder: Path, samples: int, model: str) -> AloneRecord:
+    """Return a device's record with a further common model; a new one if it is out of date.
+
+    Args:
+        config: the configuration.
+        folder: the device's model folder, beside which the record lies.
+        samples: the number of its training samples.
+        model: the hash of the common model; a restart with the same one changes nothing.
+    """
+    values = json.dumps(shared_config_values(config), sort_keys=True)
+    new = AloneRecord(settings=sha256(values.encode()).hexdigest(), samples=samples, models=[model])
+    if config.repeat is None:
+        return new
+    file = folder.with_suffix(".alone")
+    if config.start_from and not file.exists():  # `hierfl run` has a state folder in each run
+        file = config.start_from.parent / folder.parent.name / file.name
+    with suppress(OSError, ValueError):
+        last = AloneRecord.model_validate_json(file.read_bytes())
+        if model not in last.models:
+            last.models.append(model)
+        is_recent = len(last.models) <= COMPARISON_PERIOD and samples < 2 * last.samples
+        if is_recent and last.settings == new.settings:
+            return last
+    return new
+
+
+def save_alone_record(folder: Path, record: AloneRecord | None) -> None:
+    """Store the record beside a model folder; None: training alone has won."""
+    with suppress(OSError):  # at worst, the next run compares again
+        text = "null" if record is None else record.model_dump_json()
+        replace_file(folder.with_suffix(".alone"), text.encode())
