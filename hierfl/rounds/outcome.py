@@ -23,6 +23,7 @@ from hierfl.membership.deadlines import compute_model_wait_s
 from hierfl.process.replace_file import restore_folder
 from hierfl.rounds.missed_model import download_parent_model, has_finished_before
 from hierfl.runs.adapted_folder import find_common_model
+from hierfl.runs.device_scaling import has_pooled_scaling
 from hierfl.runs.model_folder import is_model_intact, read_run_info, replace_model_folder
 
 log = logging.getLogger(__name__)
@@ -134,7 +135,9 @@ class ModelKeeper:
         known = _read_intact_hash(self._download)
         if not known:
             shutil.rmtree(self._download, ignore_errors=True)
-            known = _read_intact_hash(find_common_model(self._folder))
+            # Up to 0.4.0, a device installed its edge's model as it was.
+            if not (self._make_own and has_pooled_scaling(self._folder)):
+                known = _read_intact_hash(find_common_model(self._folder))
         if download_parent_model(self._config, parent, self._download, 0.0, known) is None:
             return None
         if not self._download.exists():

@@ -37,8 +37,12 @@ def lacks_device_scaling(folder: Path, config: Config) -> bool:
     """
     if config.data.standardize != "device":
         return False
-    if config.scales_per_device:  # only the configuration of a run folder has the partition
-        return True
+    # Only the configuration of a run folder has the partition.
+    return config.scales_per_device or has_pooled_scaling(folder)
+
+
+def has_pooled_scaling(folder: Path) -> bool:
+    """Return whether a model folder is marked with `POOLED_SCALING_KEY`."""
     with suppress(OSError, ValueError):
         return bool(
             json.loads((folder / MODEL_DESCRIPTION_FILE).read_bytes()).get(POOLED_SCALING_KEY)
