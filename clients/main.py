@@ -73,6 +73,9 @@ from hierfl.rounds.enrolment import enrol_with_facts
 from hierfl.rounds.missed_model import (
     offers_other_model,
 )
+from hierfl.rounds.model_holders import (
+    describe_held_model,
+)
 from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.new_rows import save_sample_count
@@ -118,6 +121,9 @@ class DeviceProcess:
             self._identities[name] = identity
             self._upstream[name] = make_child_options(config, name, identity, token, patience)
             self._upstream[name]["channels"] = self._channels
+            self._upstream[name]["model_holders"] = describe_held_model(
+                config, name, self._get_folder(name)
+            )
         self._compute_lock = threading.Lock()  # one device computes at a time
         self._saving_lock = threading.Lock()  # and one saves, without delaying the votes
         self._resources = ExitStack()

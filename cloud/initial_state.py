@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -45,6 +45,7 @@ from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.listener import ParentListener
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import ParentOptions
+from hierfl.link.roster import ChildRecord
 from hierfl.link.traffic import NO_FAULTS, FaultCounts
 from hierfl.planning.plan import RunPlan, make_plan
 from hierfl.rounds.attendance import AttendancePolicy
@@ -170,6 +171,7 @@ def prepare_initial_state(
     *,
     options: ParentOptions,
     attendance: AttendancePolicy,
+    check_children: Callable[[Iterable[ChildRecord]], None] = lambda children: None,
 ) -> tuple[CloudInitialState, EnrolmentServer | None, AttendancePolicy]:
     """Return the cloud's state before training; devices with their own data enrol first.
 
@@ -182,6 +184,7 @@ def prepare_initial_state(
         observers: receives reports on which nodes the cloud waits for.
         options: the options of the cloud's link.
         attendance: decides which children the cloud waits for.
+        check_children: called when they have enrolled; it may refuse the run.
 
     Returns:
         The state; the enrolment service for edges that connect later, or None; and the attendance
@@ -232,6 +235,7 @@ def prepare_initial_state(
                 facts_by_edge = collector.collect_facts(attendance)
             except NodeSkipsRun as error:  # all nodes skip the run, so there is no run
                 raise RunFailed(error.message, error.hint) from None
+            check_children(enrolment.listener.roster)
             if config.is_masked and not any(one.examples for one in facts_by_edge.values()):
                 raise RunFailed(
                     "no edge has three devices of its own, which a secure sum of their data "

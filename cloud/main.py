@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from flwr.app import Context, RecordDict
@@ -19,11 +19,15 @@ from hierfl.link.bind import wait_for_address
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_parent_options
+from hierfl.link.roster import ChildRecord
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import ExpectedNodes, get_min_children
 from hierfl.process.heap import freeze_heap
 from hierfl.rounds.attendance import AttendancePolicy, await_first_children, is_launched
 from hierfl.rounds.between_runs import hand_out_model
+from hierfl.rounds.model_holders import (
+    check_start_model,
+)
 from hierfl.rounds.model_source import choose_model_source, list_fetching_edges
 from hierfl.runs.repeated import find_run_model
 from hierfl.telemetry.connected_devices import note_connected_nodes
@@ -38,6 +42,7 @@ def run_cloud_node(
     token: str = "",
     expected_nodes: ExpectedNodes = None,
     on_grid: Callable[[LinkGrid], None] = lambda grid: None,
+    accept_loss: bool = False,
 ) -> None:
     """Run the cloud of a resolved configuration until the run is over.
 
@@ -50,6 +55,7 @@ def run_cloud_node(
         token: the shared secret of the cloud's link; "": the link has none.
         expected_nodes: the nodes that are known to take part; see `ExpectedNodes`.
         on_grid: called with the link before it opens.
+        accept_loss: whether a first repeated run may replace the nodes' model of earlier ones.
 
     Raises:
         HierflError: for any expected error.
@@ -63,9 +69,19 @@ def run_cloud_node(
         if not note_connected_nodes(grid.roster, config.tree, child, data):
             observers.handle_progress(child, data)
 
+    def check_children(children: Iterable[ChildRecord]) -> None:
+        if not accept_loss and (warning := check_start_model(config, out, children)):
+            observers.report_waiting(f"warning: {warning}")
+
     with LinkLoop() as loop, observers.maintain_status_files():
         initial, enrolment, attendance = prepare_initial_state(
-            config, out, loop, observers, options=options, attendance=attendance
+            config,
+            out,
+            loop,
+            observers,
+            options=options,
+            attendance=attendance,
+            check_children=check_children,
         )
         wait_for_address(options["address"], report=observers.report_waiting)
         grid: LinkGrid = LinkGrid(
@@ -87,6 +103,8 @@ def run_cloud_node(
             state.handle(Listening(address))
             is_resumed = bool(initial.checkpoints and initial.checkpoints.list_rounds())
             await_first_children(config, CLOUD, grid, attendance, is_resumed)
+            if enrolment is None and not is_resumed:
+                check_children(grid.roster)
             # With `failover`, each round waits for its edges, so they may still come.
             if config.failover is None and (absent := grid.missing()):
                 observers.report_waiting(

@@ -35,6 +35,9 @@ from hierfl.rounds.enrolment import (
     sum_masked_statistics,
 )
 from hierfl.rounds.guest_enrolment import GuestSummaries, encode_guest_summaries
+from hierfl.rounds.model_holders import (
+    collect_model_holders,
+)
 from hierfl.runs.model_folder import read_model_facts
 from hierfl.secure import MIN_MASKED_BALLOTS
 from hierfl.telemetry.connected_devices import note_connected_nodes
@@ -155,6 +158,9 @@ def _enrol_at_parent(
     child_facts: dict[str, Facts],
 ) -> Facts:
     """Send the children's merged summaries and warnings; return the summary of all nodes' data."""
+    client.model_holders = (
+        collect_model_holders(config, enrolment.listener.roster) | client.model_holders
+    )
     remarks, marks = collect_data_warnings(enrolment, child_facts)
     remarks = [
         *describe_unmaskable_metrics(config, enrolment),

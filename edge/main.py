@@ -46,6 +46,9 @@ from hierfl.rounds.between_runs import hand_out_model, hold_children_between_run
 from hierfl.rounds.missed_model import (
     offers_other_model,
 )
+from hierfl.rounds.model_holders import (
+    describe_held_model,
+)
 from hierfl.rounds.model_source import ModelSource, choose_model_source, list_fetching_edges
 from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome, decide_outcome
 from hierfl.runs.model_folder import read_run_info
@@ -95,6 +98,7 @@ class EdgeProcess(EdgeShell):
         self._tells_late_children = keep and not self._downstream["token"]
         self._fingerprint = ""  # of the model; from the parent's welcome
         self._on_grid = on_grid
+        self._upstream["model_holders"] = describe_held_model(config, name, self._model_folder)
         self._downstream["least"] = get_min_children(config, name)
         # Created by `startup`:
         self._enrolment: EnrolmentServer | None

@@ -163,7 +163,9 @@ def cloud(
         else:
             from hierfl.cloud.main import run_cloud_node
 
-            run_cloud_node(config, folder, state, expected_nodes=expected_nodes)
+            run_cloud_node(
+                config, folder, state, expected_nodes=expected_nodes, accept_loss=accept_loss
+            )
     if stay:  # a new process finds the run finished, and waits without PyTorch's memory
         exit_for_restart()
 

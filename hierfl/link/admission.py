@@ -240,6 +240,10 @@ class AdmissionPolicy:
             if name in self.roster:
                 refusal.child = self.roster[name]
             raise
+        if holders := {
+            key: getattr(hello, key) for key in frames.MODEL_HOLDER_FIELDS if getattr(hello, key)
+        }:
+            self.roster[name].model_holders = holders
         return self.roster[name]
 
     def register_call(self, hello: pb.Hello, peer: str) -> ChildRecord:

@@ -100,6 +100,7 @@ class ConnectorOptions(TypedDict, total=False):
     channels: ChannelKeeper
     idle_heartbeat: float | None
     server_tls: grpc.ChannelCredentials | None
+    model_holders: dict[str, str]
 
 
 @dataclass
@@ -123,6 +124,7 @@ class ParentConnector:
         channels: lends the channels of blocking calls.
         idle_heartbeat: replaces `heartbeat` for the calls between runs; None for those of a run.
         server_tls: verifies the parent by its host name, for a child without a certificate.
+        model_holders: the fields of `Hello` that say who has a model of an earlier run.
     """
 
     address: str
@@ -141,12 +143,13 @@ class ParentConnector:
     channels: ChannelKeeper = field(default_factory=ChannelKeeper, repr=False, compare=False)
     idle_heartbeat: float | None = None
     server_tls: grpc.ChannelCredentials | None = None
+    model_holders: dict[str, str] = field(default_factory=dict)
 
     @property
     def hello_fields(self) -> dict[str, str]:
         """The fields of `Hello` with which the child identifies itself in each call."""
         names = "name", "plan", "common", "token", "federation", "instance"
-        return {name: getattr(self, name) for name in names}
+        return {name: getattr(self, name) for name in names} | self.model_holders
 
     def make_hello(self) -> pb.Hello:
         """Return the `Hello` that identifies the child in a call other than a stream."""

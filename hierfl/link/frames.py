@@ -29,9 +29,9 @@ PROTOCOL_REVISION = 7
    say which nodes were absent from a round, and which devices an evaluation covers.
 6: with `secure-sum`, devices mask their metrics and their time step; a region reports its control
    variate, and can send the exact model together with a change.
-7: edges and regions report their links' IP bytes, and relay the messages of Flower apps;
-   short frames are deflated; a child that waits
-   for a run confirms its connection before that run is due.
+7: edges and regions report their links' IP bytes, and relay the messages of Flower apps; short
+   frames are deflated; a child that waits for a run confirms its connection before that run is due;
+   children say who has a model; a parent stays after a run for edges that need the model's files.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -46,6 +46,9 @@ REVISION_COUNTS_NETWORK = 7
 REVISION_CONFIRMS_WAIT = 7
 REVISION_FETCHES_MODEL = 7
 REVISION_RELAYS_MESSAGES = 7
+
+MODEL_HOLDER_FIELDS = ("repeated_model_at", "other_model_at")
+"""The fields of `Hello` that name a node with a model of an earlier run."""
 
 ATTACH_METHOD = "/hierfl.link.v1.Link/Attach"
 ATTACH_ALL_METHOD = "/hierfl.link.v1.Link/AttachAll"

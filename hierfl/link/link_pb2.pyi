@@ -220,7 +220,7 @@ class LongMessage(_message.Message):
     def __init__(self, message: _Optional[bytes] = ..., sizes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("name", "protocol", "run", "model", "plan", "instance", "round", "applied", "token", "revision", "federation", "common", "inflates", "failed_attempts")
+    __slots__ = ("name", "protocol", "run", "model", "plan", "instance", "round", "applied", "token", "revision", "federation", "common", "inflates", "failed_attempts", "repeated_model_at", "other_model_at")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
@@ -235,6 +235,8 @@ class Hello(_message.Message):
     COMMON_FIELD_NUMBER: _ClassVar[int]
     INFLATES_FIELD_NUMBER: _ClassVar[int]
     FAILED_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_MODEL_AT_FIELD_NUMBER: _ClassVar[int]
+    OTHER_MODEL_AT_FIELD_NUMBER: _ClassVar[int]
     name: str
     protocol: int
     run: str
@@ -249,7 +251,9 @@ class Hello(_message.Message):
     common: str
     inflates: bool
     failed_attempts: int
-    def __init__(self, name: _Optional[str] = ..., protocol: _Optional[int] = ..., run: _Optional[str] = ..., model: _Optional[str] = ..., plan: _Optional[str] = ..., instance: _Optional[str] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., token: _Optional[str] = ..., revision: _Optional[int] = ..., federation: _Optional[str] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., failed_attempts: _Optional[int] = ...) -> None: ...
+    repeated_model_at: str
+    other_model_at: str
+    def __init__(self, name: _Optional[str] = ..., protocol: _Optional[int] = ..., run: _Optional[str] = ..., model: _Optional[str] = ..., plan: _Optional[str] = ..., instance: _Optional[str] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., token: _Optional[str] = ..., revision: _Optional[int] = ..., federation: _Optional[str] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., failed_attempts: _Optional[int] = ..., repeated_model_at: _Optional[str] = ..., other_model_at: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("run", "node_id", "model", "max_frame", "revision", "common", "inflates")

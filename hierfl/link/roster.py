@@ -74,6 +74,7 @@ class ChildRecord:
         refused: when (seconds since 1970) and why a process with this name was last refused; None
             if none was since the present process connected.
         enrolment: the child's open enrolment calls.
+        model_holders: `ParentConnector.model_holders` of the child's last call that had any.
 
         outbox: the queue of frames to the child's stream; None while the child has no stream.
         streamed: the id of the process that opened the latest stream; None before the first stream.
@@ -103,6 +104,7 @@ class ChildRecord:
     kept_until: float = 0.0
     refused: tuple[float, str] | None = None
     enrolment: ChildEnrolmentState = field(default_factory=ChildEnrolmentState)
+    model_holders: dict[str, str] = field(default_factory=dict)
 
     outbox: FrameOutbox | None = None
     streamed: str | None = None

@@ -219,8 +219,14 @@ def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) ->
             FIRST_ROUND_FILE_PATTERN.fullmatch(str(path.relative_to(states)))
             for path in state_files
         )
-        or (keep_same and not _describe_config_changes(config, file))
     ):
+        return
+    # Checkpoints have the first model, whatever `start_from` says now.
+    has_same_start = (
+        any(path.suffix != ".lock" for path in state_files)
+        or load_config(file).start_from == make_paths_absolute(config).start_from
+    )
+    if keep_same and has_same_start and not _describe_config_changes(config, file):
         return
     for path in (
         *state_files,

@@ -28,7 +28,11 @@ from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY, HOLDS_KEY
 from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
 from hierfl.runs.stored_model import STORED_CONFIG_KEYS, parse_model_json
 
+REPEATED_KEY = "repeated"
+"""Marks a model of a run with `repeat`, which may have learnt from data that are gone."""
+
 RUN_INFO_KEYS = (
+    REPEATED_KEY,
     "round",
     "metrics",
     "model_sha256",
@@ -77,6 +81,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
         # A device's own folder overrides these with `run_info`.
         **({"alarm_warning": NO_THRESHOLD_WARNING} if config.evaluate.false_alarms else {}),
         **({POOLED_SCALING_KEY: True} if config.scales_per_device else {}),
+        **({REPEATED_KEY: True} if config.repeat else {}),
         **run_info,
     }
     lines = (

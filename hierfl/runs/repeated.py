@@ -164,10 +164,15 @@ class NextRun:
 def find_last_model(folder: Path) -> Path | None:
     """Return the weights file of the last finished run whose model was not worse, or None."""
     for run in reversed(list_runs(folder)):
-        has_model = (run / "summary.json").exists() and (run / MODEL_WEIGHTS_FILE).exists()
+        # Up to 0.4.0, a power cut could leave the summary and the model empty.
+        has_model = _has_content(run / "summary.json") and (run / MODEL_WEIGHTS_FILE).exists()
         if has_model and not read_summary_or_empty(run).get("worse_than_former"):
             return find_run_model(run)
     return None
+
+
+def _has_content(file: Path) -> bool:
+    return file.exists() and file.stat().st_size > 0
 
 
 def find_run_model(run: Path) -> Path:

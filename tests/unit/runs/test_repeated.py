@@ -83,7 +83,7 @@ def a_run(
     (folder / name / "config.yaml").write_text((config or load_config(None, [])).to_yaml())
     os.utime(folder / name / "config.yaml", times=(0, time.time() - age))
     for file in ("summary.json", "model.safetensors") if done else ():
-        (folder / name / file).touch()
+        (folder / name / file).write_text("{}")
 
 
 def test_a_run_is_continued_until_the_next_is_due(tmp_path):
@@ -168,3 +168,10 @@ def test_new_rows_count_whether_they_are_learnt_held_out_or_in_a_gap(tmp_path, m
         "hierfl.runs.new_rows.run_in_subprocess", lambda _, *given: count_training_samples(*given)
     )
     assert NewRowCounter(config, ["pi"], load_sample_count(tmp_path / "state", ["pi"]))() == 144
+
+
+def test_a_run_that_a_power_cut_has_emptied_gives_no_model(tmp_path):
+    for name in "12":
+        a_run(tmp_path, name, done=True)
+    (tmp_path / "2/summary.json").write_bytes(b"")
+    assert find_last_model(tmp_path) == tmp_path / "1/model.safetensors"
