@@ -2,6 +2,7 @@
 
 import sys
 import tomllib
+from copy import copy
 from pathlib import Path
 
 from flwr.clientapp import ClientApp
@@ -22,6 +23,7 @@ class Client(ClientApp):
     def __call__(self, message, context):
         from digits.client_app import app
 
+        context = copy(context)  # Flower fails a reply if the run config has changed
         context.run_config = CONFIG
         return app(message, context)
 

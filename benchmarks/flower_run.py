@@ -108,7 +108,7 @@ def measure(command: list[str], folders: Sequence[Path] = ()) -> Timing:
             lines.append(line.decode(errors="replace"))
         code = process.wait()
         end = time.monotonic()
-    if code:
+    if code or any("Received error in reply" in line for line in lines):
         sys.exit(f"{' '.join(command)} ended with {code}:\n{''.join(lines[-20:])}")
     return Timing(end - begin, end - last_line, cpu_s() - used)
 
