@@ -103,6 +103,7 @@ class ForecastLayout:
         horizon: how many rows ahead the targets are.
         factors: for each target, standardized input * factor + offset is the standardized target.
         offsets: see `factors`.
+        zeros: the standardized value of 0 for each target.
     """
 
     targets: tuple[int, ...]
@@ -110,6 +111,7 @@ class ForecastLayout:
     horizon: int
     factors: tuple[float, ...]
     offsets: tuple[float, ...]
+    zeros: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)

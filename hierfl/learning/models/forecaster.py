@@ -23,6 +23,9 @@ much worse than by its last value."""
 _MIN_STEP = 1e-7
 """Keeps the scale of a constant window above 0."""
 
+_ROUNDING_MARGIN = 2.5e-7
+"""Keeps a standardized 0 from becoming negative when float32 restores its unit."""
+
 _RECENT_STEPS = 4
 
 _MAX_FEATURE = 4.0
@@ -72,13 +75,30 @@ class Forecaster(nn.Module):
         columns: the number of values in each row.
         layout: where the targets are among the columns.
         hidden: the size of the hidden layer.
+        min_step: the least usual step, in deviations of the target; with 0, a constant window is
+            forecast to stay so.
+        nonnegative: whether negative forecasts become 0.
     """
 
-    def __init__(self, window: int, columns: int, layout: ForecastLayout, hidden: int) -> None:
+    # Models that 0.4.0 has pickled lack these attributes.
+    _min_step = 0.0
+    _is_nonnegative = False
+
+    def __init__(
+        self,
+        window: int,
+        columns: int,
+        layout: ForecastLayout,
+        hidden: int,
+        min_step: float = 0.0,
+        nonnegative: bool = False,
+    ) -> None:
         super().__init__()
         self.window = window
         self.target_columns = layout.targets
         self._layout = layout
+        self._min_step = min_step
+        self._is_nonnegative = nonnegative
         self.levels = BoundedLevels(columns)
         self.step_sizes = BoundedLevels(len(layout.targets), weight=0.5, bias=1.0)
         self.head = WideAndDeepHead(len(self.list_features()), len(layout.targets), hidden)
@@ -114,10 +134,16 @@ class Forecaster(nn.Module):
             _saturate(distances[:, -1]),
             self.levels(inputs[:, -1]),
         ]
+        factors = inputs.new_tensor(layout.factors)
+        if self._min_step:
+            size = size.maximum(self._min_step / factors)
         # The change of a random walk grows with the root of the horizon.
         change: torch.Tensor = self.head(torch.cat(features, 1)) * size * layout.horizon**0.5
-        forecast = past[:, -1] + change
-        return forecast * inputs.new_tensor(layout.factors) + inputs.new_tensor(layout.offsets)
+        forecast = (past[:, -1] + change) * factors + inputs.new_tensor(layout.offsets)
+        if self._is_nonnegative and not self.training:  # below the limit, no gradient would be left
+            limits = [zero + _ROUNDING_MARGIN * abs(zero) for zero in layout.zeros]
+            return forecast.maximum(inputs.new_tensor(limits))
+        return forecast
 
     def compute_penalty(self, examples: int) -> torch.Tensor:
         """Return the L1 penalty as a share of the loss, given the number of training samples."""
@@ -142,11 +168,17 @@ def _saturate(values: torch.Tensor) -> torch.Tensor:
     return values / (1 + values.abs() / _MAX_FEATURE)
 
 
-def build_forecaster(shapes: ModelShapes, hidden: int = 64) -> nn.Module:
+def build_forecaster(
+    shapes: ModelShapes, hidden: int = 64, min_step: float = 0.0, nonnegative: bool = False
+) -> nn.Module:
     """The target's last value plus a learnt change, for forecasts from windows of rows."""
     if shapes.forecast is None or shapes.shape is None:
         raise ValueError("the task's samples are no windows with the past of each target")
     if type(hidden) is not int or hidden < 1:
         raise ValueError(f"hidden should be a number from 1 up, not {hidden!r}")
+    if type(min_step) not in (int, float) or not 0 <= min_step <= 10:
+        raise ValueError(f"min_step should be a number from 0 to 10, not {min_step!r}")
+    if type(nonnegative) is not bool:
+        raise ValueError(f"nonnegative should be true or false, not {nonnegative!r}")
     window, columns = shapes.shape
-    return Forecaster(window, columns, shapes.forecast, hidden)
+    return Forecaster(window, columns, shapes.forecast, hidden, min_step, nonnegative)

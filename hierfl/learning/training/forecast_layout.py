@@ -46,6 +46,7 @@ def find_forecast_layout(
         horizon=horizon,
         factors=tuple((deviation / target_deviation).tolist()),
         offsets=tuple(((mean - target_mean) / target_deviation).tolist()),
+        zeros=tuple(((torch.zeros_like(mean) - target_mean) / target_deviation).tolist()),
     )
 
 
