@@ -106,7 +106,7 @@ def _list_conflicts_with_boards(reason: str, *features: Feature | str) -> list[C
 _CSV_KEYS_THAT_BOARDS_LACK = (
     "files test delimiter decimal encoding names columns padding missing_values missing_words na "
     "brackets categories series dates rotated sheet long class_from cycles anomaly_label "
-    "normal_labels"
+    "max_gap transitions clock normal_labels"
 )
 
 _CLASSIFICATION_ONLY = f.make_other_task_feature("classification")

@@ -219,6 +219,9 @@ class Csv(FormerCsvKeys):
             else the mean. `drop` leaves out the row; null: a missing value is an error.
         padding: with `first`, windows at the start of a series and after a gap are filled up by
             repeating their earliest row, so that every row gets an answer. It needs `data.horizon`.
+        max_gap: how many lost or empty rows in succession are bridged; a longer gap gets no answer.
+            With null, each late row begins a new window, and filling in has no limit.
+        transitions: whether windows that span a change of class are learnt and scored.
         optional: features that a file may lack, with `missing: mean` or `previous-or-mean`.
         missing_values: further cells that mean a missing value, such as `[-999, M]`.
         missing_words: with `missing: drop`, whether to `keep` or `drop` a row that lacks only a
@@ -233,6 +236,7 @@ class Csv(FormerCsvKeys):
         dates: how 01/02/2024 is read: `day-first`, `month-first` or `year-first`; null: the whole
             column decides.
         cycles: with `window`, adds the time within the `day`, `week` or `year` as inputs.
+        clock: whether `cycles` follow the `local` time as it is written, or `utc`; null: `utc`.
         rotated: whether `files` and `test` also match rotated logs, such as `air.csv.2.gz`.
         sheet: the sheet of workbooks; null: the first visible one with cells.
         long: turns files with a row for each reading into a table with a column for each sensor.
@@ -256,6 +260,8 @@ class Csv(FormerCsvKeys):
     columns: dict[NodeName, dict[NonEmptyText, NonEmptyText]] | None = None
     missing: Literal["drop", "previous", "linear", "mean", "previous-or-mean"] | None = None
     padding: Literal["first"] | None = None
+    max_gap: Annotated[int, Field(strict=True, ge=1, le=100_000)] | None = None
+    transitions: bool | None = None
     optional: ColumnNames | None = None
     missing_values: (
         Annotated[tuple[NonEmptyText | Float, ...], AfterValidator(check_not_empty)] | None
@@ -274,6 +280,7 @@ class Csv(FormerCsvKeys):
         Annotated[tuple[Literal["day", "week", "year"], ...], AfterValidator(_check_distinct)]
         | None
     ) = None
+    clock: Literal["local", "utc"] | None = None
     anomaly_label: NonEmptyText | None = None
     normal_labels: (
         Annotated[tuple[NonEmptyText | Float | bool, ...], AfterValidator(check_not_empty)] | None

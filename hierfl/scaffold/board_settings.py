@@ -31,7 +31,7 @@ GATEWAY_PORT = 4702
 MAX_RUN_S = 600
 """Rounds beyond `MIN_ROUNDS` are given up if a Pico W would compute for longer."""
 
-_OMITTED_KEYS = ("padding", "series", "categories")
+_OMITTED_KEYS = ("padding", "series", "categories", "max_gap", "transitions")
 """Keys of `csv` that boards lack, and without which a file is still read correctly."""
 
 

@@ -193,3 +193,15 @@ def test_exports_and_rows_that_arrive_one_by_one_give_the_same_forecasts(monkeyp
         assert scores["forecast_time"].tolist() == [line["forecast_time"]]
         np.testing.assert_allclose(scores["prediction"], [value], atol=1e-4)
         growing.write_text(growing.read_text() + new)
+
+
+@pytest.mark.slow
+def test_a_load_that_rests_at_weekends_is_forecast_for_mondays_and_never_negative():
+    times = make_log(0)["time"]
+    is_on = np.array([time.weekday() < 5 and 8 <= time.hour < 18 for time in times])
+    log = {"time": times, "y": is_on * np.random.default_rng(0).normal(40, 3, len(times))}
+    train(init_forecast([log], "--horizon", "6h") | {"adapt": None}, rounds=40)
+    forecasts = hierfl.load_model("run").predict(log)[ROWS - 6 : -6]
+    is_monday_morning = [time.weekday() == 0 and 8 <= time.hour < 14 for time in times[ROWS:]]
+    assert forecasts[is_monday_morning].mean() > 20
+    assert 0 <= forecasts.min() < 1e-4

@@ -32,6 +32,7 @@ from hierfl.learning.tabular.csv_file import (
     warn_once_per_folder,
 )
 from hierfl.learning.tabular.dialect import find_column_positions
+from hierfl.learning.tabular.gaps import IN_LONG_GAP, USUAL_MAX_GAP, find_long_silences
 from hierfl.learning.tabular.missing_indicators import append_indicators, find_incomplete_columns
 from hierfl.learning.tabular.series import TimeSeriesIndex, fill_series
 from hierfl.learning.tabular.time_cycles import append_cycles
@@ -152,10 +153,11 @@ class BasePredictor(ABC):
         if is_row:
             columns = {name: [cell] for name, cell in columns.items()}
         series = self._index_series(columns, len(rows))
+        is_silent = self.find_silent_rows(np.isnan(rows), self.columns.names, series)
         self.fill_missing_cells(rows, series)
-        previous_rows = self.link_rows(rows, series)
+        previous_rows = self.link_rows(rows, series, is_silent)
         self.checker.check_time_steps(series.iter_time_steps())
-        scores = self.score_rows(rows, chosen, previous_rows, times=series.times)
+        scores = self.score_rows(rows, chosen, previous_rows, times=series.compute_cycle_times())
         return scores | self.compute_forecast_times(series, previous_rows)
 
     def compute_forecast_times(self, series: TimeSeriesIndex, previous_rows: Array) -> SampleScores:
@@ -200,6 +202,41 @@ class BasePredictor(ABC):
     def _fills_missing(self) -> bool:
         settings = self.csv_settings
         return settings.fills_from_series and settings.filling != "two-sided"
+
+    def find_silent_rows(
+        self, is_missing: Array, names: Sequence[str], series: TimeSeriesIndex
+    ) -> Array:
+        """Return the empty rows that `csv.max_gap` does not bridge; warn of each silent sensor.
+
+        Args:
+            is_missing: the cells without a value before any is filled in, bool [n, f].
+            names: the names of its columns.
+            series: the index of the rows.
+        """
+        max_gap = self.csv_settings.max_gap
+        limit = max_gap or USUAL_MAX_GAP
+        is_silent = np.zeros(len(is_missing), bool)
+        if not is_missing.any():
+            return is_silent
+        indices, _ = series.split_into_series()
+        if max_gap:
+            is_silent = find_long_silences(np.asarray(is_missing.all(1)), indices, max_gap)
+        stale = [
+            name
+            for name, cells in zip(names, is_missing.T, strict=True)
+            if name not in (self.csv_settings.optional or ())
+            and (find_long_silences(cells, indices, limit) & ~is_silent).any()
+        ]
+        source = Path("the table")
+        if is_silent.any():
+            warn_once_per_folder(source, f"after {limit} empty rows, further ones get no answer")
+        if stale and self._fills_missing:
+            warn_once_per_folder(
+                source,
+                f"no value of {join_names(stale, 3)} for more than {limit} rows, so answers there "
+                "rest on filled-in values: check the sensor",
+            )
+        return is_silent
 
     def fill_missing_cells(self, rows: Array, series: TimeSeriesIndex) -> None:
         """Fill in the missing cells of rows [n, f] in place, if and as the training has done."""
@@ -278,6 +315,8 @@ class BasePredictor(ABC):
         is_usable = ~np.isinf(table) if self.csv_settings.fills_with_mean else np.isfinite(table)
         has_all_values = is_usable.all(1).reshape(-1, self.window).all(1)
         is_complete = (window_rows[0] >= 0) & has_all_values
+        if len(previous_rows):
+            is_complete &= previous_rows[chosen] != IN_LONG_GAP
         # The names of the scores are needed even if no row has some.
         row_scores = self.score_array(
             inputs[is_complete] if is_complete.any() else np.zeros((1, *inputs.shape[1:]))
@@ -286,21 +325,26 @@ class BasePredictor(ABC):
             name: _fill_incomplete_rows(values, is_complete) for name, values in row_scores.items()
         }
 
-    def link_rows(self, rows: Array, series: TimeSeriesIndex) -> Array:
+    def link_rows(
+        self, rows: Array, series: TimeSeriesIndex, is_silent: Array | None = None
+    ) -> Array:
         """Return the index of the predecessor of each of the rows [n, f]; -1 if there is none.
 
         With `csv.padding`, a row is its own predecessor instead. As in training, this also holds
-        after a row that lacks a needed number.
+        after a row that lacks a needed number. The rows of `find_silent_rows` get `IN_LONG_GAP`.
         """
         previous_rows = series.find_previous_rows()
-        if self.csv_settings.padding is None:
-            return previous_rows
-        begins = previous_rows < 0
-        if not self.csv_settings.fills_with_mean:
-            is_missing = np.isnan(rows)
-            is_missing[:, [*self.columns.encoders]] = False
-            begins |= is_missing[previous_rows].any(1)
-        return np.where(begins, np.arange(len(rows)), previous_rows)
+        if is_silent is None:
+            is_silent = np.zeros(len(rows), bool)
+        previous_rows[is_silent[previous_rows]] = -1
+        if self.csv_settings.padding:
+            begins = previous_rows < 0
+            if not self.csv_settings.fills_with_mean:
+                is_missing = np.isnan(rows)
+                is_missing[:, [*self.columns.encoders]] = False
+                begins |= is_missing[previous_rows].any(1)
+            previous_rows[begins] = np.flatnonzero(begins)
+        return np.where(is_silent, IN_LONG_GAP, previous_rows)
 
     def _warn_of_new_gaps(self, source: str, rows: Array) -> None:
         """Name each column once that gets the mean, unless the model expects that."""
@@ -344,7 +388,16 @@ def _extract_columns(data: Any) -> Mapping[str, Any] | None:
     if isinstance(data, Sequence) and data and all(isinstance(row, Mapping) for row in data):
         names = dict.fromkeys(name for row in data for name in row)
         return {name: [row.get(name) for row in data] for name in names}
-    return {name: np.asarray(data[name]) for name in get_column_names(data)} or None
+    columns = {name: _convert_column(data[name]) for name in get_column_names(data)}
+    if columns and hasattr(index := getattr(data, "index", None), "tz"):  # a DatetimeIndex
+        columns.setdefault("<index>", np.asarray(index))
+    return columns or None
+
+
+def _convert_column(column: Any) -> Array:
+    if getattr(column.dtype, "time_zone", None):  # polars would convert to UTC, and drop the zone
+        return np.array(column.to_list(), object)
+    return np.asarray(column)
 
 
 def _cells_to_strings(cells: Iterable[Any]) -> list[str]:

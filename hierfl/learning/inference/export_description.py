@@ -217,9 +217,10 @@ def _describe_preparation(run: SavedModel) -> str:
     if run.facts.categories:
         text += "; COLUMN=WORD is 1 if that column has the word, else 0"
     if (csv := run.config.data.dataset.csv) and csv.cycles:
+        clock = "by the local clock" if csv.clock == "local" else "UTC if it has a zone"
         text += (
             "; <cycle>sin(day/k) is sin(2 pi k t), where t is the row's time in days since 1970 "
-            "(UTC if it has a zone), and likewise in weeks, and in years of 365.2425 days"
+            f"({clock}), and likewise in weeks, and in years of 365.2425 days"
         )
     if transforms := run.config.data.transforms:
         text += f"; apply data.transforms first ({', '.join(map(get_spec_name, transforms))})"

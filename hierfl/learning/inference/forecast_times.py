@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -12,7 +11,7 @@ import numpy as np
 
 from hierfl.datastats.profile import measure_time_step
 from hierfl.learning.tabular.columns import Array
-from hierfl.learning.tabular.time_cells import format_time_cell
+from hierfl.learning.tabular.time_cells import find_zone, format_time_cell
 from hierfl.learning.tabular.time_cycles import count_months
 from hierfl.learning.tabular.times import DAY_S, parse_unix_times
 
@@ -25,10 +24,6 @@ MIN_WORKDAYS = 6
 """So many daily rows without a Saturday or Sunday show that a log skips weekends."""
 
 _EPOCH = datetime(1970, 1, 1)
-
-_ZONE_PATTERN = re.compile(
-    r":[\d.,]+(?: ?[AaPp][Mm])? ?(Z|UTC|GMT)?(?:([-+])(\d\d?):?(\d\d)?)?( \w+)?$"
-)
 
 
 def list_forecast_times(
@@ -54,7 +49,7 @@ def list_forecast_times(
     if step_s is None:
         return texts
     known = np.flatnonzero(np.isfinite(times)).tolist()
-    zones = [_find_zone(cells[row]) for row in known]
+    zones = [find_zone(cells[row]) for row in known]
     local_times = times[known] + [offset_s for _, offset_s in zones]
     leads = _measure_leads(local_times, step_s, horizon)
     is_unix_time = np.isfinite(parse_unix_times(cells))
@@ -81,16 +76,6 @@ def _choose_step(times: Array, previous_rows: Array, trained_step_s: float | Non
     if trained_step_s and (not step_s or abs(step_s / trained_step_s - 1) < MAX_STEP_DIFFERENCE):
         return trained_step_s
     return step_s
-
-
-def _find_zone(cell: str) -> tuple[str, int]:
-    """Return a time's zone as in ISO 8601, and its offset in seconds; ("", 0) if it has none."""
-    match = _ZONE_PATTERN.search(cell)
-    utc, sign, hours, minutes, _ = match.groups("") if match else [""] * 5
-    if not sign:
-        return "Z" if utc else "", 0
-    offset_s = 3600 * int(hours) + 60 * int(minutes or 0)
-    return f"{sign}{hours:0>2}:{minutes:0>2}", -offset_s if sign == "-" else offset_s
 
 
 def _measure_leads(times: Array, step_s: float, horizon: int) -> Array:

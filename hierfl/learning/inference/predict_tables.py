@@ -135,6 +135,8 @@ class CsvScorer:
         )
         self._series = TimeSeriesIndex(settings, model.window if model.window > 1 else None)
         self._earlier_rows = np.zeros((0, len(model.columns.names)))
+        self._was_missing = np.isnan(self._earlier_rows)  # before they were filled in
+        self._cycle_times = np.zeros(0)
         self._input = TableInput(self._settings, self._select_columns)
         self._has_times: bool | None = None
         self._last_lines: dict[Path, int] = {}
@@ -210,8 +212,11 @@ class CsvScorer:
             rows = np.concatenate([self._earlier_rows, *map(self._convert_rows, blocks)])
             for block in blocks:
                 self._series.add_rows(block.path, *block.texts[:-1])
+            is_missing = np.vstack([self._was_missing, *(np.isnan(one.rows) for one in blocks)])
+            is_silent = self._model.find_silent_rows(is_missing, self._columns.names, self._series)
             self._model.fill_missing_cells(rows, self._series)
-            previous_rows = self._model.link_rows(rows, self._series)
+            previous_rows = self._model.link_rows(rows, self._series, is_silent)
+            self._cycle_times = self._series.compute_cycle_times()
             self._model.checker.check_time_steps(self._series.iter_time_steps())
             if self._model.window > 1 and self._series.skipped_check not in self._reported_checks:
                 self._reported_checks.add(self._series.skipped_check)
@@ -226,9 +231,12 @@ class CsvScorer:
                 yield file, scores
                 start = end
             # Keep only the rows that later windows can reach, so that memory stays bounded.
-            needed = self._series.find_latest_rows(2 * self._model.window + 20)
+            needed = self._series.find_latest_rows(
+                2 * self._model.window + 20 + (self._settings.max_gap or 0)
+            )
             self._series.keep_rows(needed)
             self._earlier_rows = rows[needed]
+            self._was_missing = is_missing[needed]
 
     def _forget_replaced_recordings(self, blocks: Sequence[CsvRowBlock]) -> None:
         """Drop the earlier rows of each file that is read from its start again."""
@@ -239,6 +247,7 @@ class CsvScorer:
                 others = self._series.find_rows_of_other_files(block.path)
                 self._series.keep_rows(others)
                 self._earlier_rows = self._earlier_rows[others]
+                self._was_missing = self._was_missing[others]
             self._last_lines[block.path] = block.lines[-1]
 
     def _score_block(
@@ -247,7 +256,7 @@ class CsvScorer:
         """Return the file of a block that begins at `rows[start]`, and its scores and times."""
         chosen = start + np.arange(len(block.rows))
         scores = self._model.score_rows(
-            rows, chosen, previous_rows, str(block.path), self._series.times
+            rows, chosen, previous_rows, str(block.path), self._cycle_times
         )
         self._unanswered.add_rows(rows, chosen, previous_rows)
         if self._has_times is None:  # all files get the columns of the first

@@ -7,6 +7,7 @@ from collections import Counter
 import numpy as np
 
 from hierfl.learning.tabular.columns import Array, TableColumns
+from hierfl.learning.tabular.gaps import IN_LONG_GAP
 from hierfl.units import format_count, join_names
 
 
@@ -29,6 +30,7 @@ class UnansweredRows:
         self._total = 0
         self._incomplete = 0
         self._too_early = 0
+        self._silent = 0
         self._missing_cells = Counter[str]()
         self.count = 0
 
@@ -40,6 +42,12 @@ class UnansweredRows:
 
     def add_rows(self, rows: Array, chosen: Array, previous_rows: Array) -> None:
         """Count some rows, given the arguments of `BasePredictor.score_rows`."""
+        self._total += len(chosen)
+        if len(previous_rows):
+            is_silent = previous_rows[chosen] == IN_LONG_GAP
+            self._silent += int(is_silent.sum())
+            self.count += int(is_silent.sum())
+            chosen = chosen[~is_silent]
         missing = self._find_unusable_cells(rows[chosen])
         is_incomplete = missing.any(1)
         is_unanswered = is_incomplete.copy()
@@ -48,7 +56,6 @@ class UnansweredRows:
             earlier = np.where(earlier < 0, -1, previous_rows[earlier])
             is_unanswered |= (earlier < 0) | self._find_unusable_cells(rows[earlier]).any(1)
         self._missing_cells += Counter(dict(zip(self._names, missing.sum(0).tolist(), strict=True)))
-        self._total += len(chosen)
         self._incomplete += int(is_incomplete.sum())
         self._too_early += int(((earlier < 0) & ~is_incomplete).sum())
         self.count += int(is_unanswered.sum())
@@ -61,8 +68,9 @@ class UnansweredRows:
         """Return a sentence with the counts."""
         names = join_names([name for name, _ in self._missing_cells.most_common()], 3)
         window = f"window of {self._window} rows"
-        after_incomplete = self.count - self._incomplete - self._too_early
+        after_incomplete = self.count - self._incomplete - self._too_early - self._silent
         reasons = (
+            (self._silent, "in an outage of all inputs"),
             (self._incomplete, f"with a missing value in {names}"),
             (after_incomplete, f"with a missing value earlier in the {window}"),
             (self._too_early, f"too soon after the start of a series or a gap for a {window}"),

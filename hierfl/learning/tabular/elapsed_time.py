@@ -21,6 +21,9 @@ _SECONDS_PER_UNIT = {
     **dict.fromkeys(("ns", "nanos", "nanoseconds"), 1e-9),
 }
 
+_SERIAL_DAY_PATTERN = re.compile(r"[345]\d{4}([.,]\d+)?")
+"""A spreadsheet's number for a time from 1982 to 2064."""
+
 MIN_RISING_SHARE = 0.9
 """The share of rows in which a clock does not go back; it may restart with each recording."""
 
@@ -29,7 +32,8 @@ def measure_elapsed_step(names: Sequence[str], sample: SampleCells) -> float | N
     """Return the seconds between a table's first rows; None if no column tells them.
 
     A rising column tells them if it has times of day, or a name such as `time_ms` or `Time (s)`.
-    Without a unit in the name, fractions are seconds, and whole numbers tell nothing.
+    Without a unit in the name, fractions are seconds, and whole numbers tell nothing. Nor do
+    numbers that can be the serial days of a spreadsheet.
 
     >>> measure_elapsed_step(["time_ms"], [["0", "20", "40", "60"]])
     0.02
@@ -61,4 +65,6 @@ def _parse_clock(name: str, cells: Sequence[str]) -> np.ndarray | None:
         return None
     if units:
         return values * _SECONDS_PER_UNIT[units[0]]
+    if all(map(_SERIAL_DAY_PATTERN.fullmatch, filter(None, cells))):
+        return None
     return values if (values > np.floor(values)).any() else None

@@ -29,6 +29,7 @@ from hierfl.learning.tabular.dialect import find_column_positions
 from hierfl.learning.tabular.elapsed_time import measure_elapsed_step
 from hierfl.learning.tabular.log_names import get_original_path
 from hierfl.learning.tabular.time_columns import SampleCells, find_time_columns, parse_time_columns
+from hierfl.learning.tabular.time_cycles import convert_to_clock
 from hierfl.learning.tabular.times import DAY_S, HOUR_S, parse_timestamps
 from hierfl.units import format_count
 
@@ -93,6 +94,7 @@ class TimeSeriesIndex:
         self._groups: list[float] = []
         self._timestamps: list[str] = []
         self._times = np.zeros(0)  # in seconds, as `split_into_series` has last parsed them
+        self._max_regular_step = np.inf
         self._elapsed_steps: dict[Path, float] = {}
 
     @property
@@ -104,6 +106,17 @@ class TimeSeriesIndex:
     def times(self) -> Array:
         """The time of each row in seconds since 1970 or NaN, [n], after `split_into_series`."""
         return self._times
+
+    def compute_cycle_times(self) -> Array:
+        """Return `times` on the clock that `csv.cycles` follow."""
+        if not (self._settings.cycles and self._paths):
+            return self._times
+        warn = partial(warn_once_per_folder, next(iter(self._paths)))
+        return convert_to_clock(self._timestamps, self._times, self._settings.clock, warn)
+
+    def find_late_rows(self, order: Array) -> Array:
+        """Return which of the rows `order` [k] follow the one before after a gap of any length."""
+        return np.asarray(np.diff(self._times[order], prepend=np.nan) > self._max_regular_step)
 
     def select_columns(
         self, table: object, names: Sequence[str], sample: SampleCells
@@ -230,6 +243,9 @@ class TimeSeriesIndex:
             times[:] = np.nan
             steps[:] = np.nan
         usual_step, max_step = self._measure_steps(steps, times)
+        self._max_regular_step = max_step
+        if self._settings.max_gap and not self._is_one_series_per_file:
+            max_step = _find_longest_bridge(steps, usual_step, max_step, self._settings.max_gap)
         goes_back = (steps < -HOUR_S) & (not self._is_one_series_per_file)
         after_gap = steps > max_step
         if not (self._settings.has_former_rules or self._is_one_series_per_file):
@@ -290,7 +306,8 @@ class TimeSeriesIndex:
         if np.isnan(times).any():
             return f"some rows have no time that can be read, {unchecked} there"
         usual_step, max_step = self._measure_steps(steps, times)
-        if self._is_strict and max_step > MAX_QUIET_STEP_RATIO * usual_step:
+        spans_all_gaps = self._is_strict and not self._settings.max_gap
+        if spans_all_gaps and max_step > MAX_QUIET_STEP_RATIO * usual_step:
             return "the rows have no usual step in time, so gaps are not checked: windows span them"
         return ""
 
@@ -306,6 +323,13 @@ class TimeSeriesIndex:
             return usual_step, 1.5 * usual_step
         # Trading days and events have no usual step, so no step counts as a gap.
         return usual_step, float(forward.max(initial=0))
+
+
+def _find_longest_bridge(steps: Array, usual_step: float, max_step: float, max_gap: int) -> float:
+    """Return the seconds of the longest step that `csv.max_gap` bridges; see `_measure_steps`."""
+    if max_step > 1.5 * usual_step and (steps > 0).any():  # the steps are irregular
+        usual_step = float(np.quantile(steps[steps > 0], 0.9, method="lower"))
+    return (max_gap + 1.5) * usual_step
 
 
 def _find_hidden_gaps(times: Array, begins: Array, max_step: float) -> Array:

@@ -72,6 +72,10 @@ _CLOCK_PATTERN = re.compile(
 _DASHED_CLOCK_PATTERN = re.compile(r"\d\d-\d\d-\d\d")
 """10-30-00, as in names of files; its last number is no time zone."""
 
+_ZONE_PATTERN = re.compile(
+    r":[\d.,]+(?: ?[AaPp][Mm])? ?(Z|UTC|GMT)?(?:([-+])(\d\d?):?(\d\d)?)?( \w+)?$"
+)
+
 _NO_TIME = (0, 0, 0, 0.0)
 
 
@@ -118,6 +122,16 @@ def split_time_fields(cell: str) -> tuple[int, int, int, float]:
     if match is None or (seconds := _parse_clock(match[2] or "0")) is None:
         return _NO_TIME
     return (*_split_date(match[1]), seconds)
+
+
+def find_zone(cell: str) -> tuple[str, int]:
+    """Return a time's zone as in ISO 8601, and its offset in seconds; ("", 0) if it has none."""
+    match = _ZONE_PATTERN.search(cell)
+    utc, sign, hours, minutes, _ = match.groups("") if match else [""] * 5
+    if not sign:
+        return "Z" if utc else "", 0
+    offset_s = 3600 * int(hours) + 60 * int(minutes or 0)
+    return f"{sign}{hours:0>2}:{minutes:0>2}", -offset_s if sign == "-" else offset_s
 
 
 def format_time_cell(cell: str) -> str:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from hierfl.datastats.name_matching import CYCLE_PREFIX
 from hierfl.learning.tabular.columns import Array, TableColumns
-from hierfl.learning.tabular.times import DAY_S
+from hierfl.learning.tabular.time_cells import find_zone
+from hierfl.learning.tabular.times import DAY_S, parse_unix_times
 
 CYCLE_SECONDS = {"day": DAY_S, "week": 7 * DAY_S, "year": 365.2425 * DAY_S}
 
@@ -42,6 +43,42 @@ def append_cycles(
                 # Unrounded, the sine of each noon would be noise, which standardizing amplifies.
                 parts.append(np.nan_to_num(wave(harmonic * angles)).round(6).astype(rows.dtype))
     return TableColumns(names, columns.encoders), np.column_stack(parts)
+
+
+def convert_to_clock(
+    cells: Sequence[str], times: Array, clock: str | None, warn: Callable[[str], None]
+) -> Array:
+    """Return times on the clock that cycles follow, in seconds, [n].
+
+    Args:
+        cells: the times as they are written.
+        times: the result of `parse_timestamps` for them.
+        clock: the value of `csv.clock`.
+        warn: is called with a message if the cells may be from another clock.
+    """
+    if clock == "utc":
+        return times
+    offsets = np.array([find_zone(cell)[1] for cell in cells])
+    if clock is None:
+        if offsets.any():
+            warn(
+                "its times have an offset, so the model gets the time of day in UTC: for the local "
+                "one, train with data.dataset.csv.clock: local"
+            )
+        return times
+    if are_in_utc(cells):
+        warn(
+            "its times are in UTC, but the model follows the local clock: if that differs, give "
+            "local times"
+        )
+    return np.asarray(times + offsets)
+
+
+def are_in_utc(cells: Sequence[str]) -> bool:
+    """Return whether cells are Unix times, or all state an offset of zero."""
+    zones = map(find_zone, filter(None, cells))
+    are_zero = any(cells) and all(zone and not offset_s for zone, offset_s in zones)
+    return are_zero or bool(np.isfinite(parse_unix_times(cells)).any())
 
 
 def count_months(step_s: float) -> int:

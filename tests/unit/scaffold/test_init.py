@@ -301,7 +301,10 @@ def test_the_label_is_found_and_what_is_no_feature(
     made = topology_of("garden", monkeypatch=monkeypatch)
     assert made["edges"] == [{"name": "edge-1", "devices": ["pi-2", "pi-10"]}]
     fillings = ("drop",) if task == "reconstruction" else ("mean", "previous-or-mean")
-    assert made["data"]["dataset"]["csv"].pop("missing") in fillings
+    missing = made["data"]["dataset"]["csv"].pop("missing")
+    assert missing in fillings
+    if missing == "previous-or-mean":
+        csv = csv | {"max_gap": 4}
     assert (made["task"], made["data"]["dataset"]) == (task, {"csv": csv})
     assert made["data"]["root"] == "data/{name}"
     text = Path("topology.yaml").read_text()

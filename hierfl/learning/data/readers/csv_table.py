@@ -75,6 +75,7 @@ from hierfl.learning.tabular.csv_file import (
     warn_once_per_folder,
 )
 from hierfl.learning.tabular.dialect import ColumnIndex, find_column_positions
+from hierfl.learning.tabular.gaps import find_long_silences
 from hierfl.learning.tabular.left_out import LeftOutRows
 from hierfl.learning.tabular.long_table import WideTableSource
 from hierfl.learning.tabular.made_up import CellOrigin, classify_filled_cells
@@ -220,7 +221,7 @@ def read_csv(
         has_text_encoder: whether non-numeric features are free text, except those in
             `settings.categories`.
         stride: the number of rows between the beginnings of two windows. If it is set, a window has
-            the class of its own rows, and spans no change of class.
+            the class of its own rows, and spans a change of class only with `transitions`.
         scores_inputs: whether the task reconstructs the features; see `RowSelection`.
         horizon: how many rows after a window's last row its target is; see `data.horizon`.
 
@@ -284,8 +285,10 @@ def read_csv(
                 horizon = 0 if settings.class_from or (stride and learns_classes) else 1
             is_padded = settings.padding is not None
             # Padding after a change of class would give that change away.
-            if learns_classes and not horizon and not is_padded:
-                series_lengths = split_at_class_changes(series_lengths, rows[:, feature_count])
+            if learns_classes and not (horizon or is_padded or settings.transitions):
+                parts = split_at_class_changes(series_lengths, rows[:, feature_count])
+                selection.note_omitted_transitions(series_lengths, parts, window)
+                series_lengths = parts
             windows = WindowSamples(
                 table,
                 series_lengths,
@@ -297,6 +300,8 @@ def read_csv(
                 is_padded,
             )
             windows.times = split.times if horizon else None
+            if windows.horizon and settings.max_gap:
+                windows = selection.skip_late_targets(windows, split.find_late_rows(), split.order)
             samples.append(selection.select_windows(windows, series_lengths, split.order))
         notes += selection.report(source, is_test=split is not splits[0])
     return Data(
@@ -709,6 +714,9 @@ class _CsvSplitRows:
         fills_cells = self._fills_missing and np.isnan(rows[:, : self._feature_count]).any()
         if self._series and (fills_cells or (self._window or 0) > 1):
             self.skipped_check = self._series.skipped_check
+        if settings.max_gap:
+            is_empty = np.asarray(np.isnan(rows[:, : self._feature_count]).all(1))
+            selection.skip_long_gaps(find_long_silences(is_empty, series, settings.max_gap))
         origins = self._classify_cells(series)
         if selection.scores_inputs and settings.missing == "mean":
             origins = np.zeros(rows.shape, np.uint8) if origins is None else origins
@@ -746,18 +754,24 @@ class _CsvSplitRows:
         self.row_origins.kept = order
         return _reorder_in_place(rows, order), [*filter(None, lengths)]
 
+    def find_late_rows(self) -> Array:
+        """Return which of the rows that `clean_and_order_rows` has returned follow a gap."""
+        assert self._series is not None
+        return self._series.find_late_rows(self.order)
+
     def append_time_inputs(
         self, path: Path, columns: TableColumns, inputs: Array
     ) -> tuple[TableColumns, Array]:
         """Add the inputs of `csv.cycles` to the rows that `clean_and_order_rows` has returned."""
         if not self._settings.cycles:
             return columns, inputs
-        if self.times is None:
+        if self.times is None or self._series is None:
             raise DataError(
                 f"{path}: {CSV_KEY}.cycles needs rows with dates, the oldest first",
                 "Add a column of times, or train without that key.",
             )
-        return append_cycles(columns, inputs, self.times, self._settings.cycles)
+        times = self._series.compute_cycle_times()[self.order]
+        return append_cycles(columns, inputs, times, self._settings.cycles)
 
     def _describe_linear_filling(self) -> str:
         if self._window and self._settings.filling != "two-sided":

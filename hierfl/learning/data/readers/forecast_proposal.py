@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import chain
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from hierfl.config.data_section import Csv
 from hierfl.datastats.mismatches import format_time_step
@@ -19,7 +20,9 @@ from hierfl.learning.data.readers.log_timing import (
     find_series_columns,
     measure_log_timing,
 )
+from hierfl.learning.tabular.columns import Array
 from hierfl.learning.tabular.csv_file import CsvFile
+from hierfl.learning.tabular.gaps import USUAL_MAX_GAP
 from hierfl.learning.tabular.time_columns import find_time_columns, parse_time_columns
 from hierfl.learning.tabular.time_cycles import CYCLE_SECONDS, count_months
 from hierfl.learning.tabular.times import DAY_S, HOUR_S
@@ -31,13 +34,19 @@ USUAL_WINDOW = 32
 MAX_WINDOW = 200
 
 MIN_WINDOW = 8
-"""Gaps do not shorten a window below this; it is padded, or spans them."""
+"""Gaps do not shorten a window below this; it is padded."""
 
 MIN_USED_SHARE = 0.8
 """The share of the possible samples that the length of the window must leave."""
 
 MIN_CYCLES = 3
 """How many days, weeks or years a log must cover, so that a cycle is told from a trend."""
+
+MIN_REST_SHARE = 0.02
+"""A target rests if this share of its values is zero, or of its windows is quiet."""
+
+MAX_QUIET_STEP = 0.1
+"""The mean step of a quiet window, as a share of that of its series."""
 
 _SECONDS_PER_UNIT = {
     "ms": 0.001,
@@ -85,10 +94,13 @@ def propose_forecast(
     if "long" not in settings and (series := find_series_columns(tables, target)):
         settings["series"] = series
     columns = _select_inputs(proposal.columns, tables, target, settings.get("series", ()))
+    if "long" not in settings:
+        settings["max_gap"] = USUAL_MAX_GAP
     timing = measure_log_timing(devices, Csv(**settings), target)
     rows = count_horizon_rows(horizon, timing.step_s)
     if cycles := _choose_cycles(timing):
         settings["cycles"] = cycles
+        settings["clock"] = "utc" if timing.is_utc or "long" in settings else "local"
     if len(timing.date_orders) == 1:  # the few rows that `predict` gets may not show the order
         settings["dates"] = timing.date_orders[0]
 
@@ -96,12 +108,7 @@ def propose_forecast(
     window = _fit_window(wanted, rows, [stretch.rows for stretch in timing.stretches])
     gapless_window = _fit_window(wanted, rows, timing.series_rows)
     notes = ["`window` rows forecast the target `horizon` rows after the last of them."]
-    if window < MIN_WINDOW <= gapless_window and rows == 1 and "series" not in settings:
-        # Further ahead, the lost rows would add up to a wrong time of the forecast.
-        window = gapless_window
-        settings["series"] = []
-        notes.append("Rows are often lost, so `series: []` forecasts the next row that arrives.")
-    elif 0 < window < gapless_window:
+    if 0 < window < gapless_window:
         window = max(window, min(MIN_WINDOW, gapless_window))
         settings["padding"] = "first"
         notes.append("Rows are often lost, so `padding` completes the windows after each gap.")
@@ -121,7 +128,9 @@ def propose_forecast(
         notes=[*proposal.notes, *notes],
     )
     if proposal.task == "regression":
-        proposal = replace(proposal, model="forecaster", sections={"loss": {"error": "absolute"}})
+        options = _choose_model_options(timing.targets, proposal.data["window"])
+        model = {"forecaster": options} if options else "forecaster"
+        proposal = replace(proposal, model=model, sections={"loss": {"error": "absolute"}})
     return replace(proposal, summary=_describe_forecast(proposal, timing.step_s))
 
 
@@ -147,7 +156,8 @@ def count_horizon_rows(horizon: str, step_s: float | None) -> int:
         raise ConfigError(
             "--horizon",
             f"{horizon} needs rows with times at a regular step, which the files do not have",
-            "Give a number of rows.",
+            "Give a number of rows. If the times are a spreadsheet's serial days, such as\n"
+            "45663.25, format them as dates and save the files again.",
         )
     exact_step_s = count_months(step_s) * _SECONDS_PER_UNIT["mo"] or step_s
     rows = float(match[1]) * _SECONDS_PER_UNIT[match[2]] / exact_step_s
@@ -177,6 +187,22 @@ def _select_inputs(
     reasons.pop(target, None)
     others = [name for name in columns.features if name not in (target, *reasons)]
     return replace(columns, features=[target, *others], excluded=reasons, text_columns=())
+
+
+def _choose_model_options(targets: Sequence[Array], window: int) -> dict[str, float]:
+    """Return the forecaster's options for a target that rests, given its values in each series."""
+    options: dict[str, float] = {}
+    values = np.concatenate([np.zeros(0), *targets])
+    if len(values) and values.min() == 0 and (values == 0).mean() >= MIN_REST_SHARE:
+        options["nonnegative"] = True
+    steps = [abs(np.diff(one)) for one in targets if len(one) > window and np.ptp(one)]
+    is_quiet = [
+        sliding_window_view(one, window - 1).mean(1) < MAX_QUIET_STEP * one.mean() for one in steps
+    ]
+    if steps and np.concatenate(is_quiet).mean() >= MIN_REST_SHARE:
+        # A larger step than that of the calmest series would add noise to its forecasts.
+        options["min_step"] = float(f"{min(one.mean() for one in steps) / values.std():.1g}")
+    return options
 
 
 def _choose_cycles(timing: LogTiming) -> list[str]:

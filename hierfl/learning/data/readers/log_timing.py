@@ -14,11 +14,12 @@ from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.datastats.profile import count_time_steps
 from hierfl.errors import DataError
-from hierfl.learning.tabular.cells import is_word_column
-from hierfl.learning.tabular.columns import TableColumns, TextIndexer
+from hierfl.learning.tabular.cells import is_word_column, parse_number_any_decimal
+from hierfl.learning.tabular.columns import Array, TableColumns, TextIndexer
 from hierfl.learning.tabular.csv_file import CsvFile
 from hierfl.learning.tabular.series import Recording, TimeSeriesIndex
 from hierfl.learning.tabular.time_columns import find_time_columns
+from hierfl.learning.tabular.time_cycles import are_in_utc
 from hierfl.learning.tabular.times import parse_timestamps
 
 MIN_ROWS_PER_SERIES = 10
@@ -48,12 +49,16 @@ class LogTiming:
         series_rows: the number of rows of each series.
         span_s: the longest time that a device's log covers; 0 if a device has no times.
         date_orders: the values of `csv.dates` with which all times are read as they are without.
+        is_utc: whether all times are in UTC, and so do not show the local clock.
+        targets: the target's numbers in each series, without the missing ones.
     """
 
     stretches: list[Recording] = field(default_factory=list)
     series_rows: list[int] = field(default_factory=list)
     span_s: float = 0.0
     date_orders: Sequence[str] = _DATE_ORDERS
+    is_utc: bool = True
+    targets: list[Array] = field(default_factory=list)
 
     @property
     def step_s(self) -> float | None:
@@ -70,18 +75,25 @@ def measure_log_timing(
     spans = []
     for tables in devices:
         index = TimeSeriesIndex(settings, None)
+        indexer = TextIndexer()
+        target_cells: list[str] = []
         for table in tables:
             with suppress(DataError):  # reported when the files are read
                 texts = index.select_columns(table, table.names, table.sample_cells)
-                for block in table.read_blocks(TableColumns([target], {0: TextIndexer()}), texts):
+                for block in table.read_blocks(TableColumns([target], {0: indexer}), texts):
                     index.add_rows(table.path, *block.texts)
+                    target_cells += indexer.decode_texts(block.rows[:, 0])
         series, after_gap = index.split_into_series()
         timing.stretches += index.list_recordings(series, after_gap, np.ones_like(after_gap))
         timing.series_rows += map(len, series)
+        numbers = {cell: parse_number_any_decimal(cell) for cell in {*target_cells}}
+        values = np.array([numbers[cell] for cell in target_cells], np.float64)
+        timing.targets += [values[rows][np.isfinite(values[rows])] for rows in series]
         known = np.flatnonzero(np.isfinite(index.times))
         spans.append(float(np.ptp(index.times[known])) if len(known) else 0.0)
         probe = known[:: 1 + len(known) // 200]
         cells = [index.timestamps[row] for row in probe]
+        timing.is_utc &= are_in_utc(cells)
         timing.date_orders = [
             order
             for order in timing.date_orders

@@ -15,6 +15,7 @@ from hierfl.learning.data.readers.column_roles import classify_table_columns
 from hierfl.learning.data.readers.identifier_columns import exclude_identifiers
 from hierfl.learning.data.readers.misleading_columns import find_label_copies
 from hierfl.learning.tabular.csv_file import CsvFile, is_word_column_in_files
+from hierfl.learning.tabular.gaps import USUAL_MAX_GAP
 from hierfl.learning.tabular.time_columns import find_time_columns, parse_time_columns
 
 MIN_FILLED_SHARE = 0.1
@@ -35,6 +36,8 @@ def propose_filling(
     tables = [table for table in tables if table.sample_cells[0]] or tables
     settings = dict(proposal.settings)
     is_series = "window" in proposal.data or "long" in settings or _is_log(tables)
+    if is_series and "long" not in settings:
+        settings["max_gap"] = USUAL_MAX_GAP
     if proposal.task == "reconstruction":  # a mean does not fit its row, and could raise the alarm
         missing = settings.setdefault("missing", "previous" if is_series else "drop")
         return replace(proposal, settings=settings, notes=[*proposal.notes, _NOTES[missing]])

@@ -40,6 +40,7 @@ from hierfl.learning.data.readers.series_proposal import propose_trend_windows
 from hierfl.learning.tabular.cells import is_missing, parse_number_any_decimal
 from hierfl.learning.tabular.columns import Array
 from hierfl.learning.tabular.csv_file import CsvFile, collect_sample_cells
+from hierfl.learning.tabular.gaps import USUAL_MAX_GAP
 from hierfl.learning.tabular.time_columns import find_time_columns, parse_time_columns
 from hierfl.units import format_count, join_names
 
@@ -220,6 +221,7 @@ def _propose_lasting_label(
     columns = replace(proposal.columns, classes={**proposal.columns.classes, label: sorted(runs)})
     proposal = replace(proposal, columns=columns)
     numbers = _list_numeric_inputs(proposal)
+    window, stride = _choose_window(lasting)
     if not sampling.is_log and (
         sampling.is_regular
         or (
@@ -227,8 +229,9 @@ def _propose_lasting_label(
             and are_labelled_signals(probe_columns(tables, numbers, [label]), label)
         )
     ):
+        if stride < window:  # otherwise each occurrence is one window
+            proposal = replace(proposal, settings={**proposal.settings, "transitions": True})
         return _add_windows(proposal, tables, sampling, lasting)
-    window, stride = _choose_window(lasting)
     note = (
         f"Each row is classified alone. If only the course of the rows shows `{label}`, set "
         f"`window: {window}` and `stride: {stride}` here, and `model: signal`."
@@ -393,7 +396,7 @@ def _add_windows(
         reasons |= dict.fromkeys(series, "it tells the recordings apart")
     elif sampling.gap_share * window > 0.5:
         settings["series"] = []
-        notes.append("Single rows are often late or lost, so `series: []` lets windows span gaps.")
+        notes.append("Rows come in bursts, so `series: []` lets windows span gaps.")
     return replace(
         proposal,
         settings=settings,
@@ -442,7 +445,7 @@ def _measure_sampling(table: CsvFile) -> _RowTiming:
     is_regular = bool((abs(forward - step) <= step / 2).mean() >= 0.8)
     if not is_in_seconds:
         return _RowTiming(is_regular)
-    return _RowTiming(is_regular, step, float((steps > 1.5 * step).mean()))
+    return _RowTiming(is_regular, step, float((steps > (USUAL_MAX_GAP + 1.5) * step).mean()))
 
 
 def _is_counter_column(name: str, tables: Sequence[CsvFile]) -> bool:

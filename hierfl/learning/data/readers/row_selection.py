@@ -27,6 +27,9 @@ log = logging.getLogger(__name__)
 MAX_FILLED_SHARE_DIFFERENCE = 0.25
 """By how much two classes may differ in a column's share of made-up values before a warning."""
 
+MAX_OMITTED_SHARE = 0.1
+"""The share of the windows that may go unscored at changes of class before a warning."""
+
 
 def make_file_class_counter(row_counts: Mapping[Path, int], class_from: str) -> LeftOutRows:
     """Return a counter for rows that have their file's class, given each file's rows in order."""
@@ -89,6 +92,47 @@ class RowSelection:
                 f"Add normal rows, or name their values in {CSV_KEY}.normal_labels.",
             )
         self._left_out.add(is_anomaly, f"that the column {label} marks as anomalies")
+
+    def skip_long_gaps(self, is_silent: Array) -> None:
+        """Leave out the rows, bool [n], that `csv.max_gap` does not bridge."""
+        self._left_out.add(is_silent, "with no reading of any input (an outage)", always_warns=True)
+
+    def skip_late_targets(
+        self, windows: WindowSamples, is_late: Array, order: Array
+    ) -> WindowSamples:
+        """Return the windows without a gap before their target, which would be for a later time.
+
+        Args:
+            windows: the windows of a forecast.
+            is_late: for each of their rows, whether it follows a gap.
+            order: see `select_windows`.
+
+        Raises:
+            DataError: if no window is left.
+        """
+        gaps = np.cumsum(is_late)
+        targets = windows.ends.numpy() - 1 + windows.horizon
+        is_on_time = gaps[targets] == gaps[targets - windows.horizon]
+        if not is_on_time.any():
+            raise DataError(
+                "rows are late or lost between each window and its target",
+                "Use a shorter data.horizon.",
+            )
+        self._left_out.add(order[targets[~is_on_time]], "with a gap between window and target")
+        return windows.take_subset(torch.from_numpy(np.flatnonzero(is_on_time)))
+
+    def note_omitted_transitions(
+        self, whole: Sequence[Sequence[int]], parts: Sequence[Sequence[int]], window: int
+    ) -> None:
+        """Warn if many windows are lost, given the lengths around `split_at_class_changes`."""
+        answered, scored = (
+            sum(max(0, rows - window + 1) for rows in chain(*lengths)) for lengths in (whole, parts)
+        )
+        if scored < (1 - MAX_OMITTED_SHARE) * answered and self._settings.transitions is None:
+            self._warnings.append(
+                "the metrics omit the windows with a change of class, so predictions will be "
+                f"worse; {CSV_KEY}.transitions: true includes them, except on boards"
+            )
 
     def select_rows(self, missing: Array, origins: Array | None, has_window: bool) -> Array:
         """Return which rows are kept, bool [n].

@@ -87,15 +87,16 @@ LOGS = {
         "1",
         {"dates": "month-first"},
     ),
-    "next-row-that-arrives": (
+    "short-gaps": (
         "time,y",
         make_lines([time for time in HOURS if time.hour % 8]),
         "1",
-        {"series": []},
+        {"series": None, "padding": None, "max_gap": 4, "window": 32, "clock": "local"},
     ),
-    "lost-rows": (
+    "utc": ("time,y", make_lines(HOURS, "{}Z,{}"), "1", {"clock": "utc"}),
+    "long-gaps": (
         "time,y",
-        make_lines([time for time in HOURS if time.hour % 8]),
+        make_lines([time for time in HOURS if time.hour % 12 < 7]),
         "2h",
         {"padding": "first"},
     ),
