@@ -82,6 +82,19 @@ def identify_samples(
     return None
 
 
+def is_augmented(samples: SampleSet) -> bool:
+    """Return whether the inputs of the first samples differ when they are read twice."""
+    if not samples.runs_user_code:
+        return False
+    hashes = []
+    for seed in (0, 1):
+        with seeded_rng(seed, user_code=True):
+            places = range(min(PROBE_SAMPLES, len(samples)))
+            batches = (samples.get_batch(slice(at, at + 1)) for at in places)
+            hashes.append([_hash_batch(batch, (), False)[0] for batch in batches])
+    return hashes[0] != hashes[1]
+
+
 def _list_sample_files(samples: SampleSet) -> Sequence[str]:
     """Return each sample's file if the Dataset is a folder of hierfl or torchvision; else none."""
     if not isinstance(samples, DatasetSamples):

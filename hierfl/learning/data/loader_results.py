@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, Literal
 
 import numpy as np
-import torch
 from torch.utils import _pytree as pytree
 from torch.utils import data as torch_data
 
 from hierfl.errors import DataError
+from hierfl.learning.data.loader_samplers import SampledIndices, find_sampled_indices
 from hierfl.learning.data.samples import (
     Batch,
     DatasetSamples,
@@ -36,9 +36,6 @@ SampleForm = Literal["pair", "input", "unchanged"]
 
 INPUT_KEYS = ("image", "img", "pixel_values", "text", "features", "input", "inputs", "x")
 TARGET_KEYS = ("label", "labels", "target", "targets", "mask", "y")
-
-MAX_SAMPLER_PASSES = 10
-"""A sampler is read until it ends, or has drawn so many times the length of its data set."""
 
 SHAPE_PROBE_SAMPLES = 32
 """The number of samples with which a `collate_fn` is tried, to find out whether it pads."""
@@ -62,6 +59,8 @@ def convert_loader_results(data: Data, form: SampleForm, batch_size: int | None 
         remarks += _describe_unused_settings(data.train, batch_size)
     converter = _SplitConverter(form, data.keys, remarks)
     train = converter.convert(data.train)
+    if data.groups is not None and converter.sampled is not None:
+        data = replace(data, groups=converter.sampled.select_groups(data.groups))
     test = converter.convert(data.test)
     if train is data.train and test is data.test:
         return data
@@ -93,6 +92,7 @@ class _SplitConverter:
     form: SampleForm
     keys: Sequence[str] | None
     remarks: list[str]
+    sampled: SampledIndices | None = None  # of the last DataLoader
 
     def convert(self, split: Any) -> Any:
         """Return a split as samples, or as it is if `as_samples` can take it."""
@@ -115,7 +115,14 @@ class _SplitConverter:
         dataset = loader.dataset
         if isinstance(dataset, torch_data.IterableDataset) or not isinstance(dataset, Sized):
             return as_samples(dataset)  # raises the error
-        indices = _list_sampled_indices(loader, len(dataset))
+        self.sampled = find_sampled_indices(loader, len(dataset))
+        indices = self.sampled.subset
+        if self.sampled.varies:
+            self.remarks.append(
+                "the sampler draws other samples in each pass: the "
+                f"{len(self.sampled.indices):,} of {len(dataset):,} that it was seen to draw are "
+                "used equally often (see loss.balance)"
+            )
         if loader.collate_fn is not torch_data.default_collate:
             return self._convert_collated(DatasetSamples(dataset, indices, loader.collate_fn))
         if isinstance(dataset, torch_data.TensorDataset) and indices is None:
@@ -230,34 +237,6 @@ class _ConvertedDataset(torch_data.Dataset[Any]):
 
     def __getitems__(self, indices: list[int]) -> list[Any]:
         return [*map(self._convert, read_items(self._dataset, indices))]
-
-
-def _list_sampled_indices(loader: torch_data.DataLoader[Any], count: int) -> torch.Tensor | None:
-    """Return the indices that a DataLoader can draw, ascending, int64 [n]; None: all `count`."""
-    batches = loader.batch_sampler
-    if batches is None:
-        raise DataError(
-            "a DataLoader with batch_size=None has batches instead of samples",
-            "Return a Dataset whose items are single samples.",
-        )
-    sampler: Any = batches.sampler if type(batches) is torch_data.BatchSampler else None
-    drawn: Iterable[Any]
-    if type(sampler) is torch_data.RandomSampler:  # it may draw only some in each pass
-        drawn = range(len(sampler.data_source))
-    elif type(sampler) is torch_data.WeightedRandomSampler:
-        drawn = sampler.weights.nonzero().flatten().tolist()
-    else:
-        drawn = chain.from_iterable(batches) if sampler is None else sampler
-    with guard_user_code("the sampler"), seeded_rng(0, user_code=True):
-        found = [*islice(drawn, MAX_SAMPLER_PASSES * count)]
-    try:
-        indices = torch.tensor([*map(int, found)], dtype=torch.int64)
-    except (TypeError, ValueError):
-        raise DataError("the sampler of a DataLoader must give whole numbers") from None
-    if len(outside := indices[(indices >= count) | (indices < -count)]):
-        raise DataError(f"a sampler has the index {outside[0]}, but there are {count} samples")
-    indices = torch.from_numpy(np.unique(indices.remainder(max(count, 1)).numpy()))
-    return None if len(indices) == count else indices
 
 
 def _describe_unused_settings(loader: torch_data.DataLoader[Any], batch_size: int) -> list[str]:

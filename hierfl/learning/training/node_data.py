@@ -33,6 +33,7 @@ from hierfl.learning.data.constant_features import (
 )
 from hierfl.learning.data.dataframes import convert_dataframes
 from hierfl.learning.data.fingerprints import hash_samples
+from hierfl.learning.data.identities import is_augmented
 from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.data.noisy_facts import add_noise_to_facts
@@ -82,6 +83,12 @@ from hierfl.numerics.secret_noise import draw_secret
 log = logging.getLogger(__name__)
 
 MISSING_ROOT_HINT_PREFIX = "The folder of data.root"
+
+AUGMENTED_WARNING = (
+    "the held-out samples differ each time they are read, as if augmented, so the metrics can be "
+    "worse than in use: move random transforms to data.augment, or return test samples without "
+    "them and leave out data.validation"
+)
 
 NODE_ARGUMENTS = frozenset({"node", "name", "edge", "role"})
 """The arguments through which the user's loader learns for which node it is called."""
@@ -258,18 +265,22 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
             ]
             if any(left_out):
                 loaded = _build_node_data(config, task, node, data)
-            # Readers log their own warnings, with details that must stay on the device.
-            found = [line for line in loaded.data.remarks if line not in data.remarks]
+            if is_user_reference(loader_name) and loaded.test and is_augmented(loaded.test):
+                remarks = (*loaded.data.remarks, AUGMENTED_WARNING)
+                loaded = replace(loaded, data=replace(loaded.data, remarks=remarks))
+            # The loader's remarks are shown by the parents, unless privacy keeps them here.
+            shown = data.remarks if config.privacy is None else ()
+            found = [line for line in loaded.data.remarks if line not in shown]
             logged = tuple(f"{node.name}: {line}" for line in found)
             for line in logged if config.data.is_own else found:
                 log.warning("%s", line)
+            # Readers log their own warnings, with details that must stay on the device.
             noted = [line for note in data.notes for line in note.remarks]
             logged += tuple(f"{node.name}: {line}" for line in noted)
             loaded = replace(loaded, logged_remarks=logged)
             data_warnings = [*noted, *loaded.data.remarks, *filter(None, left_out)]
-            if data_warnings and config.privacy is not None:  # details stay on the device
-                data_warnings = ["something is unusual about its data; see its log"]
-            return replace(loaded, remarks=tuple(f"{node.name}: {line}" for line in data_warnings))
+            remarks = tuple(f"{node.name}: {line}" for line in data_warnings)
+            return replace(loaded, remarks=restrict_remarks(config, name, remarks))
     except UserCodeError as error:
         if config.data.root is None or node.root.is_dir():
             raise
@@ -280,6 +291,13 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         raise DataError(f"{error_prefix}: {error.message}", error.hint) from error
     except OSError as error:  # of a reader; those of the user's code are UserCodeErrors
         raise DataError(f"{error_prefix}: {error}") from error
+
+
+def restrict_remarks(config: Config, name: str, remarks: tuple[str, ...]) -> tuple[str, ...]:
+    """Return what parents may learn of a node's warnings: with `privacy`, that there are some."""
+    if remarks and config.privacy is not None:
+        return (f"{name}: something is unusual about its data; see its log",)
+    return remarks
 
 
 def load_all_node_data(config: Config) -> tuple[dict[str, NodeData], Facts]:

@@ -313,3 +313,47 @@ def test_hugging_faces_datasets(write_topology, tmp_path):
     assert train(write_topology("hub_data:pictures"), "pictures").summary["accuracy"] == 1
     test = sys.modules.pop("hub_data").pictures("a")["test"]
     assert hierfl.load_model("pictures").predict(test).tolist() == test["label"][:]
+
+
+class Redrawing(torch_data.Sampler):
+    def __init__(self, count):
+        self.count = count
+
+    def __iter__(self):
+        return iter(torch.randint(self.count, (10,)).tolist())
+
+
+@pytest.mark.parametrize("count", [40, 30])
+def test_a_sampler_that_draws_anew_loses_no_sample_and_adds_none(count):
+    samples, (remark,) = convert(load(PAIRS, sampler=Redrawing(count)))
+    assert torch.equal(samples.get_batch(slice(None))[0], X[:count])
+    assert f"{count} of 40" in remark
+
+
+@pytest.mark.parametrize("sampler", [[30, 3, 7], torch_data.SubsetRandomSampler([30, 3, 7])])
+@pytest.mark.parametrize("groups", [range(40), [30, 3, 7]])
+def test_groups_stay_with_their_samples(sampler, groups):
+    data = convert_loader_results(Data(load(PAIRS, sampler=sampler), groups=groups), "pair")
+    assert torch.equal(data.train.get_batch(slice(None))[0], X[data.groups])
+
+
+def test_groups_of_an_unknown_order_are_refused():
+    with pytest.raises(DataError, match="has 40 samples"):
+        convert(load(PAIRS, sampler=Redrawing(30)), groups=range(30))
+
+
+class Jittered(Mappings):
+    def __getitem__(self, index):
+        return X[index] + torch.rand(3), Y[index]
+
+
+def load_jittered(has_test):
+    return Data(Jittered(), PAIRS if has_test else None)
+
+
+@pytest.mark.parametrize("has_test", [False, True])
+def test_augmented_held_out_samples_get_a_warning(has_test, caplog):
+    dataset = f"{{name: '{__name__}:load_jittered', options: {{has_test: {has_test}}}}}"
+    sets = ["model=linear", f"data.dataset={dataset}", *["data.validation=0.3"] * (not has_test)]
+    load_node_data(load_config(None, sets))
+    assert ("augmented" in caplog.text) != has_test
