@@ -270,3 +270,15 @@ def test_the_number_of_a_machine_with_many_rows_names_the_series(init, rows_per_
     rows = "".join(f"{i // rows_per_unit},{i % 7}.5,{i % 30}.5\n" for i in range(120))
     _, topology = init({"log.csv": "unit,wear,left\n" + rows}, "--target", "left")
     assert topology["data"]["dataset"]["csv"].get("series") == series
+
+
+@pytest.mark.parametrize("rows", [2, 10])
+@pytest.mark.parametrize(
+    ("name", "form"),
+    [("patient_id", "{}"), ("patient_id", "P{:03}"), ("Subject", "s{}"), ("machine", "M-{:02}")],
+)
+def test_an_identifier_is_neither_input_nor_label(init, name, form, rows):
+    columns = {"result": lambda i: "pq"[i % 2], name: lambda i: form.format(1000 + i // rows)}
+    options = get_options(init({"visits.csv": make_table(**columns)})[1])
+    assert options["features"] == ["x", "z"]
+    assert (options["target"], options["series"]) == ("result", [name])

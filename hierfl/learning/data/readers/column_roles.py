@@ -102,7 +102,8 @@ class ColumnRoles:
     @property
     def regression_target(self) -> str | None:
         """The target of a regression: a column with a usual name, else the last numeric one."""
-        numbers = [name for name in self.features if name not in self.classes]
+        words = {*self.classes, *self.categorical_columns}
+        numbers = [name for name in self.features if name not in words]
         named = (name for name in REGRESSION_TARGET_NAMES if name in self.features)
         return next(named, [None, *numbers][-1])
 

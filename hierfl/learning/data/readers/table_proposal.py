@@ -27,7 +27,10 @@ from hierfl.learning.data.readers.column_roles import (
     find_axis_columns,
 )
 from hierfl.learning.data.readers.forecast_proposal import offer_forecast, propose_forecast
-from hierfl.learning.data.readers.identifier_columns import exclude_identifiers
+from hierfl.learning.data.readers.identifier_columns import (
+    exclude_row_identifiers,
+    set_identifiers_aside,
+)
 from hierfl.learning.data.readers.long_proposal import propose_long_table
 from hierfl.learning.data.readers.misleading_columns import (
     MIN_ROWS_PER_CLASS,
@@ -144,7 +147,7 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
         tables = [table for files in groups for table in open_tables(files, Csv(**settings), {})]
     columns = classify_table_columns(found.root, tables)
     if "long" not in settings:
-        columns = exclude_identifiers(columns, tables, found.target)
+        columns = exclude_row_identifiers(columns, tables, found.target)
     num_texts = 0
     if columns.text_columns:
         num_texts = sum(map(count_table_rows, tables))
@@ -155,12 +158,14 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
         devices = [
             [by_path[path] for path in paths] for paths in _group_by_device(found, [*by_path])
         ]
-        return propose_filling(found, propose_forecast(proposal, devices, found.horizon), tables)
+        proposal = propose_forecast(proposal, devices, found.horizon)
+        return propose_filling(found, set_identifiers_aside(proposal, tables), tables)
     proposal = offer_forecast(proposal, tables)
     # For a reconstruction, --target names the column that marks anomalies.
     wanted = replace(found, target=None) if found.task == "reconstruction" else found
     proposal = propose_recordings(wanted, proposal, tables, _propose_target)
     if proposal.task == "reconstruction":
+        proposal = set_identifiers_aside(proposal, tables)
         return propose_filling(found, propose_table_alarms(found, proposal, tables), tables)
     if proposal.task == "classification" and "class_from" not in proposal.settings:
         proposal = _exclude_label_copies(proposal, tables)
@@ -168,7 +173,8 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
         test_names = open_tables(test_files, Csv(**settings), {})[0].names
         if (proposal.target or columns.label) not in test_names:
             settings["test"] = None  # in competitions, only the organizers know the labels
-    return propose_filling(found, propose_series(proposal, tables), tables)
+    proposal = set_identifiers_aside(propose_series(proposal, tables), tables)
+    return propose_filling(found, proposal, tables)
 
 
 def _exclude_label_copies(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> ReaderProposal:
