@@ -53,7 +53,7 @@ class PlainTextView(View):
             case RoundEvaluated(metrics):
                 self._write_line(self._format_round(metrics))
             case RunFinished(summary):
-                for line in format_summary_lines(summary, self._folder):
+                for line in format_summary_lines(summary, self._folder, self._config):
                     self._write_line(line)
 
     def _format_round(self, metrics: RoundMetrics) -> str:

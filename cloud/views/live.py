@@ -57,7 +57,7 @@ class TerminalView(View):
                 self._console.print(Text(line), soft_wrap=True)  # above the display
             case RunFinished(summary):
                 self.close()
-                for line in format_summary_lines(summary, self._folder):
+                for line in format_summary_lines(summary, self._folder, self._state.config):
                     self._console.print(Text(line), soft_wrap=True)
 
     def close(self) -> None:

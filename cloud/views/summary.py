@@ -32,7 +32,9 @@ def format_metrics(metrics: Figures, worst: Worst | None = None) -> str:
     return ", ".join(filter(None, [figures_text(metrics, ", "), worst_text(worst)]))
 
 
-def format_summary_lines(summary: Summary, folder: Path) -> Iterator[str]:
+def format_summary_lines(
+    summary: Summary, folder: Path, config: Config | None = None
+) -> Iterator[str]:
     """Yield the lines of a run's summary."""
     if summary.stopped:
         yield f"stopped early: {summary.stopped}"
@@ -75,7 +77,7 @@ def format_summary_lines(summary: Summary, folder: Path) -> Iterator[str]:
     if better and not (summary.worse_than_former or prefers_best_model(folder)):
         yield better
     if summary.privacy:
-        yield f"privacy: {format_privacy_budget(summary.privacy)}"
+        yield f"privacy: {format_privacy_budget(summary.privacy, config)}"
     yield f"model {summary.model_sha256}"
     yield f"results: {folder}"
 

@@ -41,6 +41,7 @@ from hierfl.planning.privacy import (
     describe_total_budget,
 )
 from hierfl.quoting import escape_unprintable
+from hierfl.runs.privacy_records import describe_protected_unit
 from hierfl.units import format_bytes, format_count
 
 MAX_LISTED_NAMES = 8
@@ -196,7 +197,11 @@ def _describe_budget(config: Config) -> list[str]:
         if (value := getattr(config.privacy, key))
     )
     spent = f"epsilon {epsilon:.4g} after the last round (delta {accountant.delta:g})"
-    return [f"privacy: {multipliers}, {spent}", *describe_total_budget(config)]
+    return [
+        f"privacy: {multipliers}, {spent}",
+        *describe_total_budget(config),
+        f"privacy: {describe_protected_unit(config.data)}",
+    ]
 
 
 def make_console(file: IO[str]) -> Console:

@@ -87,7 +87,7 @@ def render_results_table(runs: Sequence[RunResult]) -> str:
             ),
             (
                 "privacy",
-                format_privacy_budget(summary["privacy"])
+                format_privacy_budget(summary["privacy"], run.config)
                 if run.config.is_noisy and "privacy" in summary
                 else "",
             ),

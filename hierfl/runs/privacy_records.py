@@ -8,6 +8,7 @@ two ways counts once.
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.config import Config, load_config
+from hierfl.config.data_section import Data
 from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.config.sections import Privacy
 from hierfl.errors import ConfigError, HierflError
@@ -72,12 +74,26 @@ def sum_records(records: Iterable[PrivacyRecord]) -> PrivacyHistory:
     return history
 
 
-def format_privacy_budget(budget: Mapping[str, float]) -> str:
-    """Return the `privacy` of a run's summary as text; its total is optional."""
+def describe_protected_unit(data: Data) -> str:
+    """Return a clause on what epsilon protects: a row, a window or another sample."""
+    csv = data.dataset.csv
+    if data.dataset.sound is not None:
+        return "epsilon protects one window of sound, not a whole recording"
+    if data.window is None:
+        return f"epsilon protects one {'row' if csv else 'sample'}, not a person with several"
+    # A reading is also the target of one earlier window.
+    is_target = data.get_horizon(has_classes=False) > 0
+    count = math.ceil(data.window / (data.stride or 1)) + is_target
+    return f"epsilon protects one window, and a reading is in up to {count:,} of them"
+
+
+def format_privacy_budget(budget: Mapping[str, float], config: Config | None = None) -> str:
+    """Return the `privacy` of a run's summary as text, with what it protects."""
     text = f"epsilon {budget['epsilon']:.4g} in this run"
     if (total := budget.get("total_epsilon")) is not None:
         text += f", at most {total:.4g} in all runs together"
-    return f"{text} (delta {budget['delta']:g})"
+    unit = describe_protected_unit(config.data) if config else "epsilon protects one sample"
+    return f"{text} (delta {budget['delta']:g}); {unit}"
 
 
 def serialize_records(records: PrivacyRecords) -> dict[str, Any]:

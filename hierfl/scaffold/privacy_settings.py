@@ -6,10 +6,13 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from hierfl.config.data_section import Data
 from hierfl.config.sections import DEFAULT_DELTA, Privacy
 from hierfl.datastats.noisy_moments import count_needed_samples
 from hierfl.learning.data.noisy_facts import OTHER_COLUMNS
 from hierfl.planning.privacy import SCALING_SHARE, compute_share_noise
+from hierfl.runs.privacy_records import describe_protected_unit
+from hierfl.scaffold.detect import DetectedData
 from hierfl.scaffold.survey import DataSurvey
 from hierfl.scaffold.training_settings import EDGE_STEPS, MIN_ROUNDS
 
@@ -64,6 +67,27 @@ def adjust_training_to_noise(values: Mapping[str, Any]) -> dict[str, Any]:
     if values["model"] == "wide-deep" and "window" not in values["data"]:
         return changes | {"model": {"mlp": {"hidden": [32]}}}
     return changes
+
+
+def describe_disclosures(data: DetectedData | str, topology: Mapping[str, Any]) -> list[str]:
+    """Return lines on the words that a new topology's `privacy` discloses, and on its epsilon."""
+    section = Data.model_validate(topology["data"])
+    csv = section.dataset.csv
+    lines = []
+    if isinstance(data, DetectedData) and data.columns is not None and csv is not None:
+        columns = data.columns
+        inputs = [one for one in csv.features or columns.features if one not in (csv.target or ())]
+        if words := [f"`{name}`" for name in inputs if name in columns.categorical_columns]:
+            lines.append(
+                f"the words in {', '.join(words)} are disclosed to all nodes; leave private "
+                "columns out of data.dataset.csv.features"
+            )
+    if topology["task"] == "classification":
+        place = f" in `{csv.target[0]}`" if csv and csv.target else ""
+        lines.append(f"the names of the classes{place} are disclosed to all nodes")
+    if "epsilon" in topology["privacy"]:
+        lines.append(describe_protected_unit(section))
+    return lines
 
 
 def _round_ranges(ranges: Mapping[str, tuple[float, float]]) -> dict[str, list[float]]:

@@ -40,6 +40,7 @@ from hierfl.scaffold.privacy_settings import (
     RANGES_WARNING,
     adjust_training_to_noise,
     choose_noise_settings,
+    describe_disclosures,
 )
 from hierfl.scaffold.samples import generate_sample_files
 from hierfl.scaffold.survey import DataSurvey, survey_data
@@ -190,6 +191,9 @@ def create_project(project: ProjectSettings) -> None:
     print(escape_unprintable(f"{folder}: {', '.join(written)}"))
     if isinstance(data, DetectedData):
         print_decisions(data, project.task, survey.errors)
+    if privacy:
+        lines = describe_disclosures(data, yaml.load(texts["topology.yaml"], TopologyLoader))
+        print("".join(f"privacy: {escape_unprintable(line)}\n" for line in lines), end="")
     if "ranges" in privacy:
         print(f"warning: {RANGES_WARNING}")
     _print_next_commands(folder, texts["README.md"])

@@ -9,6 +9,7 @@ import pytest
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.config import Config, load_config
+from hierfl.config.data_section import Data
 from hierfl.config.sections import Privacy
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve_config
@@ -17,6 +18,7 @@ from hierfl.planning.privacy import (
     compute_spent_epsilon,
     find_min_noise_multiplier,
 )
+from hierfl.runs.privacy_records import describe_protected_unit
 from hierfl.secure import compute_min_ballots
 
 pytest.importorskip("dp_accounting")
@@ -184,3 +186,12 @@ def test_noise_is_enough_for_the_fewest_ballots_that_are_added(
     chosen = config("privacy.kind=secure-sum", "edges.0.devices=5", *sets)
     assert compute_min_ballots(chosen, "east") == fewest
     assert compute_min_ballots(config("privacy.kind=secure-sum", "privacy.noise=own"), "east") == 3
+
+
+@pytest.mark.parametrize(("window", "stride", "horizon"), [(97, 1, 4), (10, 4, 0), (6, 3, 1)])
+def test_the_windows_of_a_reading_are_counted(window: int, stride: int, horizon: int) -> None:
+    keys = {"window": window, "stride": stride, "horizon": horizon}
+    data = Data.model_validate({"dataset": {"csv": {"target": "y"}}, **keys})
+    samples = [{*range(at, at + window), at + window - 1 + horizon} for at in range(0, 200, stride)]
+    most = max(sum(row in sample for sample in samples) for row in range(200))
+    assert f"in up to {most} of them" in describe_protected_unit(data)
