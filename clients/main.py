@@ -44,6 +44,7 @@ from hierfl.learning.training.node_data import (
     NodeData,
     load_node_data,
     require_facts,
+    restrict_remarks,
 )
 from hierfl.learning.training.setup import (
     build_environment_fingerprint,
@@ -285,7 +286,8 @@ class DeviceProcess:
         for record in check_held_out_samples(self._config, data_by_node, self._state_folder):
             self._unsaved_samples[name] = record
             if record.warning:
-                data = replace(data, remarks=(record.warning, *data.remarks))
+                remarks = (record.warning, *data.remarks)
+                data = replace(data, remarks=restrict_remarks(self._config, name, remarks))
         return data
 
     def _make_client(self, name: str, connections: ConnectionPool, max_frame: int) -> LinkClient:
@@ -302,6 +304,7 @@ class DeviceProcess:
             connect=connections,
             on_welcome=partial(_handle_welcome, device),
             position=lambda: device.position,
+            is_private=self._config.privacy is not None,
         )
 
     def _make_moving_client(
@@ -328,6 +331,7 @@ class DeviceProcess:
                 connect=connections,
                 on_welcome=gate.handle_welcome,
                 position=lambda: device.position,
+                is_private=self._config.privacy is not None,
             )
 
         client = make_failover_client(

@@ -10,6 +10,7 @@ from hierfl.deploy.flower.invitation import (
     get_state_folder,
 )
 from hierfl.learning.runtime.torch_settings import configure_torch
+from hierfl.link.responder import withhold_error_text
 
 
 def run_device_client_app(node: FlowerNode, invitation: JoinInvitation) -> None:
@@ -30,11 +31,12 @@ def run_device_client_app(node: FlowerNode, invitation: JoinInvitation) -> None:
         assignment = node.join_parent(invitation)
         name = assignment.name
         config = node.localize_config(assignment.config)
-    run(
-        config,
-        [name],
-        get_state_folder(config),
-        token=invitation.token,
-        patience=PARENT_TIMEOUT_S,
-        own_name=node.name,
-    )
+    with withhold_error_text(config.privacy is not None):
+        run(
+            config,
+            [name],
+            get_state_folder(config),
+            token=invitation.token,
+            patience=PARENT_TIMEOUT_S,
+            own_name=node.name,
+        )

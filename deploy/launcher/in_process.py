@@ -295,13 +295,14 @@ class _InProcessNodes:
         device = self._nodes.get(name) or self._build_device(name)
         assert isinstance(device, TrainingDevice)
         vote = make_vote_handler(device)
+        is_private = self.config.privacy is not None
         if not self.config.moves_devices:
             if _has_small_minibatches(self.trainers[name]):
                 prefetcher = self._prefetchers.setdefault(edge, ClusterPrefetcher())
                 vote = prefetcher.add_device(device, vote)
-            return RequestResponder(device_app(device), _make_context(), vote)
+            return RequestResponder(device_app(device), _make_context(), vote, is_private)
         gate = EdgeGate(device, edge, vote)
-        return RequestResponder(gate.app, _make_context(), gate.vote)
+        return RequestResponder(gate.app, _make_context(), gate.vote, is_private)
 
     def _build_device(self, name: str) -> TrainingDevice:
         trainer = self.trainers[name]

@@ -83,6 +83,7 @@ class LinkClient:
         interrupt: makes `app` and `on_welcome` stop waiting for this node's own children. With it,
             the client reconnects, and notices the end of the run, while these are at work.
         meter: counts the links below this node; its counts go to the parent with each reply.
+        is_private: whether the parent learns only the kind of an error of `app` or `vote`.
         options: see `ParentConnector`: `patience`, the seconds without a parent after which `serve`
             fails;
             `heartbeat`, `credentials`, `proxy`, `plan`, `token` and others.
@@ -113,13 +114,14 @@ class LinkClient:
         position: Callable[[], tuple[int, int]] = lambda: (0, 0),
         interrupt: Callable[[], None] | None = None,
         meter: NetworkMeter | None = None,
+        is_private: bool = False,
         **options: Unpack[ConnectorOptions],
     ) -> None:
         ensure_task_identity(DEFAULT_RUN_ID)
         options["instance"] = options.get("instance") or uuid.uuid4().hex[:16]
         self.name = name
         self.context = Context(DEFAULT_RUN_ID, 0, {"name": name}, RecordDict(), {})
-        self.responder = RequestResponder(app, self.context, vote)
+        self.responder = RequestResponder(app, self.context, vote, is_private)
         self.best = 0
         self.missed_end = False
         self.last_problem = ""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from traceback import walk_tb
 
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
-from hierfl.errors import HierflError, sanitize_peer_message
+from hierfl.errors import HierflError, PayloadError, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.flower_compat import (
@@ -36,12 +37,20 @@ class RequestResponder:
         app: replies to Flower messages.
         context: the app's context.
         vote: replies to step requests; None if this node gets none.
+        is_private: see `log_failure`.
     """
 
-    def __init__(self, app: ClientApp, context: Context, vote: VoteHandler | None = None) -> None:
+    def __init__(
+        self,
+        app: ClientApp,
+        context: Context,
+        vote: VoteHandler | None = None,
+        is_private: bool = False,
+    ) -> None:
         self._app = app
         self._context = context
         self._vote = vote
+        self._is_private = is_private
         self._last_step_reply: tuple[pb.StepRequest, StepAnswer] | None = None
         self._last_message_reply: tuple[str, WireFrame] | None = None
 
@@ -85,7 +94,8 @@ class RequestResponder:
             try:
                 self._last_step_reply = request, self._vote(request)
             except Exception as error:  # the edge continues the round without this device
-                reason = log_failure(error, f"round {request.round}, step {request.step}")
+                what = f"round {request.round}, step {request.step}"
+                reason = log_failure(error, what, self._is_private)
                 self._last_step_reply = (
                     request,
                     pb.Failure(reason=reason.encode(errors="replace").decode()),
@@ -109,7 +119,7 @@ class RequestResponder:
                 raise  # Flower ends this process, which is no failure of the app
             what = f"a message of type {sanitize_peer_message(request.metadata.message_type)}"
             return MessageSerializer().serialize(
-                make_error_reply(request, log_failure(error, what))
+                make_error_reply(request, log_failure(error, what, self._is_private))
             )[0]
 
 
@@ -125,19 +135,38 @@ def parse_request(frame: WireFrame) -> Message:
     return request
 
 
-def log_failure(error: Exception | SystemExit, what: str) -> str:
-    """Log why a request failed, and return the reason for the parent."""
+def log_failure(error: Exception | SystemExit, what: str, is_private: bool = False) -> str:
+    """Log why a request failed, and return the reason for the parent.
+
+    With `is_private`, the reason is only the kind of the error, whose text can quote a record. A
+    `PayloadError` keeps its text, which is about the parent's own request.
+    """
+    reason = f"{type(error).__name__}: {error}"
     if isinstance(error, HierflError):
-        log.error("%s", error)
-        if not error.hint:
-            return str(error)
-        unwrapped_hint = " ".join(line.strip() for line in error.hint.splitlines())
-        return f"{error} ({unwrapped_hint})"
-    if _find_raising_module(error) == ClientApp.__module__:  # raised by Flower's `ClientApp` itself
+        unwrapped_hint = " ".join(line.strip() for line in (error.hint or "").splitlines())
+        reason = f"{error} ({unwrapped_hint})" if error.hint else str(error)
+        log.error("%s", reason if is_private else error)
+    elif _find_raising_module(error) == ClientApp.__module__:  # raised by Flower itself
         log.error("the app has no function for %s", what)
     else:
         log.error("the app failed on %s", what, exc_info=error)
-    return f"{type(error).__name__}: {error}"
+    if is_private and not isinstance(error, PayloadError):
+        return f"{type(error).__name__}; with privacy, only the device's own log has the details"
+    return reason
+
+
+@contextmanager
+def withhold_error_text(is_private: bool) -> Iterator[None]:
+    """If `is_private`, log the block's error, and raise a HierflError that has only its kind.
+
+    This is for Flower's engine, which sends whatever a ClientApp raises to the SuperLink.
+    """
+    try:
+        yield
+    except Exception as error:
+        if not is_private:
+            raise
+        raise HierflError(log_failure(error, "a message", is_private)) from None
 
 
 def _find_raising_module(error: BaseException) -> str:

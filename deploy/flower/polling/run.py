@@ -55,7 +55,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.frames import PROTOCOL_REVISION, WireFrame
-from hierfl.link.responder import RequestResponder, VoteHandler
+from hierfl.link.responder import RequestResponder, VoteHandler, withhold_error_text
 from hierfl.planning.plan import make_plan
 
 NO_LINK_ADDRESS = "127.0.0.1:0"
@@ -227,7 +227,12 @@ def handle_device_frame(node: FlowerNode, request: pb.Tunnelled) -> bytes:
     if request.over:
         return b""
     configure_torch()
-    config: Config = node.localize_config(request.config)
+    config = node.localize_config(request.config)
+    with withhold_error_text(config.privacy is not None):
+        return _answer_as_device(node, config, request)
+
+
+def _answer_as_device(node: FlowerNode, config: Config, request: pb.Tunnelled) -> bytes:
     folder = get_state_folder(config)
     ledger = PrivacyLedger(config, folder, node.name) if config.is_noisy else None
     data = load_node_data(config, node.name) if ledger is None else ledger.load_data(node.name)
@@ -247,7 +252,7 @@ def handle_device_frame(node: FlowerNode, request: pb.Tunnelled) -> bytes:
     ).join_run(request.run)
     if (paused := pause_checkpoints.read_last()) is not None:
         device.import_state(paused)
-    child = _make_responder(device_app(device), node.name, device.vote)
+    child = _make_responder(device_app(device), node.name, device.vote, config.privacy is not None)
     with closing(AdaptationWorker(waits=True)) as adaptation:
         adaptation.add_device(device, trainer, folder / f"{node.name}.model")
         answer = _answer_frame(child, request)
@@ -259,6 +264,10 @@ def _answer_frame(child: RequestResponder, request: pb.Tunnelled) -> bytes:
     return serialize_reply_frame(child.answer(WireFrame(request.frame, request.payloads)))
 
 
-def _make_responder(app: Any, name: str, vote: VoteHandler | None = None) -> RequestResponder:
+def _make_responder(
+    app: Any, name: str, vote: VoteHandler | None = None, is_private: bool = False
+) -> RequestResponder:
     ensure_task_identity(DEFAULT_RUN_ID)
-    return RequestResponder(app, Context(DEFAULT_RUN_ID, 0, {"name": name}, RecordDict(), {}), vote)
+    return RequestResponder(
+        app, Context(DEFAULT_RUN_ID, 0, {"name": name}, RecordDict(), {}), vote, is_private
+    )
