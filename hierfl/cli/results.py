@@ -337,6 +337,7 @@ def export(
     configure_torch()
     from hierfl.learning.inference.export import export_model, is_folder_name
     from hierfl.learning.inference.saved_model import load_chosen_model
+    from hierfl.runs.privacy_records import read_model_records
 
     choice = choose_model_by_options(
         run, best, last, default_is_best=is_folder_name(out), name=name
@@ -344,6 +345,8 @@ def export(
     saved = load_chosen_model(choice)
     description = export_model(saved, out, standardize, with_encoder)
     print(f"model: {out}")
+    if name is not None and read_model_records(run):
+        print(f"warning: epsilon does not cover the alarms or the adapted model of {name}")
     if description is not None:
         print(*description.format_lines(), sep="\n")
     print_model_notes(choice, best)

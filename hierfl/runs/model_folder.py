@@ -72,6 +72,8 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
             stored_facts[key] = {"mean": moments.mean, "deviation": moments.deviation().tolist()}
     settings = config.model_dump(mode="json", include=STORED_CONFIG_KEYS)
     settings["data"] = {key: settings["data"][key] for key in sorted(_STORED_DATA_KEYS)}
+    if loss := config.loss.model_dump(mode="json", exclude_defaults=True):
+        settings["loss"] = loss
     stored_facts.pop("input_kind", None)  # beside the facts, where earlier releases ignore it
     tree = {
         **make_format_header(),

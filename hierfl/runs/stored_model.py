@@ -69,6 +69,7 @@ def parse_model_json(file: Path) -> tuple[Config, Facts]:
         tree = json.loads(file.read_bytes())
         config = make_config(
             _PLACEHOLDER_TOPOLOGY
+            | ({"loss": tree["loss"]} if "loss" in tree else {})
             | {k: tree[k] for k in STORED_CONFIG_KEYS | make_format_header().keys()},
             str(file),
         )

@@ -6,6 +6,7 @@ import logging
 import shutil
 import warnings
 from collections.abc import Mapping
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ import torch
 from torch import nn
 
 from hierfl.config import Config
-from hierfl.config.paths import BEST_MODEL_FILE
+from hierfl.config.paths import BEST_MODEL_FILE, COMMON_MODEL_FOLDER
 from hierfl.errors import ConfigError, HierflError, format_pip_command
 from hierfl.learning.data.preprocessing import fill_with_mean
 from hierfl.learning.data.samples import Batch
@@ -25,17 +26,22 @@ from hierfl.learning.inference.export_description import (
 )
 from hierfl.learning.inference.onnx_model import ONNX_SCORES_FILE
 from hierfl.learning.inference.saved_model import SavedModel
+from hierfl.learning.models.class_guard import GuardedClassifier
 from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
 from hierfl.learning.models.network_files import fetch_network_folder, list_network_files
 from hierfl.learning.models.waveform_model import WaveformModel
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.learning.runtime.user_code import is_user_reference
-from hierfl.learning.training.tasks import add_placeholder_targets
+from hierfl.learning.training.tasks import Reconstruction, add_placeholder_targets
 from hierfl.runs.coverage import COVERAGE_KEY
-from hierfl.runs.device_scaling import POOLED_SCALING_KEY, lacks_device_scaling
+from hierfl.runs.device_scaling import (
+    NO_THRESHOLD_WARNING,
+    POOLED_SCALING_KEY,
+    lacks_device_scaling,
+)
 from hierfl.runs.metric_keys import get_column_name
 from hierfl.runs.model_folder import read_run_info, write_model_folder
-from hierfl.runs.privacy_records import read_model_records, serialize_records
+from hierfl.runs.privacy_records import PrivacyRecords, read_model_records, serialize_records
 from hierfl.runs.results import read_summary
 
 log = logging.getLogger(__name__)
@@ -44,6 +50,10 @@ EXPORT_SUFFIXES = (".pt", ".onnx")
 
 ONNX_EXPORT_PACKAGES = ("onnx", "onnxscript")
 """The packages that PyTorch needs for an export to ONNX."""
+
+
+PRIVATE_RUN_INFO_KEYS = ("round", "metrics", "model_sha256")
+"""All that an export with records of epsilon takes of `RUN_INFO_KEYS`."""
 
 
 def is_folder_name(path: Path) -> bool:
@@ -100,6 +110,13 @@ def export_model(
             log.warning("this file has the autoencoder alone; for alarms, export to a folder")
         description = describe_exported_file(run, module, standardizes)
         if destination.suffix == ".pt":
+            if isinstance(module, GuardedClassifier):
+                log.warning(
+                    "this model guards rare classes with a second network, and a state_dict holds "
+                    "one: the file has the common model, which knows all classes. For the adapted "
+                    "one, export to a folder or an .onnx file"
+                )
+                module = module.common
             # Opened here, because torch.save raises RuntimeError, not OSError, for a bad path.
             with destination.open("wb") as file:
                 torch.save(module.state_dict(), file)
@@ -122,12 +139,18 @@ def _export_folder(
         run_info = {"round": metrics.pop("round", None), "metrics": metrics}
         if get_column_name("round") in metrics:  # a metric with this name
             metrics["round"] = metrics.pop(get_column_name("round"))
+    if records := _read_covering_records(run):
+        run = replace(run, omits_alarms=True)
+        run_info = _restrict_run_info(run, run_info)
     run_info |= run.alarms.to_run_info()
     if lacks_device_scaling(run.folder, run.config):
         run_info[POOLED_SCALING_KEY] = True
-    run_info |= serialize_records(read_model_records(run.folder))
+    run_info |= serialize_records(records)
     config, files = _bundle_encoder_files(run) if with_encoder else (run.config, {})
     write_model_folder(destination, to_safetensors(module), config, run.facts, run_info)
+    # `start_from` cannot load the two networks of such a model.
+    if isinstance(module, GuardedClassifier) and (run.folder / COMMON_MODEL_FOLDER).is_dir():
+        shutil.copytree(run.folder / COMMON_MODEL_FOLDER, destination / COMMON_MODEL_FOLDER)
     for path, file in files.items():
         (destination / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, destination / path)
@@ -146,6 +169,31 @@ def _export_folder(
         score_names,
         describe_scores_graph(run, score_names),
     )
+
+
+def _read_covering_records(run: SavedModel) -> PrivacyRecords:
+    """Return the records of epsilon; none for a run without noise, or for a device's alarms."""
+    if (run.folder / "config.yaml").is_file() and not run.config.is_noisy:
+        return {}
+    if run.device is not None and run.alarms.threshold is not None:
+        return {}
+    return read_model_records(run.folder)
+
+
+def _restrict_run_info(run: SavedModel, run_info: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys of `model.json` that epsilon covers, and warn of the consequences."""
+    kept = {key: run_info[key] for key in PRIVATE_RUN_INFO_KEYS if key in run_info}
+    if isinstance(run.task, Reconstruction):
+        log.warning(
+            "the export has no alarms, because they are fitted to rows without the noise of "
+            "privacy.epsilon. For use on a device itself, export with --name DEVICE"
+        )
+        kept["alarm_warning"] = NO_THRESHOLD_WARNING
+    if run.config.is_noisy and not run.config.data.is_own:
+        log.warning(
+            "epsilon does not cover the statistics and metrics of data that all nodes share"
+        )
+    return kept
 
 
 def _bundle_encoder_files(run: SavedModel) -> tuple[Config, dict[Path, Path]]:

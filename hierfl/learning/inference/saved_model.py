@@ -69,6 +69,7 @@ class SavedModel:
         facts: the facts about all nodes' data.
         file: the name of the file with the weights.
         device: the device whose model was asked for, if any.
+        omits_alarms: whether it is without the score and threshold that are fitted to raw rows.
     """
 
     folder: Path
@@ -77,6 +78,7 @@ class SavedModel:
     facts: Facts
     file: str = MODEL_WEIGHTS_FILE
     device: str | None = None
+    omits_alarms: bool = False
 
     def __repr__(self) -> str:
         return f"SavedModel({str(self.folder)!r}: {self.config.model_name}, {self.config.task})"
@@ -114,7 +116,7 @@ class SavedModel:
     @cached_property
     def alarms(self) -> AlarmCalibration:
         """The anomaly score and threshold; for a run folder, from its data on this machine."""
-        if not isinstance(self.task, Reconstruction):
+        if self.omits_alarms or not isinstance(self.task, Reconstruction):
             return AlarmCalibration()
         if (self.folder / "config.yaml").exists():
             devices = list_data_devices(self)

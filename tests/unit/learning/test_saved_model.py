@@ -16,7 +16,11 @@ from hierfl.api.run import load_run
 from hierfl.datastats.facts import Facts
 from hierfl.errors import DataError
 from hierfl.learning.data.datasets import load_builtin_dataset
+from hierfl.learning.inference.evaluate_files import evaluate_saved_model
+from hierfl.learning.inference.export import export_model
 from hierfl.learning.inference.saved_model import load_model
+from hierfl.learning.training.setup import build_flat_model
+from hierfl.learning.training.warm_start import WarmStart
 from tests.unit.conftest import Run
 
 DIGITS = """
@@ -327,3 +331,60 @@ def test_words_are_read_as_the_run_did(hierfl: Run) -> None:
     assert code == 0, err
     found = [row["prediction"] for row in scores(Path("scores.csv"))]
     assert len({*found}) == 3  # a new town is none of those that the model knows
+
+
+SHORT = ["--set=algorithm={name: hier-signsgd, rounds: 1, edge_steps: 2}", "--out", "run"]
+
+
+@pytest.mark.slow
+def test_an_export_with_epsilon_does_not_depend_on_the_rows(hierfl: Run) -> None:
+    pytest.importorskip("dp_accounting")
+    rows = np.random.default_rng(0).normal(size=(2, 300, 3))
+    for number in (1, 2):
+        write_csv(Path(f"data/pi-{number}/log.csv"), "light,heat,soil", rows[number - 1])
+    Path("t.yaml").write_text(
+        f"{SENSORS}evaluate: {{false_alarms: 0.05}}\n"
+        "privacy: {epsilon: 4, ranges: {light: [-4, 4], heat: [-4, 4], soil: [-4, 4]}}"
+    )
+    code, out, err = hierfl("run", "t.yaml", *SHORT)
+    assert code == 0 and "epsilon protects one row" in out, err
+    assert hierfl("export", "run", "--out", "first").code == 0
+    write_csv(Path("data/pi-1/log.csv"), "light,heat,soil", rows[0] + 3)
+    assert hierfl("export", "run", "--out", "second").code == 0
+    for file in Path("first").iterdir():
+        assert file.read_bytes() == Path("second", file.name).read_bytes()
+    assert "privacy_spent" in Path("first/model.json").read_text()
+    assert "alarm" not in load_model("first").scores(rows[0])
+
+    assert "epsilon does not cover" in hierfl("export", "run", "--name", "pi-1", "-o", "own").out
+    assert "privacy_spent" not in Path("own/model.json").read_text()
+    assert "alarm" in load_model("own").scores(rows[0])
+
+
+@pytest.mark.medium
+def test_a_devices_model_has_the_loss_of_its_run(hierfl: Run) -> None:
+    rows = np.random.default_rng(0).normal(size=(2, 100, 2))
+    for number in (1, 2):
+        write_csv(Path(f"data/pi-{number}/log.csv"), "heat,used", rows[number - 1])
+    Path("t.yaml").write_text(ENERGY + "loss: {error: absolute}\nadapt: {steps: 2}")
+    assert hierfl("run", "t.yaml", "--set=data.validation=0.2", *SHORT).code == 0
+    for name in (None, "pi-1"):
+        model = load_model("run", name=name)
+        error = np.abs(model.predict(rows[0, :, :1]) - rows[0, :, 1]).mean()
+        loss = evaluate_saved_model(model, Path("data/pi-1"), None)["loss"]
+        assert loss == pytest.approx(error / rows[..., 1].std(), rel=0.02)
+
+
+@pytest.mark.slow
+def test_the_exports_of_a_model_that_guards_a_class_can_be_loaded(tmp_path: Path) -> None:
+    saved = load_model(
+        Path(__file__).parents[2] / "released/1aacf4de/07-stored-models/models/adapted"
+    )
+    plain = build_flat_model(saved.config, saved.task, saved.facts)
+    inputs = torch.randn(50, *saved.facts.shape, generator=torch.Generator().manual_seed(0))
+    export_model(saved, tmp_path / "model.pt")
+    plain.module.load_state_dict(torch.load(tmp_path / "model.pt"), strict=True)
+    assert torch.equal(plain.module.eval()(inputs), saved.model().common(inputs))
+    export_model(saved, tmp_path / "folder")
+    assert torch.equal(load_model(tmp_path / "folder").model()(inputs), saved.model()(inputs))
+    WarmStart(saved.config, saved.task, build_flat_model).load_into(plain, tmp_path / "folder")
