@@ -1,0 +1,179 @@
+"""The federation of the tutorial on sensors, deployed, through a month of short nights."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import psutil
+import pytest
+import yaml
+
+from hierfl.process.ports import PortReservations
+from hierfl.runs.adapted_folder import find_common_model
+from hierfl.runs.model_folder import read_run_info
+from hierfl.runs.repeated import find_last_model, list_runs
+from tests.system.harness import LIMIT_S, ROOT
+from tests.system.pump_site import HUB, PUMPS, PumpSite, measure_disk, measure_memory
+from tests.unit.conftest import hierfl  # noqa: F401
+from tests.unit.deploy.ssh.test_apply import host  # noqa: F401
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.slow,
+    pytest.mark.timeout(3600),
+    pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs Linux and root"),
+]
+
+TOPOLOGY = "pumps/topology.yaml"
+WAITING = "waiting for the next run"
+FAULTS = {
+    2: "a torn line",
+    3: "a Pi is off",
+    4: "a full card",
+    5: "a power cut in the run",
+    6: "a power cut after the run",
+    7: "the cloud loses its runs",
+    15: "a Pi is off",
+    20: "a torn line",
+}
+
+
+def change_topology(keys):
+    file = Path(TOPOLOGY)
+    file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | keys))
+
+
+def read_tutorial_keys(ports):
+    page = (ROOT / "docs/tutorial-sensors.md").read_text()
+    block = page.partition(f"# {TOPOLOGY}\n")[2].partition("```")[0]
+    for port in (4700, 4701):
+        block = block.replace(f"192.0.2.20:{port}", ports.reserve_port("", "127.0.0.1:0"))
+    return yaml.safe_load(block)
+
+
+def pass_night(site, fault):
+    """Let one run happen; all faults are repaired in the morning."""
+    finished, begun = len(site.list_finished_runs()), len(list_runs(site.runs))
+    if fault == "a torn line":
+        site.append_to_log("pump-3", "2026-05-01 07:00:00,51." + "\0" * 300)
+        site.log_readings(1)
+        site.torn_rows["pump-3"] += 1
+    elif fault == "a Pi is off":
+        site.cut_power("pump-2")
+    elif fault == "a full card":
+        site.limit_file_size("pump-4", 0)
+    site.dark.touch()
+    if fault == "a power cut in the run":
+        site.wait(lambda: len(list_runs(site.runs)) > begun)
+        site.wait(lambda: any(list_runs(site.runs)[-1].glob("checkpoints/*/*.state")))
+        site.cut_power(*HUB)
+        site.switch_on(*HUB)
+    site.wait(lambda: len(site.list_finished_runs()) > finished)
+    site.dark.unlink()
+    if fault == "a Pi is off":
+        site.switch_on("pump-2")
+    elif fault == "a full card":
+        check_predictions(site)
+        site.limit_file_size("pump-4", psutil.RLIM_INFINITY)
+    elif fault == "a power cut after the run":
+        site.cut_power(*site.nodes)
+        site.switch_on(*HUB, *PUMPS[1:])
+
+
+def lose_runs(site):
+    """Empty the cloud's folder, and name a node's model in the topology, as the error says."""
+    models = {pump: read_run_info(site.get_model(pump)) for pump in PUMPS}
+    site.cut_power("cloud")
+    shutil.rmtree(site.runs)
+    site.switch_on("cloud")
+    assert site.nodes["cloud"].wait(3 * LIMIT_S) == 2
+    assert "start_from" in Path("cloud.log").read_text().rpartition("error")[2]
+    assert {pump: read_run_info(site.get_model(pump)) for pump in PUMPS} == models
+    site.cut_power(*site.nodes)
+    shutil.copytree(site.folder / "pump-1/state/nodes/hall.model", "rescued.model")
+    change_topology({"start_from": str(site.folder / "rescued.model")})
+
+
+def are_all_waiting(site):
+    """Return whether each device has the cloud's model, and all nodes wait for the next run."""
+    last = find_last_model(site.runs)
+    wanted = read_run_info(last.parent, last.name)["model_sha256"]
+    held = (read_run_info(find_common_model(site.get_model(pump))) for pump in PUMPS)
+    if any(info.get("model_sha256") != wanted for info in held):
+        return False
+    logs = (Path(f"{node}.log").read_text() for node in ("hall", *PUMPS))
+    return (
+        all(log.rfind(WAITING) > log.rfind(" of pumps, ") for log in logs) and not site.has_torch()
+    )
+
+
+def check_predictions(site):
+    """Log more readings, and check that each so far has exactly one answer."""
+    site.log_readings(5)
+    for pump in PUMPS:
+        count = site.rows[pump] - site.torn_rows[pump]
+        site.wait(lambda: len(site.read_predictions(pump)) >= count)  # noqa: B023
+        rows = site.read_predictions(pump)
+        assert len({row["time"] for row in rows}) == len(rows) == count
+        assert all(row["alarm"] in (0, 1) for row in rows)
+
+
+def count_enrolments(pump):
+    return Path("hall.log").read_text().count(f"{pump} has enrolled")
+
+
+def measure_site(site):
+    return {
+        "hub": measure_memory(*(site.nodes[node] for node in HUB)),
+        "nodes": measure_memory(*site.nodes.values()),
+        "predict": measure_memory(*site.followers.values()),
+        "cards": sum(measure_disk(site.get_model(pump).parent) for pump in PUMPS),
+        "last run": measure_disk(site.list_finished_runs()[-1]),
+    }
+
+
+@pytest.mark.usefixtures("host")
+def test_thirty_nights(hierfl, tmp_path, monkeypatch):  # noqa: F811
+    with PortReservations() as ports, closing(PumpSite(tmp_path)) as site:
+        options = ("--data=data", "--task=reconstruction", "--edges=1", "--machines=one")
+        assert hierfl("init", "pumps", *options).code == 0
+        algorithm = yaml.safe_load(Path(TOPOLOGY).read_text())["algorithm"] | {
+            "rounds": 5,
+            "edge_steps": 4,
+        }
+        short = {"repeat": {"every": "1s"}, "algorithm": algorithm, "adapt": {"steps": 10}}
+        change_topology(read_tutorial_keys(ports) | short)
+        assert hierfl("certs", TOPOLOGY, "--out=pumps/certs").code == 0
+        sizes = {}
+        for night in range(1, 31):
+            fault = FAULTS.get(night)
+            if fault == "the cloud loses its runs":
+                lose_runs(site)
+            if not site.nodes:
+                site.deploy(hierfl, monkeypatch, TOPOLOGY)
+                site.switch_on(*HUB, *PUMPS[1:])
+            enrolments = {pump: count_enrolments(pump) for pump in PUMPS}
+            pass_night(site, fault)
+            site.wait(lambda: are_all_waiting(site))
+            for pump in PUMPS if night == 1 else ():
+                site.follow(pump)
+            check_predictions(site)
+            for pump in PUMPS:
+                threshold = read_run_info(site.get_model(pump))["threshold"]
+                assert site.read_predictions(pump)[-1]["threshold"] == threshold
+            sizes[night] = measure_site(site)
+            print(night, fault, json.dumps(sizes[night]), file=sys.__stderr__, flush=True)
+            if night > 1 and fault in (None, "a torn line"):
+                assert all(count_enrolments(pump) > enrolments[pump] for pump in PUMPS)
+        for pump in PUMPS:
+            assert len({row["threshold"] for row in site.read_predictions(pump)}) > 1
+    for key in sizes[1]:
+        early = max(sizes[night][key] for night in range(8, 13))
+        late = min(sizes[night][key] for night in range(26, 31))
+        # A device notes a hash for each sample that it has trained on, and its log has grown.
+        assert late < early * (1.1 if key == "cards" else 1.03), key
