@@ -19,7 +19,7 @@ TRACES = [MARKER.encode(), b"7.65432", struct.pack("<f", VALUE), struct.pack("<d
 # Each node imports the task, and so records what it sends in each kind of gRPC call.
 TASK = """
 import functools, os, pathlib, dataclasses
-import grpc, hierfl
+import grpc, hierfl.link.deflate
 from hierfl.learning.training.tasks import Classification
 
 HERE = pathlib.Path(__file__).parent
@@ -35,6 +35,7 @@ def record_requests(original):
     return serialize
 
 grpc._common.serialize = record_requests(grpc._common.serialize)
+hierfl.link.deflate.FrameDeflater.deflate = lambda self, frame: frame  # it would hide a marker
 
 class Failing(Classification):
     def load(self, node):
