@@ -38,6 +38,9 @@ REGIONS = f"edges=[{EDGES}, {{name: r, edges: [{{name: a, devices: 3}}]}}]"
 USER_CODE = "tests.unit.config.user_code"
 BOARDS = ["model=mlp", TABLES, OWN, "edges.0.gateway={devices: [east-0]}"]
 CSV_VALUES = {
+    "max_gap": "4",
+    "transitions": "true",
+    "clock": "local",
     "target": "y",
     "files": "a.csv",
     "test": "b.csv",
