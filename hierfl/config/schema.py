@@ -263,6 +263,11 @@ class Config(FormerConfigKeys):
         return self.data.is_own and self.data.standardize == "device"
 
     @property
+    def has_table_alarms(self) -> bool:
+        """Whether the run sets thresholds for `evaluate.false_alarms` on the rows of tables."""
+        return self.evaluate.false_alarms is not None and self.data.dataset.csv is not None
+
+    @property
     def has_device_models(self) -> bool:
         """Whether a part of the trained model belongs to each device, which then saves it."""
         has_thresholds = self.data.is_own and self.evaluate.false_alarms is not None

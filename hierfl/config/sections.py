@@ -70,6 +70,9 @@ class Evaluate(ConfigSection):
         false_alarms: for `reconstruction`, the share of normal samples that may raise the alarm,
             such as 0.01. Each device then sets its own threshold; null: the threshold is the error
             that 1% of the training samples exceed.
+        recent_rows: with `false_alarms`, readings that wander are judged against their median in
+            so many earlier rows, such as 20; null: against the training data, as windows and the
+            rows of boards always are.
     """
 
     at: Literal["cloud", "devices"] | None = None
@@ -81,6 +84,7 @@ class Evaluate(ConfigSection):
     keep_best: Bool = False
     prefer_best: Bool = False
     false_alarms: Annotated[Float, Field(ge=1e-9, le=0.5)] | None = None
+    recent_rows: Annotated[Int, Field(ge=3, le=1000)] | None = None
 
     @model_validator(mode="after")
     def _check_mode_known(self) -> Evaluate:

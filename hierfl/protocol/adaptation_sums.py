@@ -21,6 +21,9 @@ MODEL_KINDS = ("alone", "common", "adapted")
 VERDICTS = ("better", "level", "worse")
 """How the model that a device uses compares with the one that it has trained alone."""
 
+ALARMS = "alarms"
+"""The evaluation with the false alarms on the latest rows. Secure sums leave it out."""
+
 _EVALUATED = (*MODEL_KINDS, "used")
 _COUNTED = (*MODEL_KINDS, *VERDICTS)
 
@@ -41,7 +44,8 @@ class AdaptationSums:
         """Return a reply that has these sums."""
         if not self.evaluations:
             return status
-        evaluations = map(self.evaluations.get, _EVALUATED)
+        names = (*_EVALUATED, ALARMS) if ALARMS in self.evaluations else _EVALUATED
+        evaluations = map(self.evaluations.get, names)
         return replace(
             status,
             evaluated=[b"" if one is None else one.to_bytes() for one in evaluations],
@@ -54,6 +58,8 @@ class AdaptationSums:
             return {}
         arrays = {f"counts/{name}": np.array(float(self.counts.get(name, 0))) for name in _COUNTED}
         for kind, evaluation in self.evaluations.items():
+            if kind == ALARMS:
+                continue
             arrays[f"devices/{kind}"] = np.array(1.0)
             sums = EvaluationSums(evaluation.sums, evaluation.worst).to_arrays()
             arrays |= {f"{kind}/{name}": array for name, array in sums.items()}
@@ -85,7 +91,7 @@ class AdaptationSums:
         """
         if not status.evaluated:
             return cls()
-        payloads = zip(_EVALUATED, status.evaluated, strict=False)
+        payloads = zip((*_EVALUATED, ALARMS), status.evaluated, strict=False)
         evaluations = {name: EvaluationSums.from_bytes(data) for name, data in payloads if data}
         if "common" not in evaluations or len(status.counts) != len(_COUNTED):
             raise PayloadError("an incomplete comparison of models")
@@ -99,9 +105,10 @@ def merge_adaptation_sums(children: Mapping[str, AdaptationSums]) -> AdaptationS
     """
     compared = {child: sums.evaluations for child, sums in children.items() if sums.evaluations}
     evaluations = {}
-    for name in _EVALUATED:
+    for name in (*_EVALUATED, ALARMS):
         parts = {child: sums[name] for child, sums in compared.items() if name in sums}
-        if len(parts) == len(compared) and (merged := merge_evaluations(parts, False)):
+        is_usable = name == ALARMS or len(parts) == len(compared)
+        if is_usable and (merged := merge_evaluations(parts, False)):
             evaluations[name] = merged[0]
     counts = sum((Counter(sums.counts) for sums in children.values()), Counter[str]())
     return AdaptationSums(evaluations, counts)

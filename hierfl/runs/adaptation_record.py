@@ -31,6 +31,40 @@ _VERDICT_PHRASES = {
 }
 
 
+class FalseAlarms(BaseModel):
+    """The alarms on the devices' latest rows, with scores and thresholds from their earlier rows.
+
+    Attributes:
+        intended: `evaluate.false_alarms`.
+        share: the share of these rows that raise the alarm; None if no device has reported it.
+        worst: the highest share of a device.
+        devices: the number of devices that have reported.
+        following: the number of them that judge readings against their recent past.
+    """
+
+    intended: float
+    share: float | None = None
+    worst: float | None = None
+    devices: int = 0
+    following: int = 0
+
+    def format_lines(self, devices: int) -> list[str]:
+        """Return the lines for the summary of a run with so many devices."""
+        if self.share is None or self.worst is None:
+            return ["no device has reported its false alarms (privacy, or few rows): see its log"]
+        lines = [
+            f"false alarms on the latest rows of {self.devices} of "
+            f"{format_count(devices, 'device')}: {self.share:.1%}, worst device {self.worst:.1%} "
+            f"({100 * self.intended:g}% is set); the mse says nothing about alarms"
+        ]
+        if self.following:
+            lines.append(
+                f"readings wander on {format_count(self.following, 'device')}: `alarm` shows their "
+                "sudden changes, and `out_of_range` slow or lasting ones (evaluate.recent_rows)"
+            )
+        return lines
+
+
 class AdaptationRecord(BaseModel):
     """The metrics of each kind of model on the held-out samples of one or all devices.
 
@@ -42,6 +76,7 @@ class AdaptationRecord(BaseModel):
         uses: the number of devices that use each kind of model.
         versus_alone: the number of devices that are "better" off than alone, "level" or "worse".
         private: whether the figures have stayed on the devices because of `privacy`.
+        false_alarms: for alarms on tables, what is reported instead of a comparison.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -53,6 +88,7 @@ class AdaptationRecord(BaseModel):
     uses: dict[str, int] = {}
     versus_alone: dict[str, int] = {}
     private: bool = False
+    false_alarms: FalseAlarms | None = None
 
     def describe_figures(self, where: str) -> str:
         """Return a line such as "accuracy on WHERE: alone 81.00%, common model 76.60%, ..."."""
@@ -65,6 +101,8 @@ class AdaptationRecord(BaseModel):
 
     def format_lines(self) -> list[str]:
         """Return the lines for a run's summary."""
+        if self.false_alarms:
+            return self.false_alarms.format_lines(self.devices)
         if self.private:
             return ["with privacy, only each device's log says whether adapting has helped it"]
         lines = []

@@ -58,7 +58,8 @@ TEMPLATE_FOLDER = files("hierfl.scaffold") / "templates"
 
 ADAPT_COMMENT = (
     "After the run, each device adapts the model to its data, and uses the result if it is better. "
-    "`alone` also trains without the others, to show whether federating has helped."
+    "`alone` also trains without the others, to show whether federating has helped. "
+    "For alarms on tables, devices report their false alarms instead."
 )
 
 SECURITY_COMMENTS = {

@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 import yaml
@@ -17,6 +18,7 @@ import hierfl
 from hierfl.errors import ConfigError
 from hierfl.learning.inference.alarms import choose_threshold, compute_alarm_metrics
 from hierfl.learning.inference.anomaly_scorer import RECONSTRUCTION_WEIGHT, AnomalyScorer
+from hierfl.learning.inference.predict_tables import CsvScorer
 from tests.truth.answers import run_command
 from tests.truth.seeded_noise import seed_noise
 
@@ -205,11 +207,11 @@ def test_a_device_warns_if_its_training_rows_drift(caplog):
     rows = plant.draw_rows(2 * ROWS)
     rows[:, 1] += np.arange(2 * ROWS) / 100
     plant.write_rows("data/pump-2/log.csv", rows[:ROWS])
-    train()
+    train("evaluate.recent_rows=null")
     plant.score(hierfl.load_model("run", name="pump-1"), rows)
     assert "training rows drift" not in caplog.text
     assert plant.score(hierfl.load_model("run", name="pump-2"), rows[ROWS:])["alarm"].mean() > 0.5
-    assert int(re.findall(r"rows drift: .* for (\d+)% of the second", caplog.text)[0]) > 50
+    assert int(re.findall(r"rows drift: .* for (\d+)% of the latest", caplog.text)[0]) > 50
 
 
 @pytest.mark.slow
@@ -236,6 +238,8 @@ def test_an_exported_folder_raises_the_same_alarms(capsys):
         ("Störung", (0, 1), ["--target=Störung"], "label"),
         ("Störung", (0, 1), [], "input, question"),
         ("outlier", (1, -1), [], "question"),
+        ("label", (1, 0), [], "question"),
+        ("passed", (1, 0), ["--target=passed"], "question"),
         ("fault_current", (0.5, 2.5), [], "input"),
     ],
 )
@@ -244,3 +248,100 @@ def test_init_keeps_labels_out_of_the_inputs(name, values, options, role, capsys
     assert (settings.get("anomaly_label") == name) == ("label" in role)
     assert (name in settings.get("features", [name])) == ("input" in role)
     assert ("to decide" in capsys.readouterr().out) == ("question" in role)
+
+
+def write_drifting_log(plant):
+    """Give pump-2 a second sensor that rises steadily; return the rows after its log."""
+    plant.init()
+    rows = plant.draw_rows(2 * ROWS)
+    rows[:, 1] += np.arange(2 * ROWS) / 100
+    plant.write_rows("data/pump-2/log.csv", rows[:ROWS])
+    return rows[ROWS:].round(4)
+
+
+@pytest.mark.medium
+def test_a_reading_that_wanders_is_judged_against_its_recent_past(caplog):
+    plant = Plant()
+    rows = write_drifting_log(plant)
+    train()
+    assert "out_of_range" not in plant.score(hierfl.load_model("run", name="pump-1"), rows)
+    model = hierfl.load_model("run", name="pump-2")
+    levels = pd.Series(rows[:, 1]).rolling(20, min_periods=1).median().shift().to_numpy()
+    deviations = model.alarms.recent_past.measure_deviations(rows, np.arange(ROWS) - 1)
+    assert deviations[1:, 1] == pytest.approx((rows[:, 1] - levels)[1:])
+    rows[900:, 1] += 9
+    rows[800, 0] += 1000
+    scores = plant.score(model, rows)
+    assert scores["alarm"][:800].mean() == pytest.approx(0.05, abs=0.04)
+    assert scores["alarm"][800] and scores["mse"][801:806].max() < 2 * scores["threshold"][0]
+    assert scores["alarm"][900:910].all() and {*scores["column"][900:910]} == {plant.names[1]}
+    assert {*scores["out_of_range"][:20]} == {""}
+    assert {*scores["out_of_range"][900:]} == {plant.names[1]}
+    assert model.predict(rows) == pytest.approx(scores["mse"], rel=1e-3)
+    assert plant.score(model, rows[-1])["alarm"].all() and "pass the last 26 rows" in caplog.text
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_exported", [False, slow(True)])
+def test_followed_readings_get_the_same_scores_however_they_arrive(
+    is_exported, capsys, monkeypatch
+):
+    plant = Plant()
+    rows = write_drifting_log(plant)[:150]
+    rows[[70, 100], 0] = np.nan
+    train()
+    model = hierfl.load_model("run", name="pump-2")
+    expected = pytest.approx(plant.score(model, rows)["mse"], rel=1e-3, nan_ok=True)
+    plant.write_rows("new.csv", rows)
+    source = ["run", "--name=pump-2"]
+    if is_exported:
+        run_command("export", *source, "--out=copy")
+        source = ["copy"]
+    assert predict(capsys, *source, "new.csv")["mse"].astype(float) == expected
+    run_command("evaluate", *source, "--data=new.csv", "--out=scores.csv")
+    assert pd.read_csv("scores.csv")["mse"].to_numpy() == expected
+    monkeypatch.setattr("hierfl.learning.inference.predict_tables.FOLLOW_POLL_INTERVAL_S", 0)
+    live = Path("live.csv")
+    lines = Path("new.csv").read_text().splitlines(keepends=True)
+    live.write_text("".join(lines[:11]))
+    blocks = CsvScorer(model.predictor, model.predictor.csv_settings).score_files([live], True)
+    found = [*next(blocks)[1]["mse"]]
+    for line in lines[11:]:
+        with live.open("a") as file:
+            file.write(line)
+        found.extend(next(blocks)[1]["mse"])
+    assert np.array(found) == expected
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("privacy", ["null", slow("{kind: secure-sum}")])
+def test_the_run_reports_the_false_alarms_on_the_latest_rows(privacy, capsys):
+    plant = Plant()
+    plant.init()
+    rows = plant.draw_rows(ROWS)
+    rows[-250:, 0] += 4  # half of the latest half
+    plant.write_rows("data/pump-2/log.csv", rows)
+    train("adapt=true", "evaluate.recent_rows=null", f"privacy={privacy}")
+    record = json.loads(Path("run/summary.json").read_text())["adaptation"]
+    assert not any(record["versus_alone"].values())
+    if privacy == "null":
+        assert record["false_alarms"]["worst"] == pytest.approx(0.525, abs=0.03)
+        assert record["false_alarms"]["share"] == pytest.approx(0.22, abs=0.03)
+        assert "false alarms on the latest rows of 3 of 3 devices" in capsys.readouterr().out
+    else:
+        assert record["false_alarms"]["share"] is None
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("slope", "settings"), [(0, []), (0.01, []), slow(0, ["data.window=3"])])
+def test_a_few_wild_rows_set_neither_the_scale_nor_the_threshold(slope, settings):
+    plant = Plant()
+    plant.init()
+    rows = plant.draw_rows(ROWS + 100)
+    rows[:, 0] += slope * np.arange(len(rows))
+    rows[20:ROWS:70, 0] = np.linspace(900, 5000, 14)
+    plant.write_rows("data/pump-2/log.csv", rows[:ROWS])
+    train("evaluate.false_alarms=0.01", *settings)
+    rows[-8:, 0] += 6
+    alarms = plant.score(hierfl.load_model("run", name="pump-2"), rows[ROWS:])["alarm"]
+    assert alarms[-8:].all() and alarms[2:-8].mean() < 0.1

@@ -26,6 +26,7 @@ from hierfl.learning.adaptation.comparison import (
 from hierfl.learning.adaptation.local_training import ModelState, train_locally
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.data.statistics import read_class_labels, split_inputs_and_targets
+from hierfl.learning.inference.alarm_calibration import calibrate_device
 from hierfl.learning.models.class_guard import guard_classes
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.seeding import seeded_rng
@@ -36,9 +37,9 @@ from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.tasks import Classification, Segmentation, Task
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.numerics.rng import make_keyed_generator
-from hierfl.protocol.adaptation_sums import MODEL_KINDS, VERDICTS, AdaptationSums
+from hierfl.protocol.adaptation_sums import ALARMS, MODEL_KINDS, VERDICTS, AdaptationSums
 from hierfl.protocol.evaluation_sums import EvaluationSums
-from hierfl.runs.adaptation_record import AdaptationRecord
+from hierfl.runs.adaptation_record import AdaptationRecord, FalseAlarms
 from hierfl.runs.results import MAIN_METRICS
 
 MIN_CLASS_SAMPLES = 20
@@ -55,12 +56,14 @@ class ChosenModel:
         model: the model.
         guarded_classes: the `classes` of the model if it is a `GuardedClassifier`.
         sums: the comparison on the device.
+        remark: for alarms, the line that replaces the comparison in the device's log.
     """
 
     kind: str
     model: FlatModel
     guarded_classes: list[int]
     sums: AdaptationSums
+    remark: str = ""
 
 
 class CandidateTrainer:
@@ -94,6 +97,7 @@ class CandidateTrainer:
         self._config = config
         self._settings = config.adapt or AdaptationSettings()
         self._name = name
+        self._trainer = trainer
         self._task = trainer.task
         self._samples = trainer.samples
         self._common = trainer.model
@@ -112,6 +116,8 @@ class CandidateTrainer:
         Raises:
             UserCodeError: if the user's code fails.
         """
+        if self._config.has_table_alarms:
+            return self._measure_false_alarms()
         unfamiliar = find_unfamiliar_classes(self._task, self._samples)
         guarded = unfamiliar if isinstance(self._task, Classification | Segmentation) else []
         model = guard_classes(self._model, self._common, guarded)
@@ -145,6 +151,22 @@ class CandidateTrainer:
             return ChosenModel(kind, self._common, [], sums)
         states[kind].load_into(self._model)
         return ChosenModel(kind, model, guarded, sums)
+
+    def _measure_false_alarms(self) -> ChosenModel:
+        """Keep the common model: one with a lower error may merely copy its inputs, faults too."""
+        errors = evaluate_blocks(self._task, self._common, self._blocks).add_blocks()
+        totals = dict.fromkeys(("common", "used"), EvaluationSums(errors, math.nan))
+        calibration = calibrate_device(self._trainer, self._config.evaluate.false_alarms)
+        alarms, count = calibration.latest
+        if count:
+            follows = calibration.recent_past is not None
+            counts = {"examples": count, "alarms": alarms, "devices": 1, "following": follows}
+            sums = {name: np.array(float(value)) for name, value in counts.items()}
+            totals[ALARMS] = EvaluationSums(sums, alarms / count)
+        remark = calibration.describe_latest(self._name, self._task.facts.columns)
+        return ChosenModel(
+            "common", self._common, [], AdaptationSums(totals, {"common": 1}), remark
+        )
 
     def _load_common_model(self) -> None:
         # By name, since the common model's flat vector lacks the personal parameters.
@@ -252,7 +274,28 @@ def summarize_adaptation(task: Task, sums: AdaptationSums, devices: int) -> Adap
         devices=devices,
         samples=round(float(common["examples"])),
         metric=judge.metric,
-        metrics={name: {**judge.compute(one.sums)} for name, one in sums.evaluations.items()},
+        metrics={
+            name: {**judge.compute(one.sums)}
+            for name, one in sums.evaluations.items()
+            if name != ALARMS
+        },
+        false_alarms=_summarize_alarms(task.config, sums.evaluations.get(ALARMS)),
         uses={kind: sums.counts.get(kind, 0) for kind in MODEL_KINDS},
         versus_alone={verdict: sums.counts.get(verdict, 0) for verdict in VERDICTS},
+    )
+
+
+def _summarize_alarms(config: Config, latest: EvaluationSums | None) -> FalseAlarms | None:
+    if not config.has_table_alarms:
+        return None
+    intended = config.evaluate.false_alarms or 0
+    if latest is None or not (latest.is_finite and math.isfinite(latest.worst)):
+        return FalseAlarms(intended=intended)
+    sums = {name: float(value.sum()) for name, value in latest.sums.items()}
+    return FalseAlarms(
+        intended=intended,
+        share=sums.get("alarms", 0) / sums["examples"],
+        worst=latest.worst,
+        devices=round(sums.get("devices", 0)),
+        following=round(sums.get("following", 0)),
     )

@@ -53,6 +53,8 @@ def save_chosen_model(
 
 def describe_choice(name: str, trainer: DeviceTrainer, chosen: ChosenModel) -> list[str]:
     """Return lines with a device's figures and its choice."""
+    if chosen.remark:
+        return [chosen.remark]
     record = summarize_adaptation(trainer.task, chosen.sums, devices=1)
     choice = f"{name} uses {MODEL_PHRASES[chosen.kind]}"
     if chosen.kind == "common":

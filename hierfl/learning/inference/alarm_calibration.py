@@ -15,14 +15,20 @@ from hierfl.errors import ConfigError
 from hierfl.learning.data.samples import Batch, SampleSet
 from hierfl.learning.inference.alarms import choose_threshold, count_needed_samples
 from hierfl.learning.inference.anomaly_scorer import AnomalyScorer
+from hierfl.learning.inference.log_calibration import MIN_LOG_SAMPLES, LogCalibrator
+from hierfl.learning.inference.recent_past import RecentPast
 from hierfl.learning.models.builder import use_eval_mode
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.learning.tabular.columns import Array
+from hierfl.learning.tabular.wild_values import find_wild_samples
 from hierfl.learning.training.evaluation import compute_anomaly_threshold
+from hierfl.learning.training.sample_log import SampleLog
 from hierfl.learning.training.tasks import Reconstruction, Task
+from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.units import join_names
 
 ScoreFunction = Callable[[nn.Module, Batch], dict[str, torch.Tensor]]
 """A function like `Task.scores`."""
@@ -31,12 +37,6 @@ MAX_FITTED_VALUES = 2_000_000
 """The number of input values from which the covariance is estimated; it bounds the memory."""
 
 BATCH_SIZE = 64
-
-MIN_DRIFT_SAMPLES = 120
-"""Fewer training samples are not checked for drift."""
-
-MAX_DRIFT_SAMPLES = 5000
-"""The number of samples from each part of a log that the check for drift scores."""
 
 
 @dataclass(frozen=True)
@@ -47,11 +47,29 @@ class AlarmCalibration:
         threshold: the `mse` above which a sample raises the alarm; None if unknown.
         scorer: computes `mse`; None: the task does.
         warning: why the share of false alarms may differ from the chosen one; "" for no reason.
+        latest: the result of `LogCalibrator.try_on_latest`; it is not stored.
     """
 
     threshold: float | None = None
     scorer: AnomalyScorer | None = None
     warning: str = ""
+    latest: tuple[int, int] = (0, 0)
+
+    @property
+    def recent_past(self) -> RecentPast | None:
+        """How readings that wander are followed; None if none is."""
+        return self.scorer.recent_past if self.scorer else None
+
+    def describe_latest(self, name: str, columns: Sequence[str]) -> str:
+        """Return a line with a device's false alarms, and the readings that it follows."""
+        alarms, count = self.latest
+        if not count:
+            return f"the false alarms of {name} are not measured"
+        line = f"false alarms on the latest {count:,} rows of {name}: {alarms / count:.1%}"
+        if past := self.recent_past:
+            followed = join_names([columns[place] for place in past.followed])
+            line += f"; judged against their last {past.rows} rows: {followed}"
+        return line
 
     @classmethod
     def from_run_info(cls, run_info: Mapping[str, Any]) -> AlarmCalibration:
@@ -82,12 +100,21 @@ class AlarmCalibration:
         return lambda model, batch: scorer.score_batch(model, batch, has_names)
 
 
+def calibrate_device(trainer: DeviceTrainer, false_alarms: float | None) -> AlarmCalibration:
+    """Return `calibrate_alarms` for a device's model and samples."""
+    held_out = [trainer.held_out] if trainer.held_out else []
+    return calibrate_alarms(
+        trainer.task, trainer.model, [trainer.samples], held_out, false_alarms, trainer.sample_log
+    )
+
+
 def calibrate_alarms(
     task: Task,
     model: FlatModel,
     trained: Sequence[SampleSet],
     held_out: Sequence[SampleSet],
     false_alarms: float | None,
+    log: SampleLog | None = None,
 ) -> AlarmCalibration:
     """Fit the score to training samples, and the threshold to held-out ones.
 
@@ -98,6 +125,7 @@ def calibrate_alarms(
         held_out: their held-out samples; without any, the training samples stand in.
         false_alarms: the share of normal samples that may raise the alarm; None: the score is the
             task's, and the threshold that of `compute_anomaly_threshold`.
+        log: all samples by time. If its readings wander, it gives the score and the threshold.
     """
     if false_alarms is None:
         return AlarmCalibration(compute_anomaly_threshold(task, model, trained))
@@ -110,17 +138,26 @@ def calibrate_alarms(
         seeded_rng(0, user_code=True),
         guard_user_code("scores"),
     ):
+        if task.facts.columns and task.facts.shape:
+            parts = _drop_wild_samples([*trained, *held_out], math.prod(task.facts.shape))
+            trained, held_out = parts[: len(trained)], parts[len(trained) :]
         scorer = _fit_scorer(task, model, trained)
-        score = AlarmCalibration(scorer=scorer).make_score_function(task)
-        # More samples than give a thousand false alarms would hardly change the threshold.
-        batches = _draw_batches(held_out or trained, math.ceil(1000 / false_alarms))
-        scores = _compute_errors(score, model, batches)
-        is_one_log = len(trained) == 1 and task.config.data.dataset.csv is not None
-        drift = _describe_drift(task, model, trained[0], false_alarms) if is_one_log else ""
+        calibrator = LogCalibrator(task, model, false_alarms)
+        latest, past = (0, 0), None
+        if scorer and log and len(log.series) >= MIN_LOG_SAMPLES:
+            latest, past = calibrator.try_on_latest(log), calibrator.find_recent_past(log)
+        if log and past:
+            scorer, scores = calibrator.fit(log, past)
+            scores = scores[np.isfinite(scores)]
+        else:
+            score = AlarmCalibration(scorer=scorer).make_score_function(task)
+            # More samples than give a thousand false alarms would hardly change the threshold.
+            batches = _draw_batches(held_out or trained, math.ceil(1000 / false_alarms))
+            scores = _compute_errors(score, model, batches)
     if not len(scores):
         return AlarmCalibration()
     warning = ""
-    if not held_out:
+    if not (held_out or past):
         warning = (
             "the threshold is from training samples, since none were held out, so false alarms "
             "will be more frequent than evaluate.false_alarms: set data.validation"
@@ -131,40 +168,45 @@ def calibrate_alarms(
             f"{needed:,} held-out samples, and there were {len(scores):,}. Record for longer, or "
             "raise data.validation"
         )
-    warning = ". Also, ".join(filter(None, [drift, warning]))
-    return AlarmCalibration(choose_threshold(scores, false_alarms), scorer, warning)
+    warning = ". Also, ".join(filter(None, [_describe_drift(*latest, false_alarms), warning]))
+    return AlarmCalibration(choose_threshold(scores, false_alarms), scorer, warning, latest)
 
 
-def _describe_drift(task: Task, model: FlatModel, log: SampleSet, false_alarms: float) -> str:
-    """Return a warning if a calibration on a log's first half fails on its second half; else "".
-
-    Held-out samples lie between training samples, so they cannot show this.
-    """
-    if len(log) < MIN_DRIFT_SAMPLES:
-        return ""
-    blocks = torch.arange(len(log)).tensor_split(12)
-    fitted, held_out, later = (
-        log.take_subset(torch.cat([blocks[number] for number in numbers]))
-        for numbers in ((0, 2, 3, 5), (1, 4), range(6, 12))
-    )
-    scorer = _fit_scorer(task, model, [fitted])
-    score = AlarmCalibration(scorer=scorer).make_score_function(task)
-    held_out_scores, later_scores = (
-        _compute_errors(score, model, _draw_batches([part], MAX_DRIFT_SAMPLES))
-        for part in (held_out, later)
-    )
-    if not (len(held_out_scores) and len(later_scores)):
-        return ""
-    share = (later_scores > choose_threshold(held_out_scores, false_alarms)).mean()
-    # Without drift, over 5 / n of new scores exceed the highest of n in less than 1% of the logs.
-    if share <= 3 * false_alarms + 5 / len(held_out_scores):
+def _describe_drift(alarms: int, count: int, false_alarms: float) -> str:
+    """Return a warning if the latest samples have more alarms than chance explains; else ""."""
+    if alarms <= 3 * false_alarms * count + 5:
         return ""
     return (
-        f"the training rows drift: a threshold from their first half raises the alarm for "
-        f"{share:.0%} of the second, so expect more false alarms than evaluate.false_alarms "
-        f"{false_alarms:g}. Record until all normal conditions have recurred, or leave drifting "
-        "columns out of data.dataset.csv.features"
+        f"the training rows drift: a threshold from the earlier ones raises the alarm for "
+        f"{alarms / count:.0%} of the latest, so expect more false alarms than "
+        f"evaluate.false_alarms {false_alarms:g}. Record until all normal conditions have "
+        "recurred, or leave drifting columns out of data.dataset.csv.features"
     )
+
+
+def _drop_wild_samples(parts: Sequence[SampleSet], size: int) -> list[SampleSet]:
+    """Return each part without its wild samples; a sample has `size` values.
+
+    Samples are judged together with those of all parts, in random portions that fit the memory.
+    """
+    count = math.ceil(sum(map(len, parts)) * size / MAX_FITTED_VALUES)
+    generator = torch.Generator().manual_seed(0)
+    portions = [
+        torch.randperm(len(part), generator=generator).tensor_split(count) for part in parts
+    ]
+    kept = [torch.ones(len(part), dtype=torch.bool) for part in parts]
+    for chosen in zip(*portions, strict=True):
+        batches = [part.get_batch(at) for part, at in zip(parts, chosen, strict=True) if len(at)]
+        inputs = torch.cat([one[0] if isinstance(one, tuple | list) else one for one in batches])
+        is_wild = torch.from_numpy(find_wild_samples(inputs.numpy()))
+        for mask, at, wild in zip(
+            kept, chosen, torch.split(is_wild, [*map(len, chosen)]), strict=True
+        ):
+            mask[at] = ~wild
+    return [
+        part.take_subset(mask.nonzero()[:, 0]) if 0 < mask.sum() < len(mask) else part
+        for part, mask in zip(parts, kept, strict=True)
+    ]
 
 
 def _fit_scorer(task: Task, model: FlatModel, parts: Sequence[SampleSet]) -> AnomalyScorer | None:
@@ -172,11 +214,14 @@ def _fit_scorer(task: Task, model: FlatModel, parts: Sequence[SampleSet]) -> Ano
     if type(task).scores is not Reconstruction.scores or len(shape) not in (1, 2):
         return None
     batches = [*_draw_batches(parts, max(BATCH_SIZE, MAX_FITTED_VALUES // math.prod(shape)))]
-    errors = _compute_errors(task.scores, model, iter(batches))
     rows = torch.cat([batch[0] if isinstance(batch, tuple | list) else batch for batch in batches])
+    errors = _compute_errors(task.scores, model, iter(batches))
     if not len(errors) or not rows.isfinite().all():
         return None
-    return AnomalyScorer.fit(rows.reshape(-1, shape[-1]), float(errors.mean()))
+    rows = rows.reshape(-1, shape[-1])
+    if task.facts.columns:  # a few wild rows can be in most windows
+        rows = rows[~find_wild_samples(rows.numpy())]
+    return AnomalyScorer.fit(rows, float(errors.mean()))
 
 
 def _draw_batches(parts: Sequence[SampleSet], limit: int) -> Iterator[Batch]:

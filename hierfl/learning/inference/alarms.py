@@ -7,6 +7,7 @@ import math
 import numpy as np
 
 from hierfl.learning.inference.base_predictor import SampleScores
+from hierfl.learning.inference.recent_past import RANGE_COLUMN
 from hierfl.learning.tabular.columns import Array
 
 RECONSTRUCTION_WEIGHT = 0.25
@@ -57,7 +58,10 @@ def add_alarms(scores: SampleScores, threshold: float | None) -> SampleScores:
         alarms[is_unanswered] = np.array(None)
     # A user's task may have an alarm of its own.
     alarms = scores.get("alarm", alarms)
-    return {**scores, "threshold": np.full(len(errors), threshold), "alarm": alarms}
+    scores = {**scores, "threshold": np.full(len(errors), threshold), "alarm": alarms}
+    if RANGE_COLUMN in scores:  # last, so that the other columns have the same place in all models
+        scores[RANGE_COLUMN] = scores.pop(RANGE_COLUMN)
+    return scores
 
 
 def compute_alarm_metrics(

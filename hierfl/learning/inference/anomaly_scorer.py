@@ -16,6 +16,7 @@ from torch import nn
 
 from hierfl.learning.data.samples import Batch
 from hierfl.learning.inference.alarms import MIN_VARIANCE, RECONSTRUCTION_WEIGHT
+from hierfl.learning.inference.recent_past import RECENT_PAST_KEY, RecentPast
 from hierfl.learning.models.builder import compute_output
 
 MAX_CORRELATED_FEATURES = 512
@@ -34,11 +35,13 @@ class AnomalyScorer:
         whitening: W with W Wᵀ = the inverse covariance, [f, f]; only its diagonal, [f], for more
             than `MAX_CORRELATED_FEATURES`.
         usual_error: the mean squared reconstruction error, a scalar > 0.
+        recent_past: if readings wander, `score_batch` needs rows that have gone through this.
     """
 
     mean: torch.Tensor
     whitening: torch.Tensor
     usual_error: torch.Tensor
+    recent_past: RecentPast | None = None
 
     @classmethod
     def fit(cls, rows: torch.Tensor, mean_error: float) -> AnomalyScorer:
@@ -59,11 +62,13 @@ class AnomalyScorer:
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> AnomalyScorer:
         """Return the scorer that `to_json` has stored."""
-        return cls(**{name: torch.tensor(values).float() for name, values in stored.items()})
+        tensors = {k: torch.tensor(v).float() for k, v in stored.items() if k != RECENT_PAST_KEY}
+        return cls(**tensors, recent_past=RecentPast.from_run_info({"anomaly_scorer": stored}))
 
     def to_json(self) -> dict[str, Any]:
         """Return the attributes as numbers and lists."""
-        return {name: values.tolist() for name, values in vars(self).items()}
+        stored = {name: one.tolist() for name, one in vars(self).items() if name != RECENT_PAST_KEY}
+        return stored | ({RECENT_PAST_KEY: self.recent_past.to_json()} if self.recent_past else {})
 
     def score_batch(
         self, model: nn.Module, batch: Batch, names_column: bool = False

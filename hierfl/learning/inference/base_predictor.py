@@ -19,6 +19,7 @@ from hierfl.datastats.name_matching import ABSENT_COLUMN, is_missing_value, matc
 from hierfl.errors import DataError
 from hierfl.learning.inference.forecast_times import FORECAST_TIME_COLUMN, list_forecast_times
 from hierfl.learning.inference.input_checker import IN_MEMORY_SOURCE, InputChecker
+from hierfl.learning.inference.recent_past import RecentPast, link_usable_rows, select_links
 from hierfl.learning.tabular.columns import (
     Array,
     TableColumns,
@@ -55,6 +56,7 @@ class BasePredictor(ABC):
     Attributes:
         columns: the table columns that the model needs.
         threshold: the reconstruction error above which a row is an anomaly, if known.
+        recent_past: follows the readings that wander, if the model raises alarms on such.
         checker: warns of inputs that are unlike the training data.
     """
 
@@ -65,6 +67,7 @@ class BasePredictor(ABC):
         self.facts = facts
         self.csv_settings = csv_settings or Csv()
         self.threshold: float | None = None
+        self.recent_past: RecentPast | None = None
         self.checker = InputChecker(facts)
         self.columns = TableColumns.from_facts(facts)
         self._indicated_columns = facts.indicated_columns
@@ -125,7 +128,7 @@ class BasePredictor(ABC):
                 f"Use dicts, or an array with the columns {', '.join(facts.columns)}.",
             )
         if columns is None or not facts.columns:
-            scores = self.score_unnamed_inputs(data)
+            scores = self._score_unnamed_rows(data)
             self._check_unnamed_inputs(data)
             return scores
         columns = self._add_optional_columns(columns)
@@ -141,6 +144,7 @@ class BasePredictor(ABC):
             cells = [*map(convert_durations, cells)]
         is_row = all(np.ndim(cell) == 0 for cell in cells)
         rows = self.columns.encode_rows([[cell] for cell in cells] if is_row else cells)
+        self._warn_of_short_past(len(rows))
         if self.csv_settings.padding and len(rows) < self.window:
             warn_once_per_folder(
                 Path("the table"),
@@ -181,6 +185,26 @@ class BasePredictor(ABC):
         places = zip(optional, find_column_positions(optional, [*columns]), strict=True)
         return {**columns, **{name: blank for name, at in places if at == ABSENT_COLUMN}}
 
+    def _score_unnamed_rows(self, inputs: Any) -> SampleScores:
+        """Return `score_unnamed_inputs`; readings that wander are taken for one series."""
+        scores = self.score_unnamed_inputs(inputs)  # which checks them
+        if self.recent_past is None:
+            return scores
+        rows = np.asarray(
+            inputs.detach().cpu() if hasattr(inputs, "detach") else inputs, np.float64
+        )
+        self._warn_of_short_past(len(rows))
+        previous = np.arange(len(rows)) - 1
+        return self.recent_past.score_rows(rows, previous, self.score_array, self.facts.columns)
+
+    def _warn_of_short_past(self, count: int) -> None:
+        if self.recent_past and count < self.reach:
+            warn_once_per_folder(
+                Path("the table"),
+                f"the model judges readings against their recent past: pass the last {self.reach} "
+                "rows, or train with evaluate.recent_rows: null",
+            )
+
     def _check_unnamed_inputs(self, inputs: Any) -> None:
         """Compare an array or a tensor [n, ..., f] with the training data."""
         if self.facts.profile is None or getattr(inputs, "shape", ())[1:] != self.facts.shape:
@@ -192,7 +216,7 @@ class BasePredictor(ABC):
     @property
     def needs_earlier_rows(self) -> bool:
         """Whether the model's output for a row can depend on other rows of its time series."""
-        return self.window > 1 or self._fills_missing or self._needs_times
+        return self.reach > 1 or self._fills_missing or self._needs_times
 
     @property
     def _needs_times(self) -> bool:
@@ -287,6 +311,9 @@ class BasePredictor(ABC):
         self._warn_of_new_gaps(source, rows[chosen])
         columns, rows = self.embed_text_columns(rows)
         columns, rows = append_indicators(columns, rows, self._indicated_columns)
+        asked = chosen
+        if self.recent_past:
+            chosen = self.recent_past.add_earlier_rows(asked, previous_rows)
         window_rows = [chosen]
         for place, words in columns.encoders.items():
             for new in words.names[self._reported_category_counts[place] :]:
@@ -318,9 +345,16 @@ class BasePredictor(ABC):
         if len(previous_rows):
             is_complete &= previous_rows[chosen] != IN_LONG_GAP
         # The names of the scores are needed even if no row has some.
-        row_scores = self.score_array(
-            inputs[is_complete] if is_complete.any() else np.zeros((1, *inputs.shape[1:]))
-        )
+        inputs = inputs[is_complete] if is_complete.any() else np.zeros((1, *inputs.shape[1:]))
+        if past := self.recent_past:
+            answered = chosen[is_complete]
+            links = select_links(previous_rows, answered) if len(answered) else np.array([-1])
+            row_scores = past.score_rows(inputs, links, self.score_array, facts.columns)
+            is_complete = np.isin(asked, answered)
+            places = answered.searchsorted(asked[is_complete])
+            row_scores = {name: values[places] for name, values in row_scores.items()}
+        else:
+            row_scores = self.score_array(inputs)
         return {
             name: _fill_incomplete_rows(values, is_complete) for name, values in row_scores.items()
         }
@@ -333,7 +367,12 @@ class BasePredictor(ABC):
         With `csv.padding`, a row is its own predecessor instead. As in training, this also holds
         after a row that lacks a needed number. The rows of `find_silent_rows` get `IN_LONG_GAP`.
         """
-        previous_rows = series.find_previous_rows()
+        if self.recent_past:
+            numbers = np.delete(rows, [*self.columns.encoders], 1)
+            is_usable = np.asarray(np.isfinite(numbers).all(1)) | self.csv_settings.fills_with_mean
+            previous_rows = link_usable_rows(series.split_into_series()[0], is_usable)
+        else:
+            previous_rows = series.find_previous_rows()
         if is_silent is None:
             is_silent = np.zeros(len(rows), bool)
         previous_rows[is_silent[previous_rows]] = -1
@@ -368,6 +407,11 @@ class BasePredictor(ABC):
         """The number of consecutive table rows in one model input: 1, or `data.window`."""
         shape = self.facts.shape or ()
         return shape[0] if self.facts.columns and len(shape) == 2 else 1
+
+    @property
+    def reach(self) -> int:
+        """The number of consecutive table rows on which an answer depends."""
+        return self.window + (self.recent_past.reach if self.recent_past else 0)
 
     def replace_indices_with_names(self, scores: SampleScores) -> SampleScores:
         """Return scores with the names of classes and columns in place of their numbers."""

@@ -22,6 +22,7 @@ from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.data.statistics import compute_data_facts
 from hierfl.learning.data.types import Data, TargetKind
 from hierfl.learning.inference.alarms import add_alarms
+from hierfl.learning.inference.predict_tables import CsvScorer
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.inference.scores_file import check_output_is_not_input, open_scores_file
 from hierfl.learning.runtime.dataset_sources import (
@@ -65,7 +66,14 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
         _load_cloud_samples(run) if data is None else load_samples_from_path(run, data)
     )
     model = run.flat()
-    if out is not None:
+    if out is not None and run.predictor.recent_past:
+        if data is None:
+            raise ConfigError("--out", "this model scores rows in their order", "Add --data FILE.")
+        scorer = CsvScorer(run.predictor, run.predictor.csv_settings)
+        with open_scores_file(out) as write:
+            for _, scores in scorer.score_files([data], follow=False):
+                write(add_alarms(scores, run.alarms.threshold), "")
+    elif out is not None:
         threshold = run.alarms.threshold if run.alarms.scorer else None  # else `mse` is the error
         with open_scores_file(out) as write:
             for scores in run.predictor.score_prepared_samples(samples):

@@ -139,6 +139,8 @@ def describe_scores_graph(run: SavedModel, score_names: Sequence[str]) -> Export
         names = _list_class_names(run)
     elif _has_scores_of(run, Reconstruction):
         text += "; mse is that of standardized inputs, and column a position among the inputs"
+        if run.alarms.recent_past:
+            text += "; only hierfl can apply it, which first removes the readings' recent levels"
     inputs = _describe_model_inputs(run, standardizes=True)
     outputs = TensorDescription(text, (), names)
     return ExportDescription(_name_model(run), run.config.task, inputs, outputs)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -11,7 +12,7 @@ import numpy as np
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
-from hierfl.learning.inference.alarm_calibration import calibrate_alarms
+from hierfl.learning.inference.alarm_calibration import calibrate_device
 from hierfl.learning.inference.predict_tables import add_device_dialect
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.weights_file import to_safetensors
@@ -21,6 +22,8 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.protocol.vectors import hash_model
 from hierfl.runs.device_scaling import POOLED_SCALING_KEY
 from hierfl.runs.model_folder import write_model_folder
+
+log = logging.getLogger(__name__)
 
 
 def save_device_model(
@@ -54,10 +57,11 @@ def save_device_model(
     # The files that this model will score are written like those that it was trained on.
     config = add_device_dialect(config, name or folder.stem, facts)
     details: dict[str, object] = {POOLED_SCALING_KEY: False} if config.scales_per_device else {}
-    held_out = [trainer.held_out] if trainer.held_out else []
-    details |= calibrate_alarms(
-        trainer.task, trainer.model, [trainer.samples], held_out, config.evaluate.false_alarms
-    ).to_run_info()
+    alarms = calibrate_device(trainer, config.evaluate.false_alarms)
+    details |= alarms.to_run_info()
+    if config.has_table_alarms and config.adapt is None:  # else the run's summary has the figure
+        level = logging.WARNING if alarms.warning and config.privacy is None else logging.INFO
+        log.log(level, "%s", alarms.describe_latest(name or folder.stem, facts.columns))
     _write_node_model(folder, config, trainer.model, facts, rounds, {**details, **run_info})
 
 

@@ -15,6 +15,7 @@ import numpy as np
 
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.inference.input_checker import InputChecker
+from hierfl.learning.inference.recent_past import RecentPast
 from hierfl.learning.tabular.columns import Array
 from hierfl.runs.device_scaling import warn_of_missing_scaling
 from hierfl.runs.model_folder import read_model_folder, read_run_info
@@ -55,6 +56,7 @@ class OnnxPredictor(BasePredictor):
         self.config = config
         run_info = read_run_info(folder)
         self.threshold = run_info.get("threshold")
+        self.recent_past = RecentPast.from_run_info(run_info)
         if warning := run_info.get("alarm_warning"):
             log.warning("%s: %s", folder, warning)
         options = onnxruntime.SessionOptions()

@@ -232,7 +232,7 @@ class CsvScorer:
                 start = end
             # Keep only the rows that later windows can reach, so that memory stays bounded.
             needed = self._series.find_latest_rows(
-                2 * self._model.window + 20 + (self._settings.max_gap or 0)
+                2 * self._model.reach + 20 + (self._settings.max_gap or 0)
             )
             self._series.keep_rows(needed)
             self._earlier_rows = rows[needed]

@@ -11,6 +11,7 @@ from hierfl.errors import HierflError
 from hierfl.learning.inference.alarm_calibration import AlarmCalibration, calibrate_alarms
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.training.node_data import load_node_data, prepare_samples, require_facts
+from hierfl.learning.training.sample_log import join_logs, read_sample_log
 from hierfl.learning.training.tasks import Task
 from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING
 
@@ -28,6 +29,7 @@ def calibrate_from_local_data(
         return AlarmCalibration()
     trained = []
     held_out = []
+    logs = []
     for name in devices[: MAX_DEVICES if config.data.is_own else 1]:
         with suppress(HierflError):
             loaded = load_node_data(config, name)
@@ -36,11 +38,13 @@ def calibrate_from_local_data(
             if false_alarms:  # new samples get the scaling of all devices, so these need it too
                 loaded = replace(loaded, facts=facts)
             trained.append(prepare_samples(config, loaded, loaded.require_train_samples(), facts))
+            if log := read_sample_log(config, loaded, facts):
+                logs.append(log)
             if loaded.test:
                 held_out.append(prepare_samples(config, loaded, loaded.test, facts))
     if not trained:
         return AlarmCalibration(warning=NO_THRESHOLD_WARNING if false_alarms else "")
-    alarms = calibrate_alarms(task, model, trained, held_out, false_alarms)
+    alarms = calibrate_alarms(task, model, trained, held_out, false_alarms, join_logs(logs))
     warning = ""
     if false_alarms and config.data.is_own and len(config.tree.devices) > 1:
         warning = (

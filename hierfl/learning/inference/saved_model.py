@@ -23,6 +23,7 @@ from hierfl.learning.inference.base_predictor import SampleScores
 from hierfl.learning.inference.forecast_times import FORECAST_TIME_COLUMN
 from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.predictor import TorchPredictor
+from hierfl.learning.inference.recent_past import RANGE_COLUMN
 from hierfl.learning.inference.run_calibration import calibrate_from_local_data
 from hierfl.learning.inference.target_names import list_prediction_columns, match_columns_to_targets
 from hierfl.learning.models.class_guard import guard_classes
@@ -103,6 +104,7 @@ class SavedModel:
             scores.pop(FORECAST_TIME_COLUMN, None)
         if isinstance(self.task, Reconstruction):
             scores.pop("column", None)
+            scores.pop(RANGE_COLUMN, None)
         columns = [scores["class"]] if "class" in scores else [*scores.values()]
         return columns[0] if len(columns) == 1 else np.stack(columns, 1)
 
@@ -144,6 +146,7 @@ class SavedModel:
         # Other runs have the task's score, and need not read their data for it.
         if self.config.evaluate.false_alarms or not (self.folder / "config.yaml").exists():
             predictor.score_function = self.alarms.make_score_function(self.task)
+            predictor.recent_past = self.alarms.recent_past
         return predictor
 
     @cached_property

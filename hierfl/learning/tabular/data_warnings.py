@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
@@ -13,10 +12,8 @@ from hierfl.datastats.name_matching import format_spelling_warning, group_simila
 from hierfl.learning.tabular.cells import parse_number
 from hierfl.learning.tabular.columns import Array, TableColumns
 from hierfl.learning.tabular.csv_file import CSV_KEY, warn_once_per_folder
+from hierfl.learning.tabular.wild_values import split_off_isolated_values
 from hierfl.units import format_count
-
-_SENTINEL_VALUE_PATTERN = re.compile(r"-?99+(\.9+)?|-127|85|255|-?327\.?6\.?[78]|655\.?3\.?5")
-"""Values that sensors report for "no value": nines, integer limits, the DS18B20's -127 and 85."""
 
 _CALENDAR_PERIODS = ((7, 7), (12, 12), (24, 24), (28, 31), (60, 60), (96, 96), (365, 366))
 """The (min, max) periods of calendar counters such as weekdays, which may restart."""
@@ -48,21 +45,9 @@ def warn_about_total_row(path: Path, line: int, columns: TableColumns, rows: Arr
 def warn_about_sentinel_values(path: Path, columns: TableColumns, rows: Array) -> None:
     """Warn about outliers such as -999 that probably stand for a missing value."""
     for name, column in _iter_numeric_columns(columns, rows):
-        ends = np.fmin.reduce(column, initial=np.inf), np.fmax.reduce(column, initial=-np.inf)
-        if not any(_SENTINEL_VALUE_PATTERN.fullmatch(f"{end:g}") for end in ends):
-            continue
-        values = np.unique(column[~np.isnan(column)])
-        sentinels = [
-            one
-            for one in (*values[:3], *values[3:][-3:])
-            if _SENTINEL_VALUE_PATTERN.fullmatch(f"{one:g}")
-        ]
-        others = np.setdiff1d(values, sentinels)
-        low, high = (others if len(others) else values)[[0, -1]]
-        min_distance = max(high - low, -low / 2, high / 2)
-        if listed := ", ".join(
-            f"{one:g}" for one in sentinels if max(low - one, one - high) > min_distance
-        ):
+        isolated, others = split_off_isolated_values(column)
+        if listed := ", ".join(str(column.dtype.type(one)).removesuffix(".0") for one in isolated):
+            low, high = others[[0, -1]]
             warn_once_per_folder(
                 path,
                 f"{name} has {listed}, and else {low:g} to {high:g}: if this is a missing value, "

@@ -48,6 +48,7 @@ from hierfl.learning.training.node_data import (
     uses_builtin_dataset,
 )
 from hierfl.learning.training.private_trainer import GaussianMechanism, PrivateTrainer
+from hierfl.learning.training.sample_log import read_sample_log
 from hierfl.learning.training.tasks import Classification, Segmentation, Task, make_task
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import InitialModel, WarmStart
@@ -312,6 +313,7 @@ def make_trainer(
         trainer.clip = config.algorithm.clip
     trainer.held_out = trainer.test or prepare_evaluation_samples(config, data, facts)
     trainer.held_out_groups = data.held_out_groups
+    trainer.sample_log = read_sample_log(config, data, facts)
     trainer.profile = data.facts.profile if data.facts else None
     if (device := select_compute_device(config, name)).type != "cpu":
         trainer.model.to(device)

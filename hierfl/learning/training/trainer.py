@@ -34,6 +34,7 @@ from hierfl.learning.training.evaluation import (
     compute_metrics_from_devices,
     select_checked_samples,
 )
+from hierfl.learning.training.sample_log import SampleLog
 from hierfl.learning.training.tasks import Task
 from hierfl.numerics.accelerator import clip_norm
 from hierfl.protocol.evaluation_sums import EvaluationSums
@@ -74,6 +75,7 @@ class DeviceTrainer:
         test: the samples that the device holds out for evaluation; None: there are none.
         held_out: the same for use on the device alone, also where `privacy` allows no `test`.
         held_out_groups: see `NodeData`.
+        sample_log: for alarms on tables, all samples in the order of time.
         former_test: these samples with the scaling of the last run's model; None: `test` has it.
         batch_size: the size of a minibatch, at most the number of samples.
         clip: the maximum norm of a gradient; None: no clipping.
@@ -102,6 +104,7 @@ class DeviceTrainer:
         self.test = test
         self.held_out = test
         self.held_out_groups: np.ndarray | None = None
+        self.sample_log: SampleLog | None = None
         self.former_test: SampleSet | None = None
         self.batch_size = min(batch_size, len(samples))
         self.clip: float | None = None

@@ -69,7 +69,7 @@ def test_the_defaults() -> None:
           horizon: null
         loss: {balance: false, error: null, normalize: null}
         evaluate: {at: null, every: 1, metric: loss, mode: null, stop_at: null, patience: null,
-                   keep_best: false, prefer_best: false, false_alarms: null}
+                   keep_best: false, prefer_best: false, false_alarms: null, recent_rows: null}
         adapt: null
         device: cpu
         algorithm:

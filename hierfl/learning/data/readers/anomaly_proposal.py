@@ -20,6 +20,7 @@ from hierfl.learning.tabular.dialect import find_column_positions
 from hierfl.units import join_names
 
 FALSE_ALARMS = 0.01
+RECENT_ROWS = 20
 
 HELD_OUT_SHARE = 0.3
 """More than for other tasks, since the threshold depends on the few highest held-out scores."""
@@ -57,6 +58,13 @@ def propose_table_alarms(
     if found.devices:
         proposal = replace(proposal, data={**proposal.data, "standardize": "device"})
     proposal = propose_alarms(found, proposal)
+    evaluate = {"false_alarms": FALSE_ALARMS, "recent_rows": RECENT_ROWS}
+    note = "Readings that wander are judged against their last `evaluate.recent_rows`; null: never."
+    proposal = replace(
+        proposal,
+        sections={**proposal.sections, "evaluate": evaluate},
+        notes=[*proposal.notes, note],
+    )
     columns = proposal.columns
     assert columns is not None
     names = [*columns.features, *columns.excluded]
@@ -78,11 +86,11 @@ def propose_table_alarms(
     question = ""
     if labels:
         label, counts = next(iter(labels.items()))
-        is_certain = found.target is not None or ANOMALY_NAME_PATTERN.search(label)
-        if _measure_normal_share(counts) > (0 if is_certain else 0.5):
+        # A rare 0 or "no" can as well mean "not in order".
+        if _has_normal_word(counts) or _measure_normal_share(counts) > 0.5:
             settings["anomaly_label"] = label
             reasons[label] = "it marks anomalies, which are not trained on"
-        elif is_certain:
+        else:
             question = (
                 f"Which values of `{label}` are normal? Set {CSV_KEY}.anomaly_label and "
                 "normal_labels; until then, all rows are learnt as normal."
@@ -113,7 +121,7 @@ def _find_labels(names: Sequence[str], tables: Sequence[CsvFile]) -> dict[str, C
     labels = {name: _count_labels(name, tables) for name in likely if name not in axes}
     for name in filter(_STATUS_NAME_PATTERN.search, names):
         counts = _count_labels(name, tables)
-        if {"normal", "ok", "healthy"} & {*map(str.casefold, counts)}:  # not a valve's 0 and 1
+        if _has_normal_word(counts):  # not a valve's 0 and 1
             labels[name] = counts
     return {name: counts for name, counts in labels.items() if counts}
 
@@ -136,3 +144,7 @@ def _count_labels(name: str, tables: Sequence[CsvFile]) -> Counter[str]:
 def _measure_normal_share(counts: Counter[str]) -> float:
     is_normal = parse_anomaly_labels([*counts], Csv()) == 0
     return float(is_normal @ [*counts.values()]) / max(1, counts.total())
+
+
+def _has_normal_word(counts: Counter[str]) -> bool:
+    return not {"normal", "ok", "healthy", "benign"}.isdisjoint(map(str.casefold, counts))

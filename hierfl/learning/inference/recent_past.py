@@ -1,0 +1,184 @@
+"""Judges the readings of a log that wander against their recent past; needs no PyTorch.
+
+Throughout, `previous` is the index of each row's predecessor in its series, [n]; -1: it has none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from hierfl.errors import ConfigError
+from hierfl.learning.tabular.columns import Array
+
+RECENT_PAST_KEY = "recent_past"
+"""Its key within `anomaly_scorer` of `model.json`: neither is of use without the other."""
+
+RANGE_COLUMN = "out_of_range"
+
+RANGE_MARGIN = 0.1
+"""A reading has left its trained range if it is outside by this share of the width."""
+
+WANDERING_LAG = 10
+MIN_AUTOCORRELATION = 0.3
+AVERAGED_ROWS = 5
+CHUNK_ROWS = 1024
+
+
+@dataclass(frozen=True)
+class RecentPast:
+    """What a device knows of its f inputs. Unless noted, arrays are [f], in the model's scaling.
+
+    Attributes:
+        rows: the number of earlier rows whose median is a reading's level.
+        followed: the positions of the inputs that wander, [k].
+        offset: the model's scaling is (raw - offset) / scale.
+        scale: see `offset`.
+        low: the lowest trained values.
+        centre: their medians.
+        high: the highest.
+        spread: the usual size of `measure_deviations`, > 0.
+        mean: the mean of `average_deviations`.
+        whitening: W with W Wᵀ = their inverse covariance, [f, f].
+    """
+
+    rows: int
+    followed: Array
+    offset: Array
+    scale: Array
+    low: Array
+    centre: Array
+    high: Array
+    spread: Array
+    mean: Array
+    whitening: Array
+
+    @classmethod
+    def from_run_info(cls, run_info: Mapping[str, Any]) -> RecentPast | None:
+        """Return what a `model.json` has, if anything; raise a ConfigError if that is damaged."""
+        try:
+            if not (stored := (run_info.get("anomaly_scorer") or {}).get(RECENT_PAST_KEY)):
+                return None
+            arrays = {name: np.array(values) for name, values in stored.items() if name != "rows"}
+            return cls(int(stored["rows"]), **arrays)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise ConfigError("MODEL", f"model.json is damaged: anomaly_scorer: {error}") from None
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the attributes as numbers and lists."""
+        return {name: np.asarray(values).tolist() for name, values in vars(self).items()}
+
+    @property
+    def reach(self) -> int:
+        """The number of earlier rows on which a score depends."""
+        return self.rows + AVERAGED_ROWS
+
+    def add_earlier_rows(self, chosen: Array, previous: Array) -> Array:
+        """Return the indices of some rows and of those on which their scores depend, ascending."""
+        needed = np.unique(_trace_back(chosen, previous, self.reach))
+        return np.asarray(needed[needed >= 0])
+
+    def measure_deviations(self, values: Array, previous: Array) -> Array:
+        """Return scaled rows [n, f] minus their recent level or, if not followed, their centre."""
+        wandering = values[:, self.followed]
+        # Without a past, any trained level is possible.
+        levels = wandering.clip(self.low[self.followed], self.high[self.followed])
+        for chosen in _split_into_chunks(np.flatnonzero(previous >= 0)):
+            past = _trace_back(chosen, previous, self.rows)[:, 1:]
+            ordered = np.sort(np.where(past[..., None] < 0, np.inf, wandering[past]), 1)
+            counts = (past >= 0).sum(1)
+            each = np.arange(len(chosen))
+            levels[chosen] = (ordered[each, (counts - 1) // 2] + ordered[each, counts // 2]) / 2
+        deviations: Array = values - self.centre
+        deviations[:, self.followed] = wandering - levels
+        return deviations
+
+    def average_deviations(self, deviations: Array, previous: Array) -> Array:
+        """Return the mean of the latest rows, [n, f], which shows a small shift despite noise.
+
+        The most unusual of them is left out, so that a spike raises only its own alarm.
+        """
+        padded = np.vstack([deviations, np.zeros_like(self.centre)])  # for the index -1
+        sizes = np.square(padded / self.spread).sum(1)
+        latest = _trace_back(np.arange(len(deviations)), previous, AVERAGED_ROWS)
+        latest[np.arange(len(latest)), sizes[latest].argmax(1)] = -1
+        return np.asarray(sum(padded[rows] for rows in latest.T) / AVERAGED_ROWS)
+
+    def score_averages(self, averages: Array) -> tuple[Array, Array]:
+        """Return the squared Mahalanobis distance per input, and the worst input; [n] each."""
+        whitened = (averages - self.mean) @ self.whitening
+        parts = np.square(whitened @ self.whitening.T) / np.square(self.whitening).sum(1)
+        return np.square(whitened).mean(1), parts.argmax(1)
+
+    def score_rows(
+        self,
+        inputs: Array,
+        previous: Array,
+        score_array: Callable[[Array], dict[str, Array]],
+        names: Sequence[str],
+    ) -> dict[str, Array]:
+        """Return `mse`, `column` and `out_of_range`, [n] each.
+
+        Args:
+            inputs: raw rows, float64 [n, f]; NaN stands for the mean.
+            previous: see the module.
+            score_array: scores single raw rows, whose levels are moved to the centre first.
+            names: the inputs' names.
+        """
+        values = np.nan_to_num((inputs - self.offset) / self.scale).clip(-1e15, 1e15)
+        deviations = self.measure_deviations(values, previous)
+        single = score_array((deviations + self.centre) * self.scale + self.offset)
+        distances, worst = self.score_averages(self.average_deviations(deviations, previous))
+        outside = np.maximum(self.low - values, values - self.high)[:, self.followed]
+        outside /= (self.high - self.low)[self.followed]
+        labels = np.array(names, object)
+        farthest = labels[self.followed[outside.argmax(1)]]
+        return {
+            "mse": np.maximum(single["mse"], distances),
+            "column": np.where(distances > single["mse"], labels[worst], single["column"]),
+            RANGE_COLUMN: np.where(outside.max(1) > RANGE_MARGIN, farthest, ""),
+        }
+
+
+def find_wandering_columns(values: Array, series: Array) -> Array:
+    """Return which columns of rows [n, f] resemble themselves `WANDERING_LAG` rows later, bool [f].
+
+    `series` has the number of each row's series, ascending. A switch with two values never wanders.
+    """
+    parts = np.split(values, np.flatnonzero(np.diff(series)) + 1)
+    centred = [part - part.mean(0) for part in parts]
+    products = sum((part[WANDERING_LAG:] * part[:-WANDERING_LAG]).sum(0) for part in centred)
+    squares = sum(np.square(part).sum(0) for part in centred)
+    has_levels = ((values > values.min(0)) & (values < values.max(0))).any(0)
+    return np.asarray(has_levels & (products > MIN_AUTOCORRELATION * squares))
+
+
+def link_usable_rows(series: Sequence[Array], is_usable: Array) -> Array:
+    """Return `previous` for the row indices of each series; it skips gaps and unusable rows."""
+    previous = np.full(len(is_usable), -1)
+    for rows in series:
+        usable = rows[is_usable[rows]]
+        previous[usable[1:]] = usable[:-1]
+    return previous
+
+
+def select_links(previous: Array, kept: Array) -> Array:
+    """Return `previous` for a table of only the rows `kept`."""
+    places = np.full(len(previous) + 1, -1)
+    places[kept] = np.arange(len(kept))
+    return np.asarray(places[previous[kept]])
+
+
+def _trace_back(chosen: Array, previous: Array, count: int) -> Array:
+    """Return each chosen row and its `count` predecessors or -1, [k, 1 + count]."""
+    steps = [chosen]
+    for _ in range(count):
+        steps.append(np.where(steps[-1] < 0, -1, previous[steps[-1]]))
+    return np.stack(steps, 1)
+
+
+def _split_into_chunks(rows: Array) -> list[Array]:
+    return [rows[start : start + CHUNK_ROWS] for start in range(0, len(rows), CHUNK_ROWS)]
