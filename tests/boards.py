@@ -112,3 +112,24 @@ class BoardInProcess:
 
     def count_requests(self, kind: MessageKind) -> int:
         return sum(sent[1] == kind for sent, _ in self.exchanges)
+
+
+GESTURES = {"circle": 2, "shake": 8, "wave": 4}
+"""The frequency of each gesture, in Hz."""
+
+
+def write_gestures(folder: Path, pattern: str, seed: int, takes: int = 2) -> dict[Path, np.ndarray]:
+    """Write recordings at 50 Hz, named after `pattern`; return each file's values, [200, 3]."""
+    generator = np.random.default_rng(seed)
+    times = np.arange(200)[:, None] * 20
+    recordings = {}
+    for name, hertz in GESTURES.items():
+        for take in range(takes):
+            angles = 2 * np.pi * hertz * times / 1000 + generator.uniform(0, 6, 3)
+            values = (np.sin(angles) + generator.normal(0, 0.05, angles.shape)).round(3)
+            file = folder / pattern.format(name=name, take=take)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            table = np.hstack([times, values])
+            np.savetxt(file, table, "%g", ",", header="time_ms,ax,ay,az", comments="")
+            recordings[file] = values
+    return recordings

@@ -18,6 +18,7 @@ from hierfl.clients.micro.held_out_blocks import (
     estimate_gap,
 )
 from hierfl.config import Config
+from hierfl.config.boards import list_target_columns
 from hierfl.datastats.facts import MAX_NAME_CHARS, Facts, FeatureMoments
 from hierfl.datastats.name_matching import (
     ABSENT_COLUMN,
@@ -309,8 +310,9 @@ def _choose_columns(config: Config, names: Sequence[str]) -> tuple[list[str], li
     """Return the names of the features and of the targets that the task learns."""
     csv = config.data.dataset.csv
     assert csv is not None
-    targets = [*(csv.target or ())]
-    excluded = match_column_names(targets, names)
+    targets = [*list_target_columns(csv)]
+    others = [*targets, *(csv.series or ()), *filter(None, [csv.anomaly_label])]
+    excluded = match_column_names(others, names)
     present = [
         name
         for position, name in enumerate(names)

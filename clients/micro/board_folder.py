@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 import runpy
-import shutil
 import ssl
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -15,7 +14,7 @@ from typing import Literal
 
 from hierfl.clients.micro.c_folder import read_c_board_name, write_c_library
 from hierfl.clients.micro.client_modules import import_client_module, write_client
-from hierfl.clients.micro.file_check import list_board_files
+from hierfl.clients.micro.given_rows import list_csv_files, needs_conversion, write_given_rows
 from hierfl.clients.micro.listener import compute_silence_limit_s
 from hierfl.config import Config
 from hierfl.config.addresses import split_address
@@ -92,7 +91,7 @@ class BoardOptions:
         ntp: the host from which a board without a clock takes the time; None: it takes the time at
             which its folder was written.
         token: the secret of `hierfl run`; "": there is none.
-        is_local: whether the board is a process on this machine, which reads `data.root` itself.
+        is_local: whether the board is a process on this machine, which reads plain files in place.
         log_rows: the number of recorded rows that the board keeps.
         language: that of its client.
     """
@@ -106,11 +105,12 @@ class BoardOptions:
 
 
 def write_board_folder(config: Config, name: str, folder: Path, options: BoardOptions) -> int:
-    """Write a board's files; return the number of its data files that were on this machine.
+    """Write a board's files; return the number of its data files.
 
     Raises:
         ConfigError: if there is no such board, it could not find its gateway, its certificate
             cannot be used, or the folder is another board's or cannot be written.
+        DataError: see `write_given_rows`.
     """
     boards = list_boards(config.tree)
     if name not in boards:
@@ -121,19 +121,19 @@ def write_board_folder(config: Config, name: str, folder: Path, options: BoardOp
     settings = _make_settings(config, name, options)
     identity = load_identity(config, name) if settings["tls"] else None
     try:
-        data_files = [] if options.is_local else list_board_files(config, name)
         _check_owner(folder, name)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if options.is_local and not needs_conversion(config, name):
+            settings["data"] = str((config.data_root(name) or Path()).absolute())
+        else:
+            write_given_rows(config, name, folder / "data")
         if options.language == "c":
             write_c_library(config, folder, settings, identity)
         else:
             _write_python_client(folder, settings, identity)
-        (folder / "data").mkdir(exist_ok=True)
-        for file in data_files:
-            shutil.copyfile(file, folder / "data" / file.name)
     except OSError as error:
         raise ConfigError("--out", f"{error.filename or folder}: {error.strerror}") from None
-    return len(data_files)
+    return len(list_csv_files(folder / "data"))
 
 
 def _write_python_client(
@@ -182,7 +182,7 @@ def _make_settings(config: Config, name: str, options: BoardOptions) -> dict[str
         "tls": config.security.certs is not None and not is_serial,
         "token": options.token,
         "timeout_s": round(compute_silence_limit_s(config)),
-        "data": str((config.data_root(name) or Path()).absolute()) if options.is_local else "data",
+        "data": "data",
         "wifi": options.wifi,
         "ntp": options.ntp,
         "written_at": datetime.now(UTC).timetuple()[:6],

@@ -12,6 +12,7 @@ from typing import Any
 from hierfl.clients.micro.c_memory import compute_library_sizes
 from hierfl.clients.micro.file_check import summarize_board_files
 from hierfl.config import Config
+from hierfl.config.boards import list_target_columns
 from hierfl.errors import DataError
 from hierfl.process.replace_file import replace_file
 from hierfl.quoting import format_c_string
@@ -73,7 +74,7 @@ def write_c_library(
         if source.is_file() and not is_kept:
             (folder / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, folder / path)
-    header = _format_header(config, settings, identity)
+    header = _format_header(config, folder, settings, identity)
     replace_file(folder / SETTINGS_HEADER, header.encode(), mode=0o600)
 
 
@@ -87,12 +88,12 @@ def read_c_board_name(folder: Path) -> str | None:
 
 
 def _format_header(
-    config: Config, settings: Mapping[str, Any], identity: NodeIdentity | None
+    config: Config, folder: Path, settings: Mapping[str, Any], identity: NodeIdentity | None
 ) -> str:
     csv = config.data.dataset.csv
     assert csv is not None
-    features, labels = _find_names(config, settings["name"])
-    targets = () if config.task == "reconstruction" else csv.target or ()
+    features, labels = _find_names(config, settings["name"], folder / "data")
+    targets = () if config.task == "reconstruction" else list_target_columns(csv)
     sized_features = features or _add_unknown_names((), UNKNOWN_FEATURES)
     room = f"features: {len(sized_features)}"
     if config.task == "classification":
@@ -139,10 +140,10 @@ def _format_header(
     )
 
 
-def _find_names(config: Config, name: str) -> tuple[Sequence[str], Sequence[str]]:
+def _find_names(config: Config, name: str, rows: Path) -> tuple[Sequence[str], Sequence[str]]:
     """Return the features and classes in a board's files, or else the features of the topology."""
     with suppress(DataError):  # `hierfl micro` warns of it, and the board may have other rows
-        if summary := summarize_board_files(config, name):
+        if summary := summarize_board_files(config, name, rows):
             return summary.facts.sources, summary.labels
     assert config.data.dataset.csv is not None
     return config.data.dataset.csv.features or (), ()

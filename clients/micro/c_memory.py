@@ -12,6 +12,7 @@ from hierfl.clients.micro.alarms import MAX_HIGHEST_SCORES
 from hierfl.clients.micro.held_out_blocks import MAX_RANGES
 from hierfl.clients.micro.trainer import WEIGHTS_PER_FRAME
 from hierfl.config import Config
+from hierfl.config.boards import list_target_columns
 from hierfl.datastats.facts import Facts
 from hierfl.planning.boards import count_values_per_feature, list_layer_sizes, make_layout
 
@@ -43,7 +44,7 @@ def compute_library_sizes(
     """Return the sizes that suffice for as many features and classes, with names as long."""
     csv = config.data.dataset.csv
     assert csv is not None
-    targets = 0 if config.task == "reconstruction" else len(csv.target or ())
+    targets = 0 if config.task == "reconstruction" else len(list_target_columns(csv))
     # With `missing: mean`, each feature may get an input that says whether it is missing.
     columns = (*features, *features) if csv.missing == "mean" else tuple(features)
     facts = Facts(1, columns=columns, labels=tuple(labels), target_shape=(targets,))

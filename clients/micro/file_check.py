@@ -11,6 +11,7 @@ from pathlib import Path
 from hierfl.clients.micro.board_data import BoardData, summarize_board_data
 from hierfl.clients.micro.client_modules import import_client_module
 from hierfl.clients.micro.frames import MessageKind
+from hierfl.clients.micro.given_rows import list_csv_files, write_given_rows
 from hierfl.config import Config
 from hierfl.errors import DataError, PayloadError
 
@@ -19,32 +20,29 @@ _FORMAT_HINT = (
 )
 
 
-def list_board_files(config: Config, name: str) -> list[Path]:
-    """Return the CSV files of a board that are on this machine."""
-    folder = config.data_root(name) or Path()
-    if not folder.is_dir():
-        return []
-    return [folder / file for file in import_client_module("hierfl_rows").list_csv_files(folder)]
-
-
 def check_board_files(config: Config, name: str) -> list[str]:
-    """Return the warnings about a board's files; `summarize_board_files` has the errors."""
-    data = summarize_board_files(config, name)
+    """Return the warnings about the rows that a board would be given.
+
+    Raises:
+        DataError: if the board could not use them.
+    """
+    with tempfile.TemporaryDirectory() as scratch:
+        write_given_rows(config, name, Path(scratch))
+        data = summarize_board_files(config, name, Path(scratch))
     return [f"{name}: {line}" for line in data.warnings] if data else []
 
 
-def summarize_board_files(config: Config, name: str) -> BoardData | None:
-    """Return what a gateway would learn of a board's files; None if they are not on this machine.
+def summarize_board_files(config: Config, name: str, folder: Path) -> BoardData | None:
+    """Return what a gateway would learn of the CSV files in a folder; None if there are none.
 
     Meanwhile the current folder and `sys.stdout` are changed, since the client writes to both.
 
     Raises:
         DataError: if the board could not use its files.
     """
-    files = list_board_files(config, name)
-    if not files:
+    if not list_csv_files(folder):
         return None
-    settings = {"data": str(files[0].parent.absolute())}
+    settings = {"data": str(folder.absolute())}
     printed = io.StringIO()
     with tempfile.TemporaryDirectory() as scratch, chdir(scratch), redirect_stdout(printed):
         board = import_client_module("hierfl_board").Board(settings)

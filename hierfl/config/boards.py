@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hierfl.config.data_section import Csv
 from hierfl.config.nodes import Gateway
 from hierfl.config.tree import Tree
 from hierfl.config.validators import check_names_known, check_no_duplicates
@@ -10,6 +11,17 @@ BOARD_TASKS = ("classification", "regression", "reconstruction")
 BOARD_ALGORITHMS = ("hier-signsgd", "ef-lion")
 BOARD_MODELS = ("linear", "mlp", "autoencoder")
 BOARD_WINDOW_MODEL = "statistics"
+
+CSV_KEYS_THAT_BOARDS_LACK = ("test", "padding", "categories", "cycles", "clock", "transitions")
+"""The keys of `csv` whose effect plain rows cannot carry."""
+
+CLASS_COLUMN = "class"
+"""The column of a board's rows that has the class which `csv.class_from` gives."""
+
+
+def list_target_columns(csv: Csv) -> tuple[str, ...]:
+    """Return the names of the targets in a board's rows."""
+    return (CLASS_COLUMN,) if csv.class_from else tuple(csv.target or ())
 
 
 def list_gateways(tree: Tree) -> dict[str, Gateway]:

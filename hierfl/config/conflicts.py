@@ -14,6 +14,7 @@ from pydantic import BaseModel
 from pydantic_core import PydanticCustomError
 
 from hierfl.config import features as f
+from hierfl.config.boards import CSV_KEYS_THAT_BOARDS_LACK
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.error_report import CONFLICT_ERROR_TYPE
 from hierfl.config.features import AlgorithmTrait as Trait
@@ -103,12 +104,6 @@ def _list_conflicts_with_boards(reason: str, *features: Feature | str) -> list[C
     return [_not_built(side, f.BOARDS, reason) for side in sides]
 
 
-_CSV_KEYS_THAT_BOARDS_LACK = (
-    "files test delimiter decimal encoding names columns padding missing_values missing_words na "
-    "brackets categories series dates rotated sheet long class_from cycles anomaly_label "
-    "max_gap transitions clock normal_labels"
-)
-
 _CLASSIFICATION_ONLY = f.make_other_task_feature("classification")
 _USER_TASK_WITHOUT_CLASSES = f.make_user_task_feature(UserCodeTrait.TASK_WITHOUT_CLASSES)
 _USER_TOKEN_TASK = f.make_user_task_feature(UserCodeTrait.TOKEN_TASK)
@@ -154,15 +149,14 @@ CONFLICTS: dict[str, list[Conflict]] = {
             f.NO_BOARD_MODEL,
         ),
         *_list_conflicts_with_boards(
-            "a board reads numbers from plain CSV files, and holds out blocks of rows",
-            *(f"data.dataset.csv.{key}" for key in _CSV_KEYS_THAT_BOARDS_LACK.split()),
+            "a board learns from plain rows of numbers, and holds out blocks of them",
+            *(f"data.dataset.csv.{key}" for key in CSV_KEYS_THAT_BOARDS_LACK),
             f.SCALING_PER_DEVICE,
             f.CHOSEN_SPLIT,
             f.TRANSFORMS,
             f.AUGMENT,
             f.ENCODER,
             "data.homes",
-            "data.max_damaged_share",
         ),
         *_list_conflicts_with_boards(
             "a board sends open signs of its gradients, and moves each weight by a sign",

@@ -565,8 +565,12 @@ PARTITIONED_DATA = Feature(
     SHARED_DATA.name, SHARED_DATA.is_on, lambda config: {"data.partition": Own(kind="own")}
 )
 NO_TARGET = _make_feature(
-    "a classification or regression without `data.dataset.csv.target`",
-    lambda c: c.task != "reconstruction" and c.data.dataset.csv and not c.data.dataset.csv.target,
+    "a classification or regression without `data.dataset.csv.target` or `class_from`",
+    lambda c: (
+        c.task != "reconstruction"
+        and c.data.dataset.csv
+        and not boards.list_target_columns(c.data.dataset.csv)
+    ),
 )
 PAST_OF_TARGET = _make_feature("a target among the features", _has_target_among_features)
 RECONSTRUCTED_WINDOW = Feature(
@@ -576,7 +580,7 @@ RECONSTRUCTED_WINDOW = Feature(
 )
 WINDOW_WITHOUT_STRIDE = _make_feature(
     "`data.window` of classes without `data.stride`",
-    lambda c: c.data.window and c.task == "classification" and c.data.stride is None,
+    lambda c: c.data.window and c.task == "classification" and not c.data.has_recordings,
     {"data.stride": 1},
 )
 LATER_TARGET = _make_feature(

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import cycle
+from pathlib import Path
 from typing import Any
 
 from hierfl.config import make_config
 from hierfl.config.addresses import split_address
-from hierfl.config.boards import BOARD_WINDOW_MODEL
+from hierfl.config.boards import BOARD_WINDOW_MODEL, CSV_KEYS_THAT_BOARDS_LACK
 from hierfl.errors import ConfigError
+from hierfl.learning.data.readers.file_classes import list_classes, parse_file_class
 from hierfl.planning.boards import WINDOW_STATISTICS, estimate_heap_bytes, estimate_step_s
 from hierfl.scaffold.data_settings import build_reader_settings
 from hierfl.scaffold.detect import DetectedData
@@ -17,7 +21,8 @@ from hierfl.scaffold.training_settings import EDGE_STEPS, MIN_ROUNDS
 
 GATEWAY_COMMENT = (
     "The devices in `gateway` are boards: microcontrollers or small Pis. `heap_kb` is that of a "
-    "Pico W. See `hierfl docs micro`."
+    "Pico W with MicroPython. With `security.certs`, the Arduino sketch needs an ESP32 or a serial "
+    "port. See `hierfl docs micro`."
 )
 
 HIDDEN_UNITS = (16, 8, 4)
@@ -31,8 +36,49 @@ GATEWAY_PORT = 4702
 MAX_RUN_S = 600
 """Rounds beyond `MIN_ROUNDS` are given up if a Pico W would compute for longer."""
 
-_OMITTED_KEYS = ("padding", "series", "categories", "max_gap", "transitions")
-"""Keys of `csv` that boards lack, and without which a file is still read correctly."""
+SHARES_FOLDER = "shares"
+"""The folder of a project in which each board has its share of recordings."""
+
+_DATA_KEYS = ("window", "stride", "horizon", "validation")
+"""The proposed keys of `data` that boards have."""
+
+
+def deal_out_recordings(
+    data: DetectedData | str,
+    devices: Sequence[str],
+    project_folder: Path,
+    write: Callable[[Path, bytes], None],
+) -> DetectedData | str:
+    """Copy recordings that belong to no device to the boards in turn; other data stay as they are.
+
+    Raises:
+        ConfigError: if a class has fewer files than there are boards, or the copies' folder is
+            taken.
+    """
+    if isinstance(data, str) or data.devices or data.columns is None:
+        return data
+    if not (rule := data.reader_settings.get("class_from")):
+        return data
+    settings = {**data.reader_settings, "test": None}
+    files = data.reader_class(data.reader_class.Settings(**settings)).list_used_files(data.root)
+    classes = {file: parse_file_class(file, rule) for file in files or ()}
+    rarest, count = Counter(classes.values()).most_common()[-1]
+    if count < len(devices):
+        raise ConfigError(
+            "--boards",
+            f"boards cannot share a file, and `{rarest}` has {count} for {len(devices)} boards",
+            f"Give --edges 1 --devices {count}, or put each board's files into data/NAME.",
+        )
+    root = project_folder / SHARES_FOLDER
+    if any(path.is_file() for path in root.rglob("*")):
+        raise ConfigError("NAME", f"{root} exists already", "Nothing was written.")
+    copies = []
+    for file, device in zip(sorted(classes, key=classes.__getitem__), cycle(devices)):
+        copies.append(root / device / file.relative_to(data.root))
+        write(copies[-1], file.read_bytes())
+    note = "Each board has copies of an equal share of each class's recordings."
+    proposal = replace(data.proposal, notes=[*data.proposal.notes, note])
+    return replace(data, root=root, devices=devices, files=copies, proposal=proposal)
 
 
 def fit_data_to_boards(data: DetectedData | str, task: str, rounds: int) -> DetectedData:
@@ -50,6 +96,8 @@ def fit_data_to_boards(data: DetectedData | str, task: str, rounds: int) -> Dete
         )
     if data.proposal.data.get("horizon"):
         raise ConfigError("--boards", "boards make no forecasts", "Leave out --forecast.")
+    if data.proposal.data.get("window") == 1:
+        raise ConfigError("--boards", "boards cannot classify recordings of fewer than four rows")
     columns = data.columns
     options = build_reader_settings(data, task, [], has_encoder=False)
     target = options.get("target")
@@ -58,12 +106,18 @@ def fit_data_to_boards(data: DetectedData | str, task: str, rounds: int) -> Dete
     features = [name for name in usable if name not in words]
     if not features:
         raise ConfigError("--boards", "boards need a column of numbers as a feature")
-    settings = {key: one for key, one in data.reader_settings.items() if key not in _OMITTED_KEYS}
+    settings = {
+        key: one
+        for key, one in data.reader_settings.items()
+        if key not in CSV_KEYS_THAT_BOARDS_LACK
+    }
     settings["features"] = features  # a board without files on this machine needs their names
     if optional := [name for name in settings.pop("optional", ()) if name in features]:
         settings["optional"] = optional
 
     classes = len(columns.classes.get(target or "", ())) if task == "classification" else 0
+    if rule := settings.get("class_from"):
+        classes = len(list_classes(data.files, rule))
     model, sizes = _choose_model(task, len(features), classes, "window" in data.proposal.data)
     affordable = MAX_RUN_S / (EDGE_STEPS * estimate_step_s(sizes, BATCH_SIZE))
     algorithm = {
@@ -73,10 +127,9 @@ def fit_data_to_boards(data: DetectedData | str, task: str, rounds: int) -> Dete
     }
     proposal = replace(
         data.proposal,
-        data={key: value for key, value in data.proposal.data.items() if key != "standardize"},
+        data={key: value for key, value in data.proposal.data.items() if key in _DATA_KEYS},
         model=model,
         sections={**data.proposal.sections, "algorithm": algorithm},
-        notes=[note for note in data.proposal.notes if "`series" not in note],
         forecast_choices=(),
     )
     return replace(

@@ -26,6 +26,7 @@ from hierfl.quoting import (
 from hierfl.scaffold.board_settings import (
     GATEWAY_COMMENT,
     check_topology_suits_boards,
+    deal_out_recordings,
     fit_data_to_boards,
     make_gateway,
 )
@@ -177,6 +178,8 @@ def create_project(project: ProjectSettings) -> None:
             data = detect_data(folder / "data", "", DataChoices(task=project.task))
             assert data is not None
         if project.boards:
+            boards = [name for names in project.assign_devices().values() for name in names]
+            data = deal_out_recordings(data, boards, folder, write)
             data = fit_data_to_boards(data, project.task, rounds)
         privacy = _choose_privacy(project, data)
         texts = _render_files(project, data, rounds, privacy)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +15,8 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.config.boards import BOARD_TASKS, list_boards
+from tests.boards import write_gestures
+from tests.manual.pages import ROOT
 from tests.unit.scaffold.test_init import made, run
 
 
@@ -106,3 +110,31 @@ def test_boards_learn_the_examples(monkeypatch) -> None:
     assert (Path("first/checkpoints/device-1.board") / "model.bin").exists()
     last_round = json.loads(Path("first/metrics.jsonl").read_text().splitlines()[-1])
     assert last_round["accuracy"] > 0.85
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("pattern", ["{name}.{take}.csv", "{name}/{take}.csv"])
+@pytest.mark.parametrize("owners", [("pico-1", "pico-2"), ("",)])
+def test_a_file_or_a_folder_for_each_gesture(pattern, owners, monkeypatch, capsys) -> None:
+    for seed, owner in enumerate(owners):
+        write_gestures(Path("rows", owner), pattern, seed, 4 // len(owners))
+    recorded = sorted(file.read_bytes() for file in Path("rows").rglob("*.csv"))
+    options = ["--boards", "--data", "rows", "--task", "classification", "--edges", "1"]
+    if not any(owners):
+        assert run("init", "many", *options, "--devices", "5") == 2
+        assert "has 4 for 5 boards" in capsys.readouterr().err
+        options += ["--devices", "2"]
+    made(monkeypatch, *options)
+    validate(capsys)
+    config = load_config(Path("topology.yaml"))
+    first, second = ([*config.data_root(name).rglob("*.csv")] for name in list_boards(config.tree))
+    assert len(first) == len(second)
+    assert sorted(file.read_bytes() for file in first + second) == recorded
+
+
+@pytest.mark.medium
+def test_the_data_of_the_tutorial(monkeypatch, capsys) -> None:
+    subprocess.run([sys.executable, ROOT / "examples/alarms/make_data.py"], check=True)
+    made(monkeypatch, "--boards", "--data", "data", "--task", "reconstruction")
+    validate(capsys)
+    assert load_config(Path("topology.yaml")).data.dataset.csv.anomaly_label == "fault"

@@ -92,10 +92,10 @@ def test_columns_that_float32_hardly_resolves_are_named(tmp_path: Path) -> None:
 
 
 def test_commands_find_files_that_only_other_devices_can_read(tmp_path: Path) -> None:
-    for name, word in (("b-1", "a"), ("b-2", "ä")):
+    for name, word in (("b-1", ""), ("b-2", "w")):
         (tmp_path / name).mkdir()
-        text = "a,b,y\n" + "".join(f"{i},{i * i},{word}{i % 2}\n" for i in range(30))
-        (tmp_path / name / "LOG.CSV").write_text(text + "30,900,we", encoding="cp1252")
+        text = "a,b,y\n" + "".join(f"{i},{word}{i % 3},a{i % 2}\n" for i in range(30))
+        (tmp_path / name / "LOG.CSV").write_text(text + f"30,{word}0,a0")
     Path("topology.yaml").write_text(yaml.safe_dump(make_keys(tmp_path)))
     problem = "the board b-2 cannot use its files: its rows are left out: LOG.CSV, line 2"
     result = CliRunner().invoke(app, ["validate", "topology.yaml"])

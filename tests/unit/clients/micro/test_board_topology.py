@@ -35,9 +35,15 @@ KEYS_WITH_BOARDS = """
     data.dataset.csv.features data.dataset.csv.missing data.dataset.csv.optional algorithm.lr
     algorithm.adapt_lr algorithm.schedule algorithm.momentum algorithm.batch_size algorithm.rounds
     algorithm.edge_steps algorithm.round_time algorithm.participation algorithm.weight_decay
-    algorithm.warmup algorithm.options
+    algorithm.warmup algorithm.options data.max_damaged_share
 """
 """The keys that work with boards, whatever their values are."""
+
+CONVERTED_CSV_KEYS = """
+    files delimiter decimal encoding names columns missing_values missing_words na brackets series
+    dates rotated sheet long class_from anomaly_label max_gap normal_labels
+"""
+"""The keys that the reader applies to the rows that a board is given."""
 
 KEYS_OF_DESCRIBED_CONFLICTS = "algorithm.name data.partition data.horizon downlink uplink"
 """Rows of the boards' conflicts check these keys, but describe them in words."""
@@ -67,7 +73,7 @@ def call(*arguments: Any, **options: Any) -> str:
         "task=segmentation",
         "personal=['3.*']",
         "data.dataset=digits",
-        "data.dataset.csv.missing_values=[-999]",
+        "data.dataset.csv.categories=[fixed]",
         "data.dataset.csv.target=null",
         "data.partition={kind: iid}",
         "data.standardize=device",
@@ -124,6 +130,7 @@ def test_each_key_works_with_boards_or_has_a_conflict() -> None:
     names = " ".join(f"{row.first.name} {row.second.name}" for row in CONFLICTS["Boards"])
     decided = {*re.findall(r"`([\w.]+)[:`]", names), *FORMER_KEYS}
     decided |= {*KEYS_WITH_BOARDS.split(), *KEYS_OF_DESCRIBED_CONFLICTS.split()}
+    decided |= {f"data.dataset.csv.{key}" for key in CONVERTED_CSV_KEYS.split()}
     assert not [*find_undecided_keys(Config, "", decided)]
 
 
