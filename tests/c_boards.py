@@ -96,6 +96,24 @@ def build_with_cmake(folder: Path) -> Path:
     return folder / "build/board"
 
 
+def fill_in_sensors(folder: Path, code: str) -> Path:
+    """Give the sketch in a folder the body of its `read_sensors`, and return its file."""
+    sketch = folder / f"{folder.name}.ino"
+    before, after = sketch.read_text().split("  (void)values;\n  (void)label;\n  return false;\n")
+    sketch.write_text(before + code + after)
+    return sketch
+
+
+def build_sketch(folder: Path, sensors: str) -> Path:
+    """Compile only the files in a sketch's folder, with mocks of Arduino; return the program."""
+    require_programs("c++")
+    sources = [f"--include={file}" for file in folder.glob("src/*.c")]
+    run_build("c++", "-c", *sources, "-xc", os.devnull, "-o", folder / "library.o")
+    options = ["-std=c++11", *WARNINGS, "-I", TEST_SOURCES / "arduino", "-o", folder / "firmware"]
+    run_build("c++", *options, folder / "library.o", "-xc++", fill_in_sensors(folder, sensors))
+    return folder / "firmware"
+
+
 def write_c_folder(config: Config, folder: Path, name: str = "b-1", **options: Any) -> Path:
     write_board_folder(config, name, folder, BoardOptions(language="c", **options))
     return folder

@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from hierfl.clients.micro.c_folder import read_c_board_name, write_c_library
+from hierfl.clients.micro.c_folder import SketchContent, read_c_board_name, write_c_library
 from hierfl.clients.micro.client_modules import import_client_module, write_client
-from hierfl.clients.micro.given_rows import list_csv_files, needs_conversion, write_given_rows
+from hierfl.clients.micro.given_rows import needs_conversion, write_given_rows
 from hierfl.clients.micro.listener import compute_silence_limit_s
 from hierfl.config import Config
 from hierfl.config.addresses import split_address
@@ -28,6 +28,9 @@ from hierfl.tls.policy import load_identity
 
 DEFAULT_LOG_ROWS = 2000
 
+DEFAULT_PERIOD_S = 10
+"""Only for a model without windows, whose answers do not depend on the rate of its rows."""
+
 MAIN_PROGRAM = '''"""Runs when the board starts. `hierfl micro` keeps your changes to this file."""
 
 import sys
@@ -35,8 +38,6 @@ import time
 
 sys.path.append(".")
 import hierfl_micro
-
-PERIOD_S = 10  # from one reading to the next
 
 
 def read_sensors():
@@ -49,25 +50,40 @@ def use_model(model, rows):
     values = rows if model.window else rows[-1]
     try:
         print(model.predict(values), "ALARM" if model.alarm and model.is_alarm(values) else "")
-    except ValueError as error:  # a reading has failed, or the first window is not full yet
+    except ValueError as error:  # a reading has failed
         print(error)
 
 
 client = hierfl_micro.Client()
+if not client.period_s:
+    print("no sensor is read until `hierfl micro` gets --period")
+period_us = round(1e6 * (client.period_s or 1))
+clock = hierfl_micro.Clock()
+due_us = 0
 rows = []
-while rows or not client.is_done:
-    row = read_sensors()
-    client.record(row)
-    if row is not None:
-        model = client.model
-        rows = (rows + [row])[-(model and model.window or 1) :]
-        if model:
-            use_model(model, rows)
-    if client.pause_s > PERIOD_S:  # no run is due
+has_sensors = False
+while has_sensors or not client.is_done:
+    late_us = 1000 * clock.read() - due_us
+    if late_us > period_us * (1 + client.window // 4):  # a gap, which no window spans
+        due_us += late_us
+        client.record(None)
+        rows = []
+    if late_us >= 0:
+        due_us += period_us  # counted from when the reading was due, so that the rate holds
+        row = read_sensors() if client.period_s else None
+        client.record(row)
+        has_sensors = has_sensors or row is not None
+        rows = [] if row is None else rows + [row]
+    if len(rows) == client.window:
+        if client.model:
+            use_model(client.model, rows)
+        rows = rows[(client.window + 1) // 2 :]  # windows overlap by half
+    wait_s = (due_us // 1000 + 1 - clock.read()) / 1000
+    if client.pause_s > wait_s > 1:  # no run is due
         client.flush()
-        time.sleep(PERIOD_S)  # machine.lightsleep saves more, if the sensors allow it
+        time.sleep(wait_s)  # machine.lightsleep saves more, if the sensors allow it
     else:
-        client.serve(PERIOD_S)  # takes part in a run, if there is one
+        client.serve(wait_s)  # takes part in a run, if there is one
 if client.model:
     print("the model is ready: model.predict takes", client.model.columns)
 '''
@@ -75,11 +91,9 @@ if client.model:
 FORMER_MAIN_HASHES = (
     "2371a0e7f41f07372c2c68eca8553281b8bfbfee2aaeca4d8dfa81dbb56b3fbc",
     "dda8e72085b74fc32512b9f49e301aba0322ef4f2703f6664a3ba0905812207f",
+    "3f84fb9f618b15a5174e3e513a2981391fb063f3ba22e4bd3a49cbec2e3ad31e",
 )
-"""The SHA-256 of each main.py of release 0.3.0, which is replaced unless the user has changed it.
-
-After a refusal, these programs reboot the board or connect again without backing off.
-"""
+"""The SHA-256 of each main.py of earlier releases, which is replaced if it is unchanged."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +108,7 @@ class BoardOptions:
         is_local: whether the board is a process on this machine, which reads plain files in place.
         log_rows: the number of recorded rows that the board keeps.
         language: that of its client.
+        period_s: the seconds from one reading to the next; None if they are unknown.
     """
 
     wifi: tuple[str, str] | None = None
@@ -102,10 +117,13 @@ class BoardOptions:
     is_local: bool = False
     log_rows: int = DEFAULT_LOG_ROWS
     language: Literal["python", "c"] = "python"
+    period_s: float | None = None
 
 
-def write_board_folder(config: Config, name: str, folder: Path, options: BoardOptions) -> int:
-    """Write a board's files; return the number of its data files.
+def write_board_folder(
+    config: Config, name: str, folder: Path, options: BoardOptions
+) -> SketchContent | None:
+    """Write a board's files; for C, return what its sketch has.
 
     Raises:
         ConfigError: if there is no such board, it could not find its gateway, its certificate
@@ -128,12 +146,11 @@ def write_board_folder(config: Config, name: str, folder: Path, options: BoardOp
         else:
             write_given_rows(config, name, folder / "data")
         if options.language == "c":
-            write_c_library(config, folder, settings, identity)
-        else:
-            _write_python_client(folder, settings, identity)
+            return write_c_library(config, folder, settings, identity)
+        _write_python_client(folder, settings, identity)
     except OSError as error:
         raise ConfigError("--out", f"{error.filename or folder}: {error.strerror}") from None
-    return len(list_csv_files(folder / "data"))
+    return None
 
 
 def _write_python_client(
@@ -188,6 +205,8 @@ def _make_settings(config: Config, name: str, options: BoardOptions) -> dict[str
         "written_at": datetime.now(UTC).timetuple()[:6],
         "repeats": config.repeat is not None and not options.token,
         "log_rows": options.log_rows,
+        "period_s": options.period_s or (None if config.data.window else DEFAULT_PERIOD_S),
+        "window": config.data.window or 1,
     }
 
 

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -17,7 +18,11 @@ from hierfl.cli.options import OverridesOption, TopologyArgument
 from hierfl.cli.run_context import PER_RUN_PROCESS_VARIABLE, load_resolved_config
 from hierfl.errors import ConfigError, DataError
 from hierfl.process.program import RUN_SECRET_VARIABLE
-from hierfl.quoting import format_path_argument, format_shell_command, quote_shell_path
+from hierfl.quoting import (
+    escape_unprintable,
+    format_path_argument,
+    quote_shell_path,
+)
 
 if TYPE_CHECKING:
     from hierfl.config import Config
@@ -49,13 +54,21 @@ def micro(
     ] = 2000,
     language: Annotated[
         Literal["python", "c"],
-        typer.Option(help="That of the client; c is a library for Arduino and CMake."),
+        typer.Option(help="That of the client; c is an Arduino sketch, and a library for CMake."),
     ] = "python",
+    period: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Between two readings of the sensors, such as 20ms. Default: as in the data.",
+        ),
+    ] = None,
 ) -> None:
     """Write the files of a microcontroller or a small Pi: client, settings, certificates, data.
 
     Example: hierfl micro topology.yaml --name pico-1 --out board --wifi garden
     """
+    from hierfl.clients.micro import instructions
     from hierfl.clients.micro.board_folder import BoardOptions, write_board_folder
 
     if language == "c" and ntp is not None:
@@ -68,22 +81,42 @@ def micro(
             password = typer.prompt(f"Password of {wifi}", "", hide_input=True, err=True)
         credentials = (wifi, password)
         _check_wifi(wifi, password)
-    options = BoardOptions(credentials, ntp, log_rows=log_rows, language=language)
-    data_files = write_board_folder(config, name, out, options)
+    period_s = _choose_period_s(config, name, period)
+    options = BoardOptions(
+        credentials, ntp, log_rows=log_rows, language=language, period_s=period_s
+    )
+    sketch = write_board_folder(config, name, out, options)
     print(f"wrote the files of {name} to {quote_shell_path(out)}")
-    if not data_files:
-        program = "the sketch" if language == "c" else "main.py"
-        print(f"its data are not on this machine: let {program} record rows, or add data/*.csv")
     try:
         check_data_files(config, [name])
     except DataError as error:  # the board may still collect rows, or read them with a function
         print(f"warning: {error.message}", file=sys.stderr)
-    if language == "c":
-        print("for Arduino: move the folder among your libraries, and open its example sensor_node")
-        print("for this machine, in it: cmake -B build && cmake --build build && build/board")
+    lines = [instructions.describe_period(config, period_s)]
+    if sketch is None:
+        lines += instructions.describe_python_folder(config, out)
     else:
-        print("for MicroPython:", format_shell_command("mpremote", "cp", "-r", f"{out}/.", ":"))
-        print("for CPython: copy the folder, and run `python3 main.py` in it")
+        lines += instructions.describe_sketch(config, name, sketch)
+    for line in map(escape_unprintable, lines):
+        print(line, file=sys.stderr if line.startswith("warning: ") else sys.stdout)
+
+
+def _choose_period_s(config: Config, name: str, period: str | None) -> float | None:
+    """Return the seconds of `--period`, or else those between the rows; None if unknown."""
+    from hierfl.config.boards import list_boards
+    from hierfl.config.quantities import parse_duration_s
+
+    if period is not None:
+        with suppress(ValueError):
+            if 1e-6 <= (seconds := parse_duration_s(period)) <= 1000 * 3600:
+                return seconds
+        raise ConfigError("--period", "should be a time from 1us to 1000h, such as 20ms for 50 Hz")
+    if name not in list_boards(config.tree):  # writing the folder reports it
+        return None
+    if find_spec("torch") is None:  # an edge's machine may lack it, and the reader needs it
+        return None
+    from hierfl.clients.micro.row_conversion import measure_period_s
+
+    return measure_period_s(config, name)
 
 
 def _check_wifi(name: str, password: str) -> None:

@@ -14,14 +14,18 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+import yaml
 from safetensors.numpy import load_file
 from sklearn.datasets import load_digits
 
 from hierfl import load_model
+from tests.boards import GESTURES, write_gestures
 from tests.c_boards import (
     TEST_SOURCES,
     WARNINGS,
+    build_sketch,
     build_with_cmake,
+    fill_in_sensors,
     require_programs,
     run_build,
     write_c_folder,
@@ -45,11 +49,22 @@ SENSOR = """
 """
 """Fills the log with points of a line, and reads the value 4 once there is a model."""
 
+ACCELEROMETER = """
+  static const double hertz = atof(getenv("HERTZ"));
+  for (int axis = 0; axis < 3; axis++) {
+    values[axis] = sin(2 * M_PI * hertz * read_clock_us() / 1e6 + axis) + (drand48() - 0.5) / 6;
+  }
+  label = getenv("GESTURE");
+  return true;
+"""
+"""A movement in the board's own time, which looks like another gesture at a wrong rate."""
+
 BUSY_OWNER = """
-extern volatile unsigned long timer0_millis;
+extern volatile unsigned long timer0_millis, timer0_overflow_count;
 
 ISR(TIMER1_OVF_vect) {
   timer0_millis += 4;
+  timer0_overflow_count += 4;
 }
 
 void setup() {
@@ -65,7 +80,7 @@ void loop() {
   run_sketch();
 }
 """
-"""Drives `millis` with timer 1, since QEMU lacks timer 0, and is busy whenever bytes arrive.
+"""Drives the clock with timer 1, since QEMU lacks timer 0, and is busy whenever bytes arrive.
 
 QEMU has no baud rate. At 115200 baud, 230 characters arrive in these 20 ms, so a real port would
 also have to keep all that the gateway sends without an answer. The timer also wakes QEMU 7.2, which
@@ -166,6 +181,61 @@ def test_the_program_refuses_a_gateway_with_another_node_s_certificate(site: Fir
     assert not (site.home / "b-1/flash").exists()
 
 
+def perform_gesture(program: Path, hertz: int, **variables: str) -> list[str]:
+    """Start a sketch without its gateway, and return its predictions of 12 simulated seconds."""
+    variables |= {"HERTZ": str(hertz), "SIMULATED_S": "12", "CONNECT_MS": "0"}
+    output = subprocess.check_output(
+        program, cwd=program.parent, env=variables, stderr=subprocess.STDOUT, text=True
+    )
+    return [line for line in output.splitlines() if "gateway" not in line]
+
+
+def test_recordings_become_sketches_that_train_restart_and_predict(
+    site: FirmwareSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_gestures(site.folder / "recordings", "{name}/{take}.csv", 0, takes=18)
+    project = site.folder / "wands"
+    options = "--boards --task classification --edges 1 --devices 3 --machines one"
+    done = hierfl("init", project, "--data", site.folder / "recordings", *options.split())
+    assert done.returncode == 0, done.stderr
+    keys = yaml.safe_load((project / "topology.yaml").read_text())
+    keys["data"]["root"] = str(project / keys["data"]["root"])
+    keys["edges"][0]["gateway"]["devices"].remove("device-3")
+    site.configure("gestures", keys)
+    programs = {}
+    for name in ("device-1", "device-2"):
+        folder = site.home / name
+        done = hierfl("micro", site.topology, "--name", name, "--language", "c", "--out", folder)
+        assert done.returncode == 0 and "every 20 ms" in done.stdout, done.stderr
+        programs[name] = build_sketch(folder, ACCELEROMETER)
+        (folder / "flash").mkdir()
+        # No recording has this class, so it can only come from a log that survives the restart.
+        assert not perform_gesture(programs[name], 15, GESTURE="tremble")
+
+    monkeypatch.setenv("HERTZ", "1")
+    nodes = [site.start("cloud", "cloud"), site.start("device", "device-3")]
+    site.start("edge", "edge-1", "--stay")
+    first, second = (site.start_firmware(name, [file]) for name, file in programs.items())
+    site.hold_after_round(2, second)
+    first.kill()
+    first.wait()
+    first = site.start_firmware("device-1", [programs["device-1"]])
+    second.send_signal(signal.SIGCONT)
+    site.finish(*nodes)
+    site.wait(lambda: site.read_log("edge-1").count("has stored the model") >= 2)
+    for board in (first, second):
+        board.kill()
+        board.wait()
+
+    weights = read_weights(site.out / "model.safetensors")
+    for program in programs.values():
+        assert any(weights in file.read_bytes() for file in program.parent.glob("flash/*-[01].bin"))
+        for gesture, hertz in {**GESTURES, "tremble": 15}.items():
+            predicted = perform_gesture(program, hertz)
+            print(gesture, predicted)
+            assert predicted.count(gesture) > 0.9 * len(predicted)
+
+
 def configure_one_board(site: FirmwareSite, keys: dict, port: str) -> None:
     keys["edges"][0] |= {
         "devices": ["mcu"],
@@ -227,22 +297,18 @@ def test_the_sketch_learns_a_line_on_an_arduino_mega(
     keys["data"]["dataset"] = {"csv": {"target": "y", "features": ["x"]}}
     configure_one_board(site, keys, terminal[1])
     (site.folder / "data/mcu/rows.csv").unlink()
-    folder = write_c_folder(site.config, site.home / "mcu", "mcu", log_rows=32)
-    sketch = folder / "examples/sensor_node/sensor_node.ino"
-    text = sketch.read_text().replace("  (void)values;\n  return false;\n", SENSOR)
-    text = text.replace("PERIOD_MS = 10000", "PERIOD_MS = 0")
+    folder = write_c_folder(site.config, site.home / "mcu", "mcu", log_rows=32, period_s=0.004)
+    sketch = fill_in_sensors(folder, SENSOR)
+    text = sketch.read_text()
     text = text.replace("void setup(", "void set_up_sketch(")
     text = text.replace("void loop(", "void run_sketch(")
     sketch.write_text(f"#define HIERFL_BUFFER_BYTES 2800\n{text}{BUSY_OWNER}")
 
-    (site.home / "libraries").mkdir()
-    (site.home / "libraries/hierfl").symlink_to(folder)
-    (folder / "build").mkdir()
+    (site.home / "build").mkdir()
     places = {
         "hardware": ARDUINO_HARDWARE,
         "tools": "/usr/bin",
-        "libraries": site.home / "libraries",
-        "build-path": folder / "build",
+        "build-path": site.home / "build",
     }
     options = [f"-{name}={place}" for name, place in places.items()]
     options.append("-hardware=/usr/share/arduino-builder")  # has the recipe of ctags
@@ -250,7 +316,7 @@ def test_the_sketch_learns_a_line_on_an_arduino_mega(
     options.append("-prefs=compiler.cpp.extra_flags=-DDECIMAL_DIG=9")
     run_build("arduino-builder", "-fqbn=arduino:avr:mega:cpu=atmega2560", *options, sketch)
     emulator = "qemu-system-avr -M mega2560 -display none -serial stdio"
-    emulator += " -bios build/sensor_node.ino.elf"
+    emulator += " -bios ../build/mcu.ino.elf"
     with open(terminal[1], "wb") as port:
         port.write(b"\n#>AAAA\n")  # the board must recover from a damaged frame
     site.start_firmware("mcu", emulator.split(), terminal[0])

@@ -119,8 +119,9 @@ def test_a_file_or_a_folder_for_each_gesture(pattern, owners, monkeypatch, capsy
     for seed, owner in enumerate(owners):
         write_gestures(Path("rows", owner), pattern, seed, 4 // len(owners))
     recorded = sorted(file.read_bytes() for file in Path("rows").rglob("*.csv"))
-    options = ["--boards", "--data", "rows", "--task", "classification", "--edges", "1"]
+    options = ["--boards", "--data", "rows", "--edges", "1"]
     if not any(owners):
+        options += ["--task", "classification"]
         assert run("init", "many", *options, "--devices", "5") == 2
         assert "has 4 for 5 boards" in capsys.readouterr().err
         options += ["--devices", "2"]

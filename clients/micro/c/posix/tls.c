@@ -1,8 +1,6 @@
-/* Mutual TLS with mbedTLS 2.28 or 3: the board shows its certificate, and requires its edge's. */
+/* Mutual TLS with mbedTLS 2.28 to 4: the board shows its certificate, and requires its edge's. */
 #include "board.h"
 
-#include <mbedtls/ctr_drbg.h>
-#include <mbedtls/entropy.h>
 #include <mbedtls/error.h>
 #include <mbedtls/net_sockets.h>
 #include <mbedtls/ssl.h>
@@ -13,8 +11,14 @@
 
 #define WITH_SIZE(text) (const unsigned char *)(text), sizeof(text)
 
+#if MBEDTLS_VERSION_MAJOR < 4 /* later versions take their random numbers from PSA */
+#include <mbedtls/ctr_drbg.h>
+#include <mbedtls/entropy.h>
+
 static mbedtls_entropy_context entropy;
 static mbedtls_ctr_drbg_context generator;
+#endif
+
 static mbedtls_x509_crt authority;
 static mbedtls_x509_crt certificate;
 static mbedtls_pk_context key;
@@ -32,7 +36,7 @@ static int receive_without_waiting(void *context, unsigned char *data, size_t si
 }
 
 static int parse_key(void) {
-#if MBEDTLS_VERSION_MAJOR >= 3
+#if MBEDTLS_VERSION_MAJOR == 3
     return mbedtls_pk_parse_key(&key, WITH_SIZE(HIERFL_KEY), NULL, 0, mbedtls_ctr_drbg_random,
                                 &generator);
 #else
@@ -42,21 +46,26 @@ static int parse_key(void) {
 
 /* Prepare a session, and return mbedTLS's error; `end_tls` frees it in any case. */
 static int set_up_session(void) {
-    mbedtls_entropy_init(&entropy);
-    mbedtls_ctr_drbg_init(&generator);
     mbedtls_x509_crt_init(&authority);
     mbedtls_x509_crt_init(&certificate);
     mbedtls_pk_init(&key);
     mbedtls_ssl_config_init(&config);
     mbedtls_ssl_init(&session);
     int error;
+#if MBEDTLS_VERSION_MAJOR < 4
+    mbedtls_entropy_init(&entropy);
+    mbedtls_ctr_drbg_init(&generator);
+    mbedtls_ssl_conf_rng(&config, mbedtls_ctr_drbg_random, &generator);
+    if ((error = mbedtls_ctr_drbg_seed(&generator, mbedtls_entropy_func, &entropy, NULL, 0))) {
+        return error;
+    }
+#endif
 #if MBEDTLS_VERSION_MAJOR >= 3
     if ((error = psa_crypto_init())) {
         return error;
     }
 #endif
-    if ((error = mbedtls_ctr_drbg_seed(&generator, mbedtls_entropy_func, &entropy, NULL, 0)) ||
-        (error = mbedtls_x509_crt_parse(&authority, WITH_SIZE(HIERFL_CA))) ||
+    if ((error = mbedtls_x509_crt_parse(&authority, WITH_SIZE(HIERFL_CA))) ||
         (error = mbedtls_x509_crt_parse(&certificate, WITH_SIZE(HIERFL_CERTIFICATE))) ||
         (error = parse_key()) ||
         (error = mbedtls_ssl_config_defaults(&config, MBEDTLS_SSL_IS_CLIENT,
@@ -70,7 +79,6 @@ static int set_up_session(void) {
 #endif
     mbedtls_ssl_conf_authmode(&config, MBEDTLS_SSL_VERIFY_REQUIRED);
     mbedtls_ssl_conf_ca_chain(&config, &authority, NULL);
-    mbedtls_ssl_conf_rng(&config, mbedtls_ctr_drbg_random, &generator);
     mbedtls_ssl_set_bio(&session, &connection, mbedtls_net_send, receive_without_waiting, NULL);
     error = mbedtls_ssl_setup(&session, &config);
     /* Without the name, any member of the federation could pose as the gateway. */
@@ -102,8 +110,10 @@ void end_tls(void) {
     mbedtls_pk_free(&key);
     mbedtls_x509_crt_free(&certificate);
     mbedtls_x509_crt_free(&authority);
+#if MBEDTLS_VERSION_MAJOR < 4
     mbedtls_ctr_drbg_free(&generator);
     mbedtls_entropy_free(&entropy);
+#endif
 }
 
 int receive_tls(uint8_t *data, size_t size) {

@@ -2,6 +2,8 @@
 #include "hierfl_internal.h"
 
 #define RETRY_MS 1000ul
+#define MAX_RETRY_MS 300000ul
+#define MAX_RETRY_DOUBLINGS 4
 #define BUSY_MS 5000ul
 #define FIRST_REFUSAL_MS 60000ul
 #define MAX_REFUSAL_MS 3600000ul
@@ -18,6 +20,10 @@ hierfl_board *hierfl_create(void *buffer, size_t size, const hierfl_settings *se
     return board;
 }
 
+void hierfl_set_table_rows(hierfl_board *board, uint32_t count) {
+    board->table_rows = count;
+}
+
 static void disconnect(hierfl_board *board, uint32_t now_ms, uint32_t delay_ms) {
     if (board->phase != HIERFL_DISCONNECTED && board->callbacks.disconnect) {
         board->callbacks.disconnect(board->callbacks.context);
@@ -31,15 +37,30 @@ static void disconnect(hierfl_board *board, uint32_t now_ms, uint32_t delay_ms) 
     board->delay_ms = delay_ms;
 }
 
+/* A failed `connect` may have blocked the owner's loop, which gets a multiple of that time back. */
+static void delay_next_attempt(hierfl_board *board, uint32_t now_ms) {
+    uint32_t blocked_ms = now_ms - board->active_at;
+    board->failed_attempts += board->failed_attempts < MAX_RETRY_DOUBLINGS;
+    bool is_long = blocked_ms > MAX_RETRY_MS >> board->failed_attempts;
+    uint32_t delay_ms = is_long ? MAX_RETRY_MS : blocked_ms << board->failed_attempts;
+    disconnect(board, now_ms, delay_ms < RETRY_MS ? RETRY_MS : delay_ms);
+}
+
 static hierfl_status connect_when_due(hierfl_board *board, uint32_t now_ms) {
+    if (board->has_just_failed) {
+        board->has_just_failed = false;
+        delay_next_attempt(board, now_ms);
+    }
     if (now_ms - board->active_at < board->delay_ms) {
         return HIERFL_OK;
     }
     board->pause_ms = 0;
     if (board->callbacks.connect && !board->callbacks.connect(board->callbacks.context)) {
-        disconnect(board, now_ms, RETRY_MS);
+        board->active_at = now_ms;
+        board->has_just_failed = true;
         return hierfl_fail_with(board, HIERFL_ERROR_LINK, "the gateway cannot be reached");
     }
+    board->failed_attempts = 0;
     if (board->settings.is_serial) {
         hierfl_queue_line(board, "\n#!\n"); /* the gateway must not wait for an earlier reply */
     }

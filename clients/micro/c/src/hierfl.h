@@ -5,6 +5,7 @@
  *     for (;;) {
  *         hierfl_poll(board, milliseconds());
  *         if (hierfl_predict(board, row, 1, &prediction) == HIERFL_OK) ...
+ *         let_other_tasks_run();
  *     }
  *
  * The library has no heap, no global state and no input or output of its own. Calls for one board
@@ -22,7 +23,7 @@ extern "C" {
 #endif
 
 /* The part of a buffer that does not depend on the model: structures, and the padding of arrays. */
-#define HIERFL_STRUCTURE_BYTES (1150 + 140 * sizeof(void *))
+#define HIERFL_STRUCTURE_BYTES (1158 + 140 * sizeof(void *))
 
 /* The result of a call. Errors are negative, and `hierfl_poll` recovers from each by itself. */
 typedef enum {
@@ -81,7 +82,8 @@ typedef struct {
     void *context;
 
     /* Connect to the gateway, with the TLS handshake if there is one; return whether that worked.
-     * Both may be NULL for a serial port. */
+     * The longer a failed attempt has blocked, the later comes the next. Both may be NULL for a
+     * serial port. */
     bool (*connect)(void *context);
     void (*disconnect)(void *context);
 
@@ -122,6 +124,10 @@ typedef struct hierfl_board hierfl_board;
  * the board. Both structs are copied, but the texts that they point to must stay. */
 hierfl_board *hierfl_create(void *buffer, size_t size, const hierfl_settings *settings,
                             const hierfl_callbacks *callbacks);
+
+/* For a board with a log: its first `count` rows are a table that always stays. The numbers of the
+ * log's rows follow theirs. Call this before the first poll. */
+void hierfl_set_table_rows(hierfl_board *board, uint32_t count);
 
 /* Do one short piece of work: connect, move a frame, compute with one sample, or write one file.
  * `now_ms` is any clock of milliseconds; it may wrap around. */

@@ -101,7 +101,7 @@ hierfl_status hierfl_fail_with(hierfl_board *board, hierfl_status error, const c
 /* Likewise, with the usual message of an error of the memory, of the storage or in a request. */
 hierfl_status hierfl_fail(hierfl_board *board, hierfl_status error) {
     if (error == HIERFL_ERROR_STORAGE) {
-        return hierfl_fail_with(board, error, "its storage is full or damaged");
+        return hierfl_fail_with(board, error, "its storage is missing, full or damaged");
     }
     if (error != HIERFL_ERROR_MEMORY) {
         return hierfl_fail_with(board, error, "a malformed request");

@@ -205,6 +205,7 @@ typedef hierfl_status (*hierfl_work)(hierfl_board *board);
 struct hierfl_board {
     hierfl_settings settings;
     hierfl_callbacks callbacks;
+    uint32_t table_rows; /* the rows before those of the log */
     char message[HIERFL_MESSAGE_BYTES];
 
     /* The buffer holds two stacks. From its start grow the predictor, the samples and the trainer,
@@ -228,6 +229,8 @@ struct hierfl_board {
     void *job; /* what `work` keeps between its calls */
 
     hierfl_phase phase;
+    bool has_just_failed; /* to connect; only the next poll tells how long that took */
+    uint8_t failed_attempts;
     bool has_finished;  /* a run has ended, and the owner has not been told yet */
     uint32_t active_at; /* the time of the last frame or part of one, or of disconnecting */
     uint32_t delay_ms;  /* from disconnecting to the next attempt */

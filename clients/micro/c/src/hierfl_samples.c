@@ -248,16 +248,17 @@ static hierfl_status store_sample(hierfl_board *board, uint32_t number) {
 /* Note a row in the counts, and return its number in the protocol. */
 static uint32_t count_row(hierfl_board *board, const hierfl_row *row) {
     summary_counts *counts = ((summary_job *)board->job)->counts;
-    if (!board->settings.log_capacity) {
+    if (!board->settings.log_capacity || row->number < board->table_rows) {
         counts->table_rows = row->number + 1;
         return row->number;
     }
+    uint32_t in_log = row->number - board->table_rows;
     if (!counts->log_end) {
-        counts->log_first = row->number;
+        counts->log_first = in_log;
     }
-    counts->log_end = row->number + 1;
+    counts->log_end = in_log + 1;
     counts->log_capacity = board->settings.log_capacity;
-    return FIRST_LOG_NUMBER + row->number;
+    return FIRST_LOG_NUMBER + in_log;
 }
 
 /* -- SUMMARIZE ------------------------------------------------------------------------------- */

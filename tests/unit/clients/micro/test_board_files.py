@@ -92,15 +92,21 @@ def test_columns_that_float32_hardly_resolves_are_named(tmp_path: Path) -> None:
 
 
 def test_commands_find_files_that_only_other_devices_can_read(tmp_path: Path) -> None:
-    for name, word in (("b-1", ""), ("b-2", "w")):
+    for name, word in (("b-1", "a"), ("b-2", "ä")):
         (tmp_path / name).mkdir()
-        text = "a,b,y\n" + "".join(f"{i},{word}{i % 3},a{i % 2}\n" for i in range(30))
-        (tmp_path / name / "LOG.CSV").write_text(text + f"30,{word}0,a0")
+        text = "a,b,y\n" + "".join(f"{i},{i * i},{word}{i % 2}\n" for i in range(30))
+        (tmp_path / name / "LOG.CSV").write_text(text + "30,900,we", encoding="cp1252")
     Path("topology.yaml").write_text(yaml.safe_dump(make_keys(tmp_path)))
-    problem = "the board b-2 cannot use its files: its rows are left out: LOG.CSV, line 2"
+    result = CliRunner().invoke(app, ["validate", "topology.yaml"])
+    assert result.exit_code == 0  # the file of b-2 is converted
+    assert "b-1: the last line of LOG.CSV has no line ending" in result.output
+
+    for name in ("b-1", "b-2"):
+        text = "a,b,y\n" + "".join(f"{i}.{name[-1]},w{i % 3},a{i % 2}\n" for i in range(30))
+        (tmp_path / name / "LOG.CSV").write_text(text)
+    problem = "the board b-1 cannot use its files: its rows are left out: LOG.CSV, line 2"
     result = CliRunner().invoke(app, ["validate", "topology.yaml"])
     assert isinstance(result.exception, DataError) and problem in result.exception.message
-    assert "b-1: the last line of LOG.CSV has no line ending" in result.output
-    result = CliRunner().invoke(app, ["micro", "topology.yaml", "--name=b-2", "--out=board"])
+    result = CliRunner().invoke(app, ["micro", "topology.yaml", "--name=b-1", "--out=board"])
     assert result.exit_code == 0 and f"warning: {problem}" in result.output
     assert Path("board/data/LOG.CSV").exists()

@@ -269,6 +269,29 @@ def test_the_sensor_nodes_record_predict_and_sleep(
         firmware.print.assert_called_with("thirsty", "")
 
 
+@pytest.mark.parametrize(("blocked_s", "least"), [(0, 2999), (2, 2550), (10, 1950)])
+def test_the_program_keeps_its_rate_while_the_gateway_is_off(
+    config: Config, gateway: ScriptedGateway, monkeypatch: pytest.MonkeyPatch, blocked_s, least
+) -> None:
+    write_board_folder(config, "b-1", Path(), BoardOptions(period_s=0.02))
+    readings = []
+
+    def look_up_host(settings: dict) -> None:
+        gateway.sleep(blocked_s)
+        raise OSError("no answer")
+
+    def read() -> None:
+        if gateway.now >= 60:
+            raise PowerCut
+        readings.append(gateway.now)
+        gateway.sleep(0.007)
+
+    monkeypatch.setattr(hierfl_tcp, "TcpLink", look_up_host)
+    with suppress(PowerCut):
+        exec(Path("main.py").read_text().replace("return None", "return read()"), {"read": read})
+    assert least <= len(readings) <= 3000
+
+
 @pytest.fixture
 def cable(tmp_path: Path) -> Iterator[tuple[SerialPort, list[bytes], list[int]]]:
     """Yield a port with a booting board, the lines for it, and lengths to which some are cut."""

@@ -535,6 +535,15 @@ def test_the_rows_of_a_log_keep_their_numbers(library: c.CDLL) -> None:
     assert numbers.tolist() == [102, 103, 106]
 
 
+def test_a_table_can_come_before_the_log(library: c.CDLL) -> None:
+    owner = BoardOwner(library, pd.DataFrame({"x": range(5)}), log=16)
+    library.hierfl_set_table_rows(owner.board, 3)
+    reply = owner.request(MessageKind.SUMMARIZE, struct.pack("<IHBBHIH", 0, 1, 0, 0, 0, 1, 0))
+    assert struct.unpack_from("<6I", reply) == (5, 0, 3, 0, 2, 16)
+    numbers = np.frombuffer(owner.files["SAMPLES"], "<u4")[::2]
+    assert numbers.tolist() == [0, 1, 2, FIRST_LOG_NUMBER, FIRST_LOG_NUMBER + 1]
+
+
 def test_predictions_find_columns_by_name_and_go_on_during_a_run(
     owner: BoardOwner, config: Config
 ) -> None:

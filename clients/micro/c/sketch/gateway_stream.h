@@ -2,7 +2,8 @@
 #pragma once
 
 #include <Arduino.h>
-#include <hierfl_settings.h>
+
+#include "src/hierfl_settings.h"
 
 #if HIERFL_IS_SERIAL
 
@@ -21,7 +22,7 @@ void disconnect_gateway(void *) {}
 #else
 
 #if HIERFL_USES_TLS && !defined(ESP32)
-#error "Give connect_gateway this platform's TLS client, which must check the name HIERFL_EDGE."
+#error "The sketch has TLS only for an ESP32: use gateway.serial, or see `hierfl docs micro-c`."
 #endif
 
 #include <WiFi.h>
