@@ -125,11 +125,14 @@ def fit_data_to_boards(data: DetectedData | str, task: str, rounds: int) -> Dete
         "batch_size": BATCH_SIZE,
         "rounds": max(MIN_ROUNDS, min(rounds, 10 * int(affordable / 10))),
     }
+    evaluate = dict(data.proposal.sections.get("evaluate", {}))
+    evaluate.pop("recent_rows", None)  # a board judges each row against its training data
     proposal = replace(
         data.proposal,
+        notes=[note for note in data.proposal.notes if "recent_rows" not in note],
         data={key: value for key, value in data.proposal.data.items() if key in _DATA_KEYS},
         model=model,
-        sections={**data.proposal.sections, "algorithm": algorithm},
+        sections={**data.proposal.sections, "algorithm": algorithm, "evaluate": evaluate},
         forecast_choices=(),
     )
     return replace(

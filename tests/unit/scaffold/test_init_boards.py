@@ -139,3 +139,4 @@ def test_the_data_of_the_tutorial(monkeypatch, capsys) -> None:
     made(monkeypatch, "--boards", "--data", "data", "--task", "reconstruction")
     validate(capsys)
     assert load_config(Path("topology.yaml")).data.dataset.csv.anomaly_label == "fault"
+    assert "recent_rows" not in Path("topology.yaml").read_text()
