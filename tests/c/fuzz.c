@@ -62,7 +62,7 @@ static int read_row(void *context, hierfl_row *row) {
     row->label = draw(fault_period) ? labels[row->number / 37 % 3] : NULL;
     row->is_damaged = !draw(fault_period);
     row->number += draw(fault_period) ? 0 : draw(5) - 1;
-    return row->number < ROW_COUNT;
+    return draw(4 * fault_period) ? row->number < ROW_COUNT : -1;
 }
 
 static bool read_file(void *context, hierfl_file file, uint32_t offset, void *data, size_t size) {

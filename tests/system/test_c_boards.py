@@ -201,16 +201,21 @@ def test_recordings_become_sketches_that_train_restart_and_predict(
     keys = yaml.safe_load((project / "topology.yaml").read_text())
     keys["data"]["root"] = str(project / keys["data"]["root"])
     keys["edges"][0]["gateway"]["devices"].remove("device-3")
+    keys["edges"][0]["gateway"]["devices"].append("spare")  # it has no rows, and only predicts
+    keys["edges"][0]["devices"].append("spare")
+    keys["edges"][0]["min_devices"] = 3
     site.configure("gestures", keys)
     programs = {}
-    for name in ("device-1", "device-2"):
+    for name in ("device-1", "device-2", "spare"):
         folder = site.home / name
         done = hierfl("micro", site.topology, "--name", name, "--language", "c", "--out", folder)
         assert done.returncode == 0 and "every 20 ms" in done.stdout, done.stderr
         programs[name] = build_sketch(folder, ACCELEROMETER)
         (folder / "flash").mkdir()
+    spare = programs.pop("spare")
+    for program in programs.values():
         # No recording has this class, so it can only come from a log that survives the restart.
-        assert not perform_gesture(programs[name], 15, GESTURE="tremble")
+        assert not perform_gesture(program, 15, GESTURE="tremble")
 
     monkeypatch.setenv("HERTZ", "1")
     nodes = [site.start("cloud", "cloud"), site.start("device", "device-3")]
@@ -222,13 +227,15 @@ def test_recordings_become_sketches_that_train_restart_and_predict(
     first = site.start_firmware("device-1", [programs["device-1"]])
     second.send_signal(signal.SIGCONT)
     site.finish(*nodes)
-    site.wait(lambda: site.read_log("edge-1").count("has stored the model") >= 2)
-    for board in (first, second):
+    third = site.start_firmware("spare", [spare])
+    stored = [f"{name} has stored the model" for name in (*programs, "spare")]
+    site.wait(lambda: all(line in site.read_log("edge-1") for line in stored))
+    for board in (first, second, third):
         board.kill()
         board.wait()
 
     weights = read_weights(site.out / "model.safetensors")
-    for program in programs.values():
+    for program in (*programs.values(), spare):
         assert any(weights in file.read_bytes() for file in program.parent.glob("flash/*-[01].bin"))
         for gesture, hertz in {**GESTURES, "tremble": 15}.items():
             predicted = perform_gesture(program, hertz)

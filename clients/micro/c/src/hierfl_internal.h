@@ -206,7 +206,6 @@ struct hierfl_board {
     hierfl_settings settings;
     hierfl_callbacks callbacks;
     uint32_t table_rows; /* the rows before those of the log */
-    char message[HIERFL_MESSAGE_BYTES];
 
     /* The buffer holds two stacks. From its start grow the predictor, the samples and the trainer,
      * each of which outlives the next. From its end grows what one request needs. */
@@ -237,6 +236,8 @@ struct hierfl_board {
     uint32_t paused_at;
     uint32_t pause_ms;
     uint32_t refusal_ms; /* the delay after the next refusal */
+
+    char message[HIERFL_MESSAGE_BYTES]; /* last, since small offsets make shorter code on Arm */
 };
 
 static inline uint32_t hierfl_get_bits(float value) {
