@@ -10,7 +10,7 @@ BIN := .venv/$(SCRIPTS)
 STAMP := .venv/installed
 FAST := hierfl/algorithms hierfl/codecs hierfl/config hierfl/flower hierfl/numerics \
 	hierfl/planning tests/unit/cli tests/unit/codecs tests/unit/config tests/unit/numerics \
-	tests/unit/planning tests/unit/protocol tests/link/test_golden.py
+	tests/unit/planning tests/unit/preflight tests/unit/protocol tests/link/test_golden.py
 PRODUCT := hierfl clients cloud deploy edge examples
 # The short benchmarks; docs/results.md describes the others.
 BENCHMARKS := step vote demo engine

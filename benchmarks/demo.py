@@ -23,8 +23,8 @@ import numpy as np
 
 from benchmarks._memory import read_peak_bytes
 from hierfl.config import Config, load_config
-from hierfl.planning.memory import BYTES_PER_MIB
 from hierfl.planning.plan import resolve_config
+from hierfl.preflight.memory import BYTES_PER_MIB
 
 ROUNDS = 20
 EVALUATION = "evaluation"

@@ -20,9 +20,9 @@ from pathlib import Path
 
 from benchmarks._memory import read_peak_bytes
 from hierfl.config import Role, load_config
-from hierfl.planning.describe import build_configured_model
-from hierfl.planning.memory import estimate_model_memory
 from hierfl.planning.plan import make_plan, resolve_config
+from hierfl.preflight.describe import build_configured_model
+from hierfl.preflight.memory import estimate_model_memory
 from hierfl.process.ports import PortReservations
 
 CHILDREN_BY_ROLE: dict[Role, int] = {"device": 1, "edge": 2, "cloud": 1}

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.deploy.loadtest.load import LoadTestSettings, make_load_test_plan
-from hierfl.planning.cost import MEASURED_CPU_COSTS, LinearCost
 from hierfl.planning.forecast import forecast_traffic
-from hierfl.planning.memory import estimate_model_memory
+from hierfl.preflight.cost import MEASURED_CPU_COSTS, LinearCost
+from hierfl.preflight.memory import estimate_model_memory
 
 CHILD = LinearCost(2.56e-4, 2.0e-10)
 """The CPU time of a device's process per step. The ratio to the measured time shows the speed

@@ -27,7 +27,7 @@ from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.learning.training.node_data import load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
 from hierfl.learning.training.trainer import DeviceTrainer
-from hierfl.planning.adaptation import count_run_gradients
+from hierfl.preflight.adaptation import count_run_gradients
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.protocol.messages import AdaptRequest, AdaptStatus
 from hierfl.protocol.vectors import hash_model

@@ -29,11 +29,11 @@ from hierfl.datastats.name_matching import (
     normalize_nfc,
 )
 from hierfl.errors import DataError, PayloadError
-from hierfl.learning.tabular.cells import parse_class_label
 from hierfl.limits import MAX_BOARD_WIDTH
 from hierfl.planning.boards import WINDOW_STATISTICS, count_values_per_feature
 from hierfl.protocol.group_kinds import GroupKind
 from hierfl.protocol.vectors import vector_from_bytes, view_finite_vector
+from hierfl.tables.cells import parse_class_label
 from hierfl.units import join_names
 
 _SUMMARIZE_HEADER = struct.Struct("<IHBBHI")

@@ -36,14 +36,14 @@ from hierfl.learning.training.node_data import (
 )
 from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.warm_start import WarmStart
-from hierfl.planning.describe import build_configured_model
-from hierfl.planning.memory import (
+from hierfl.planning.plan import make_plan
+from hierfl.preflight.describe import build_configured_model
+from hierfl.preflight.memory import (
     BYTES_PER_MIB,
     estimate_model_memory,
     estimate_process_memory,
     measure_state_bytes,
 )
-from hierfl.planning.plan import make_plan
 from hierfl.process.resources import read_available_memory
 from hierfl.units import format_bytes, format_count
 

@@ -5,7 +5,7 @@ when the request has arrived and its earlier work is done, and its reply becomes
 the parent. Nodes affect each other only through these messages, so no global order is needed.
 
 Quorums and deadlines work as on any grid, except that the grid's `CallInbox` jumps to the next
-event instead of waiting. The CPU times of edges and the cloud come from `hierfl.planning.cost`.
+event instead of waiting. The CPU times of edges and the cloud come from `hierfl.preflight.cost`.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 from hierfl.link.roster import ChildRecord
 from hierfl.membership.pacing import ExchangePace
-from hierfl.planning.cost import MEASURED_CPU_COSTS
 from hierfl.planning.link_timing import OneWayLinkModel
+from hierfl.preflight.cost import MEASURED_CPU_COSTS
 
 T = TypeVar("T")
 

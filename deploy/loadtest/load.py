@@ -12,8 +12,8 @@ from hierfl.config import Config
 from hierfl.config.read import make_config
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
-from hierfl.planning.memory import estimate_model_memory
 from hierfl.planning.plan import RunPlan, make_plan, resolve_config
+from hierfl.preflight.memory import estimate_model_memory
 from hierfl.process.file_limits import RESERVED_DESCRIPTORS
 from hierfl.process.resources import count_usable_cores, read_available_memory
 from hierfl.units import format_bytes, format_count

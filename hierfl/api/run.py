@@ -145,8 +145,8 @@ def run(
     from hierfl.cloud.views.factory import open_api_view
     from hierfl.cloud.views.state import RunState
     from hierfl.deploy.launcher.job import find_requeued_run
-    from hierfl.planning.command_conflicts import load_with_all_conflicts
     from hierfl.planning.plan import resolve_config
+    from hierfl.preflight.command_conflicts import load_with_all_conflicts
 
     def load() -> Config:
         given_topology = convert_to_topology(topology)

@@ -43,8 +43,8 @@ def adapt(
         make_new_device_trainer,
     )
     from hierfl.learning.inference.saved_model import load_chosen_model
-    from hierfl.planning.adaptation import count_run_gradients
     from hierfl.planning.plan import resolve_config
+    from hierfl.preflight.adaptation import count_run_gradients
     from hierfl.runs.adapted_folder import find_common_model
     from hierfl.runs.model_choice import choose_model
 

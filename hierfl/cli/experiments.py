@@ -243,7 +243,7 @@ def plan(
     Example: hierfl plan topology.yaml --devices 1000000 --link up=1mbit,down=10mbit,rtt=40ms
     """
     from hierfl.config.features import RunMode
-    from hierfl.planning.cost_command import print_cost_estimate, read_scenario
+    from hierfl.preflight.cost_command import print_cost_estimate, read_scenario
 
     config = load_resolved_config(topology, sets, RunMode.PLAN)
     configure_torch()

@@ -187,7 +187,7 @@ def _load_runnable_config(
     """Load and resolve a topology whose runtime supports it and the options of `hierfl run`."""
     from hierfl.config.conflicts import list_runtime_modes
     from hierfl.config.features import RunMode
-    from hierfl.planning.command_conflicts import load_with_all_conflicts
+    from hierfl.preflight.command_conflicts import load_with_all_conflicts
 
     modes = [RunMode.TESTBED] * on_testbed + [RunMode.RESUME] * resume
     return load_with_all_conflicts(
@@ -218,7 +218,7 @@ def validate(topology: TopologyArgument, sets: OverridesOption = []) -> None:  #
         return
     configure_torch()
     from hierfl.config.boards import list_boards
-    from hierfl.planning.describe import print_config_summary
+    from hierfl.preflight.describe import print_config_summary
 
     print_config_summary(config, sys.stdout)
     if boards := list_boards(config.tree):

@@ -201,7 +201,7 @@ def up_local(
     from hierfl.config import load_config
     from hierfl.config.features import RunMode
     from hierfl.deploy.flower.up import run_local_engine
-    from hierfl.planning.command_conflicts import load_with_all_conflicts
+    from hierfl.preflight.command_conflicts import load_with_all_conflicts
 
     config = load_with_all_conflicts(lambda: load_config(topology, sets), [RunMode.LOCAL_ENGINE])
     run_local_engine(config, home)

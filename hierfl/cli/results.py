@@ -104,7 +104,7 @@ def replay(
         raise make_no_run_error(run)
     from hierfl.config import load_config
     from hierfl.config.features import RunMode
-    from hierfl.planning.command_conflicts import load_with_all_conflicts
+    from hierfl.preflight.command_conflicts import load_with_all_conflicts
 
     # Before `runtime` is replaced: a conflict with that would name a key that the user has not set.
     load_with_all_conflicts(lambda: load_config(file, sets), [RunMode.REPLAY])

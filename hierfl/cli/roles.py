@@ -285,7 +285,7 @@ def device(
     from hierfl.config.boards import list_boards
     from hierfl.config.hosts import resolve_device_names
     from hierfl.config.stored_reading import inherit_reader_settings
-    from hierfl.planning.command_conflicts import load_with_all_conflicts
+    from hierfl.preflight.command_conflicts import load_with_all_conflicts
 
     setup_node_logging()
     config = load_with_all_conflicts(

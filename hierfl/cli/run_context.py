@@ -47,8 +47,8 @@ def load_resolved_config(topology: Path | None, overrides: list[str], *modes: Ru
     topology. A warning is printed if the file still has a question of `hierfl init`.
     """
     from hierfl.config import load_config
-    from hierfl.planning.command_conflicts import load_with_all_conflicts
     from hierfl.planning.plan import resolve_config
+    from hierfl.preflight.command_conflicts import load_with_all_conflicts
     from hierfl.scaffold.open_question import describe_open_question
 
     config = load_with_all_conflicts(

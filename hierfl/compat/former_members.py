@@ -133,11 +133,11 @@ hierfl.learning.models.embeddings:EmbeddingCache vector=get_or_encode write=flus
 hierfl.learning.models.encoder:ModelWithEncoder described=input_description example=example_inputs free=dynamic_axes others=other_columns
 hierfl.learning.models.pretrained:PretrainedEncoder check=check_matches_model framing=preprocessing takes=input_kind
 hierfl.learning.runtime.dataset_sources:DatasetSource files=list_files idx=is_idx of_torchvision=get_torchvision_folder torchvision=torchvision_name
-hierfl.learning.tabular.columns:TableColumns counts=count_categories features=list_feature_names of_model=from_facts rows=encode_rows sort=sort_categories without_texts=split_off_texts words=encoders
-hierfl.learning.tabular.csv_file:CsvFile block=parse_block cell=read_cell decide=resolve_decimal_sign end=drop_trailing_notes places=locate_columns read=read_blocks sample=sample_cells usual=default_decimal where=format_cell_location
-hierfl.learning.tabular.dialect:CsvDialect begin_of=get_header_signature start=header_lines unusual=peculiarities
-hierfl.learning.tabular.growing_csv:GrowingCsvReader size=bytes_fed
-hierfl.learning.tabular.series:TimeSeriesIndex add=add_rows arranged=split_into_series before=find_previous_rows columns=select_columns keep=keep_rows names=series_encoder
+hierfl.tables.columns:TableColumns counts=count_categories features=list_feature_names of_model=from_facts rows=encode_rows sort=sort_categories without_texts=split_off_texts words=encoders
+hierfl.tables.csv_file:CsvFile block=parse_block cell=read_cell decide=resolve_decimal_sign end=drop_trailing_notes places=locate_columns read=read_blocks sample=sample_cells usual=default_decimal where=format_cell_location
+hierfl.tables.dialect:CsvDialect begin_of=get_header_signature start=header_lines unusual=peculiarities
+hierfl.tables.growing_csv:GrowingCsvReader size=bytes_fed
+hierfl.tables.series:TimeSeriesIndex add=add_rows arranged=split_into_series before=find_previous_rows columns=select_columns keep=keep_rows names=series_encoder
 hierfl.learning.training.attacks:RandomVoteAttack gradient=compute_gradient
 hierfl.learning.training.attacks:SignFlipAttack gradient=compute_gradient
 hierfl.learning.training.dry_run:DryRunResult holdings=sample_counts metrics=metrics_bytes remarks=data_warnings
@@ -176,11 +176,11 @@ hierfl.numerics.bit_planes:BitPlaneCounter planes=get_planes
 hierfl.numerics.secret_noise:SecretNoiseGenerator integer=draw_integer normal=draw_normal uniform=draw_uniform
 hierfl.numerics.vote:SignVectorSum result=encode_counts
 hierfl.numerics.vote:VoteCounter majority=compute_majority
-hierfl.planning.cost:CostEstimate parts=round_parts_s payload=payload_bytes
-hierfl.planning.cost:CostScenario device=device_link edge=edge_link gradient=gradient_s
-hierfl.planning.cost:LinearCost at=evaluate coordinate=per_coordinate
-hierfl.planning.cost:LinkSpeed seconds=estimate_exchange_s
-hierfl.planning.cost:TierCost down=down_bytes memory=memory_bytes money=price processor=cpu_s up=up_bytes
+hierfl.preflight.cost:CostEstimate parts=round_parts_s payload=payload_bytes
+hierfl.preflight.cost:CostScenario device=device_link edge=edge_link gradient=gradient_s
+hierfl.preflight.cost:LinearCost at=evaluate coordinate=per_coordinate
+hierfl.preflight.cost:LinkSpeed seconds=estimate_exchange_s
+hierfl.preflight.cost:TierCost down=down_bytes memory=memory_bytes money=price processor=cpu_s up=up_bytes
 hierfl.planning.forecast:PayloadForecast float32=float32_bytes per=period size=size_bytes times=count what=kind
 hierfl.planning.forecast:TrafficForecast float32=sum_float32_bytes float32_of=estimate_float32_bytes payload=sum_payload_bytes
 hierfl.planning.link_timing:OneWayLinkModel send=schedule_arrival

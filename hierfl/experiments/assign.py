@@ -23,7 +23,7 @@ from hierfl.config.yaml_dialect import TopologyDumper
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.statistics import read_class_labels
 from hierfl.learning.training.node_data import load_node_data, partition_node_data
-from hierfl.planning.command_conflicts import load_with_all_conflicts
+from hierfl.preflight.command_conflicts import load_with_all_conflicts
 from hierfl.units import format_count
 
 CountArray = npt.NDArray[np.int64]

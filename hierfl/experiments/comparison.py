@@ -41,8 +41,8 @@ from hierfl.experiments.trials import (
 from hierfl.learning.data.statistics import read_class_labels
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.node_data import require_facts as known_facts
-from hierfl.planning.command_conflicts import load_with_all_conflicts
 from hierfl.planning.plan import check_options
+from hierfl.preflight.command_conflicts import load_with_all_conflicts
 from hierfl.process import slurm
 from hierfl.process.manager import ProcessManager
 from hierfl.process.resources import count_usable_cores

@@ -18,7 +18,7 @@ from hierfl.experiments.table import (
 )
 from hierfl.experiments.trials import ExperimentTrial, filter_trials, list_setting_values
 from hierfl.learning.adaptation.references import train_references
-from hierfl.planning.adaptation import count_run_gradients
+from hierfl.preflight.adaptation import count_run_gradients
 from hierfl.process.replace_file import replace_file
 from hierfl.runs.folder import report_write_errors
 from hierfl.runs.metric_keys import get_column_name

@@ -22,8 +22,8 @@ from hierfl.learning.data.readers.file_classes import list_classes
 from hierfl.learning.data.readers.files import filter_visible_paths, walk_files
 from hierfl.learning.data.readers.images import SPLIT_FOLDER_NAMES
 from hierfl.learning.data.readers.registry import BUILT_IN_READERS, load_reader_class
-from hierfl.learning.data.readers.table_proposal import has_table_text
 from hierfl.learning.runtime.user_code import guard_user_code
+from hierfl.scaffold.proposals.table_proposal import has_table_text
 from hierfl.units import format_count
 
 

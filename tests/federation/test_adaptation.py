@@ -8,7 +8,7 @@ import pytest
 
 import hierfl
 from hierfl.errors import HierflError
-from hierfl.planning.describe import print_config_summary
+from hierfl.preflight.describe import print_config_summary
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.runs.repeated import NextRun
 from tests.truth.answers import run_command

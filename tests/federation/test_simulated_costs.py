@@ -8,11 +8,11 @@ from itertools import product
 import pytest
 
 from hierfl.config import load_config
-from hierfl.planning.cost import estimate_cost
-from hierfl.planning.cost_command import read_scenario
-from hierfl.planning.describe import build_configured_model
 from hierfl.planning.plan import collect_config_notes, make_plan, resolve_config
 from hierfl.planning.simulation_notes import describe_plan_gaps
+from hierfl.preflight.cost import estimate_cost
+from hierfl.preflight.cost_command import read_scenario
+from hierfl.preflight.describe import build_configured_model
 from tests.federation.test_simulation import ROUNDS, STEPS, run
 
 SLOW = pytest.mark.slow

@@ -14,7 +14,7 @@ import yaml
 
 from benchmarks._capture import capture_packets, count_port_bytes
 from hierfl import run
-from hierfl.planning.describe import print_config_summary
+from hierfl.preflight.describe import print_config_summary
 from tests.system.harness import hierfl, summary
 
 

@@ -27,14 +27,14 @@ from hierfl.learning.data.image_tensors import read_image
 from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.data.readers.npz import read_npz
 from hierfl.learning.data.readers.text import read_nonempty_lines
-from hierfl.learning.tabular import csv_file
-from hierfl.learning.tabular.growing_csv import GrowingCsvReader
-from hierfl.learning.tabular.lines import LineReader
 from hierfl.link.channel_options import MAX_CALL_BYTES
 from hierfl.process.commands import run_command
 from hierfl.process.resources import read_kernel_counters
 from hierfl.process.sensors import read_command_output
 from hierfl.scaffold.detect import detect_data
+from hierfl.tables import csv_file
+from hierfl.tables.growing_csv import GrowingCsvReader
+from hierfl.tables.lines import LineReader
 
 MANUAL = Path(__file__).parents[2] / "docs" / "limits.md"
 LONG_LINE = "longer than the limit of 4,000,000 characters"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hierfl.learning.tabular.columns import Array, TableColumns
-from hierfl.learning.tabular.csv_file import warn_once_per_folder
+from hierfl.tables.columns import Array, TableColumns
+from hierfl.tables.csv_file import warn_once_per_folder
 from hierfl.units import format_count
 
 

@@ -19,8 +19,8 @@ from hierfl.learning.data.samples import (
     as_tensor,
 )
 from hierfl.learning.data.types import Data
-from hierfl.learning.tabular.cells import is_number_or_time, normalize_class_name
-from hierfl.learning.tabular.columns import (
+from hierfl.tables.cells import is_number_or_time, normalize_class_name
+from hierfl.tables.columns import (
     Array,
     CategoryEncoder,
     TableColumns,

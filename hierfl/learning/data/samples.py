@@ -18,9 +18,9 @@ from hierfl.errors import DataError
 from hierfl.learning.data.image_tensors import convert_pil_images
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
-from hierfl.learning.tabular.columns import one_hot_encode
-from hierfl.learning.tabular.series import Recording
 from hierfl.protocol.group_kinds import GroupKind
+from hierfl.tables.columns import one_hot_encode
+from hierfl.tables.series import Recording
 
 Batch = Any
 """A tree (tuples, lists, dicts) of tensors whose first dimension is the sample."""

@@ -16,7 +16,7 @@ from torch import nn
 from hierfl.config.data_section import Sound
 from hierfl.learning.data.log_mel import count_piece_frames, list_band_corners
 from hierfl.learning.data.samples import Batch, TableSamples, WindowSamples
-from hierfl.learning.tabular.series import Recording
+from hierfl.tables.series import Recording
 
 BACKGROUND_MARGIN_DB = 3.0
 """How far a frame of the background may be above the quietest tenth of a piece's frames."""

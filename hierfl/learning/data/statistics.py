@@ -18,7 +18,7 @@ from hierfl.learning.data.preprocessing import to_feature_matrix
 from hierfl.learning.data.samples import CHUNK_SAMPLES, Batch, SampleSet, get_stored_targets
 from hierfl.learning.data.types import TRAIN_TEST_PAIR_HINT, Data, TargetKind
 from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.learning.tabular.columns import check_target_precision
+from hierfl.tables.columns import check_target_precision
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from hierfl.config import Role
 from hierfl.datastats.data_notes import DataNote
 from hierfl.datastats.name_matching import normalize_nfc
 from hierfl.learning.data.preprocessing import InputStandardizer
-from hierfl.learning.tabular.row_origins import RowOrigins
+from hierfl.tables.row_origins import RowOrigins
 
 TargetKind = Literal["auto", "classes", "values", "none"]
 """The targets that a task needs. With "auto", floats are values and integers are classes."""

@@ -22,12 +22,12 @@ from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
-from hierfl.learning.tabular.columns import Array
-from hierfl.learning.tabular.wild_values import find_wild_samples
 from hierfl.learning.training.evaluation import compute_anomaly_threshold
 from hierfl.learning.training.sample_log import SampleLog
 from hierfl.learning.training.tasks import Reconstruction, Task
 from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.tables.columns import Array
+from hierfl.tables.wild_values import find_wild_samples
 from hierfl.units import join_names
 
 ScoreFunction = Callable[[nn.Module, Batch], dict[str, torch.Tensor]]

@@ -20,23 +20,23 @@ from hierfl.errors import DataError
 from hierfl.learning.inference.forecast_times import FORECAST_TIME_COLUMN, list_forecast_times
 from hierfl.learning.inference.input_checker import IN_MEMORY_SOURCE, InputChecker
 from hierfl.learning.inference.recent_past import RecentPast, link_usable_rows, select_links
-from hierfl.learning.tabular.columns import (
+from hierfl.tables.columns import (
     Array,
     TableColumns,
     convert_durations,
     get_column_names,
     one_hot_encode,
 )
-from hierfl.learning.tabular.csv_file import (
+from hierfl.tables.csv_file import (
     DIALECT_SAMPLE_LINES,
     join_text_columns,
     warn_once_per_folder,
 )
-from hierfl.learning.tabular.dialect import find_column_positions
-from hierfl.learning.tabular.gaps import IN_LONG_GAP, USUAL_MAX_GAP, find_long_silences
-from hierfl.learning.tabular.missing_indicators import append_indicators, find_incomplete_columns
-from hierfl.learning.tabular.series import TimeSeriesIndex, fill_series
-from hierfl.learning.tabular.time_cycles import append_cycles
+from hierfl.tables.dialect import find_column_positions
+from hierfl.tables.gaps import IN_LONG_GAP, USUAL_MAX_GAP, find_long_silences
+from hierfl.tables.missing_indicators import append_indicators, find_incomplete_columns
+from hierfl.tables.series import TimeSeriesIndex, fill_series
+from hierfl.tables.time_cycles import append_cycles
 from hierfl.units import join_names
 
 log = logging.getLogger(__name__)

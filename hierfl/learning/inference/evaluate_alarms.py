@@ -14,9 +14,9 @@ from hierfl.learning.inference.alarms import compute_alarm_metrics
 from hierfl.learning.inference.predict_files import get_table_settings, score_paths
 from hierfl.learning.inference.predict_tables import CsvScorer
 from hierfl.learning.inference.saved_model import SavedModel
-from hierfl.learning.tabular.anomaly_labels import parse_anomaly_labels
-from hierfl.learning.tabular.columns import Array
 from hierfl.learning.training.tasks import Reconstruction
+from hierfl.tables.anomaly_labels import parse_anomaly_labels
+from hierfl.tables.columns import Array
 
 log = logging.getLogger(__name__)
 

@@ -10,10 +10,10 @@ from decimal import Decimal
 import numpy as np
 
 from hierfl.datastats.profile import measure_time_step
-from hierfl.learning.tabular.columns import Array
-from hierfl.learning.tabular.time_cells import find_zone, format_time_cell
-from hierfl.learning.tabular.time_cycles import count_months
-from hierfl.learning.tabular.times import DAY_S, parse_unix_times
+from hierfl.tables.columns import Array
+from hierfl.tables.time_cells import find_zone, format_time_cell
+from hierfl.tables.time_cycles import count_months
+from hierfl.tables.times import DAY_S, parse_unix_times
 
 FORECAST_TIME_COLUMN = "forecast_time"
 

@@ -41,7 +41,7 @@ from hierfl.learning.inference.saved_model import (
     SavedModel,
     list_data_devices,
 )
-from hierfl.learning.tabular.lines import LineReader
+from hierfl.tables.lines import LineReader
 
 log = logging.getLogger(__name__)
 

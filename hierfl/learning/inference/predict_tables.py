@@ -20,20 +20,20 @@ from hierfl.learning.inference.alarms import add_alarms
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.inference.table_input import TableInput
 from hierfl.learning.inference.unanswered_rows import UnansweredRows
-from hierfl.learning.tabular.anomaly_labels import locate_anomaly_label, parse_anomaly_labels
-from hierfl.learning.tabular.columns import Array, TableColumns
-from hierfl.learning.tabular.csv_file import (
+from hierfl.quoting import escape_unprintable
+from hierfl.tables.anomaly_labels import locate_anomaly_label, parse_anomaly_labels
+from hierfl.tables.columns import Array, TableColumns
+from hierfl.tables.csv_file import (
     ColumnGroups,
     CsvFile,
     CsvRowBlock,
     warn_once_per_folder,
 )
-from hierfl.learning.tabular.log_names import get_format_suffix
-from hierfl.learning.tabular.long_table import WideTableSource
-from hierfl.learning.tabular.series import TimeSeriesIndex
-from hierfl.learning.tabular.table_files import TABLE_SUFFIXES, TEXT_SUFFIXES, is_csv_text
-from hierfl.learning.tabular.time_cells import format_time_cell
-from hierfl.quoting import escape_unprintable
+from hierfl.tables.log_names import get_format_suffix
+from hierfl.tables.long_table import WideTableSource
+from hierfl.tables.series import TimeSeriesIndex
+from hierfl.tables.table_files import TABLE_SUFFIXES, TEXT_SUFFIXES, is_csv_text
+from hierfl.tables.time_cells import format_time_cell
 
 log = logging.getLogger(__name__)
 

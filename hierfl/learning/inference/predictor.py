@@ -28,13 +28,13 @@ from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.models.embeddings import embed_samples
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
-from hierfl.learning.tabular.columns import Array, TableColumns
 from hierfl.learning.training.node_data import (
     NodeData,
     convert_to_samples,
     prepare_samples,
 )
 from hierfl.learning.training.tasks import Task, add_placeholder_targets, choose_sample_form
+from hierfl.tables.columns import Array, TableColumns
 
 PREDICTION_BATCH_SIZE = 64
 

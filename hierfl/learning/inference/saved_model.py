@@ -31,7 +31,6 @@ from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.waveform_model import WaveformModel
 from hierfl.learning.models.weights_file import load_weights
-from hierfl.learning.tabular.columns import Array
 from hierfl.learning.training.node_data import (
     find_local_devices,
     load_node_data,
@@ -52,6 +51,7 @@ from hierfl.runs.device_models import choose_device_model
 from hierfl.runs.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
 from hierfl.runs.model_choice import ModelChoice, choose_model
 from hierfl.runs.model_folder import read_model_folder, read_run_info
+from hierfl.tables.columns import Array
 
 log = logging.getLogger(__name__)
 

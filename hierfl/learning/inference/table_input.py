@@ -22,23 +22,23 @@ from hierfl.learning.data.readers.files import (
     report_unreadable_files,
     warn_about_unused_files,
 )
-from hierfl.learning.tabular.columns import TableColumns
-from hierfl.learning.tabular.csv_file import ColumnGroups, CsvFile, CsvRowBlock
-from hierfl.learning.tabular.growing_json import GrowingTableReader
-from hierfl.learning.tabular.log_names import get_original_path, rank_by_rotation
-from hierfl.learning.tabular.long_table import (
+from hierfl.tables.columns import TableColumns
+from hierfl.tables.csv_file import ColumnGroups, CsvFile, CsvRowBlock
+from hierfl.tables.growing_json import GrowingTableReader
+from hierfl.tables.log_names import get_original_path, rank_by_rotation
+from hierfl.tables.long_table import (
     ReadingGrid,
     get_reading_settings,
     select_reading_columns,
 )
-from hierfl.learning.tabular.table_files import (
+from hierfl.tables.table_files import (
     can_grow,
     find_common_path,
     make_wide_table,
     open_table,
     open_tables,
 )
-from hierfl.learning.tabular.table_source import UnreadableTableError
+from hierfl.tables.table_source import UnreadableTableError
 
 log = logging.getLogger(__name__)
 

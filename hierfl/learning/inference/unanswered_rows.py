@@ -6,8 +6,8 @@ from collections import Counter
 
 import numpy as np
 
-from hierfl.learning.tabular.columns import Array, TableColumns
-from hierfl.learning.tabular.gaps import IN_LONG_GAP
+from hierfl.tables.columns import Array, TableColumns
+from hierfl.tables.gaps import IN_LONG_GAP
 from hierfl.units import format_count, join_names
 
 

@@ -20,7 +20,7 @@ from hierfl.learning.data.identities import (
 from hierfl.learning.data.samples import SampleSet, TextSamples, WindowSamples
 from hierfl.learning.data.statistics import split_inputs_and_targets
 from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.learning.tabular.series import Recording
+from hierfl.tables.series import Recording
 
 Mask = npt.NDArray[np.bool_]
 Integers = npt.NDArray[np.int64]

@@ -11,10 +11,10 @@ from hierfl.learning.splitting.layout import (
     join_into_timelines,
     rank_series,
 )
-from hierfl.learning.tabular.columns import Array
-from hierfl.learning.tabular.row_origins import RowOrigins
-from hierfl.learning.tabular.series import Recording
-from hierfl.learning.tabular.times import DAY_S
+from hierfl.tables.columns import Array
+from hierfl.tables.row_origins import RowOrigins
+from hierfl.tables.series import Recording
+from hierfl.tables.times import DAY_S
 
 
 def locate_rows(origins: RowOrigins | None, count: int) -> tuple[Integers, SeriesLayout, bool]:

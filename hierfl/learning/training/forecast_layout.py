@@ -10,7 +10,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.learning.data.preprocessing import InputStandardizer
 from hierfl.learning.data.types import ForecastLayout
-from hierfl.learning.tabular.dialect import find_column_positions
+from hierfl.tables.dialect import find_column_positions
 
 
 def find_forecast_layout(

@@ -24,9 +24,9 @@ from hierfl.config.conflicts_page import build_conflicts_page
 from hierfl.config.features import AlgorithmTrait, RunMode, UserCodeTrait
 from hierfl.errors import ConfigError
 from hierfl.learning.training.tasks import make_task
-from hierfl.planning.command_conflicts import load_with_all_conflicts
 from hierfl.planning.plan import PLACEHOLDER_LAYOUT, resolve_config
 from hierfl.planning.traits import find_class_traits, find_instance_traits
+from hierfl.preflight.command_conflicts import load_with_all_conflicts
 from tests.manual.pages import ROOT
 
 # With a noise multiplier, the accountant is not imported.

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hierfl.learning.inference.forecast_times import list_forecast_times
-from hierfl.learning.tabular.times import DAY_S, parse_timestamps
+from hierfl.tables.times import DAY_S, parse_timestamps
 
 
 @pytest.mark.parametrize(

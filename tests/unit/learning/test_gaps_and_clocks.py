@@ -9,7 +9,7 @@ from hierfl.config.data_section import Csv
 from hierfl.datastats.facts import Facts
 from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.inference.predict_tables import CsvScorer
-from hierfl.learning.tabular.elapsed_time import measure_elapsed_step
+from hierfl.tables.elapsed_time import measure_elapsed_step
 from tests.unit.learning.test_missing_values import Last
 
 START = datetime(2025, 1, 6)
@@ -17,7 +17,7 @@ START = datetime(2025, 1, 6)
 
 @pytest.fixture(autouse=True)
 def _forget_warnings(monkeypatch):
-    monkeypatch.setattr("hierfl.learning.tabular.csv_file._LOGGED_WARNINGS", set())
+    monkeypatch.setattr("hierfl.tables.csv_file._LOGGED_WARNINGS", set())
 
 
 def make_log(hours, start=START):

@@ -21,11 +21,11 @@ from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.data.samples import as_samples
 from hierfl.learning.inference import node_model
 from hierfl.learning.inference.predict_tables import CsvScorer
-from hierfl.learning.tabular import csv_file
-from hierfl.learning.tabular.columns import TableColumns
-from hierfl.learning.tabular.growing_csv import GrowingCsvReader
 from hierfl.learning.training.node_data import load_all_node_data
 from hierfl.learning.training.setup import make_trainer
+from hierfl.tables import csv_file
+from hierfl.tables.columns import TableColumns
+from hierfl.tables.growing_csv import GrowingCsvReader
 from tests.unit.learning.test_window import First, follow, windows
 
 

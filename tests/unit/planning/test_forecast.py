@@ -10,9 +10,9 @@ from hierfl.cloud.views.base import View
 from hierfl.config import load_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.numerics.layout import Layout
-from hierfl.planning.describe import build_configured_model
 from hierfl.planning.forecast import TrafficForecast, forecast_traffic
 from hierfl.planning.plan import make_plan, resolve_config
+from hierfl.preflight.describe import build_configured_model
 
 NORMED = """
 from torch import nn

@@ -10,28 +10,28 @@ from itertools import chain
 from pathlib import Path
 
 from hierfl.datastats.name_matching import ABSENT_COLUMN, deduplicate_class_names
-from hierfl.learning.tabular.cells import (
+from hierfl.tables.cells import (
     are_in_brackets,
     find_na_codes,
     is_missing,
     parse_class_label,
     parse_number_any_decimal,
 )
-from hierfl.learning.tabular.columns import (
+from hierfl.tables.columns import (
     CategoryEncoder,
     TableColumns,
     are_plausible_categories,
     is_text_column,
 )
-from hierfl.learning.tabular.csv_file import (
+from hierfl.tables.csv_file import (
     CsvFile,
     collect_sample_cells,
     format_column_rename_hint,
     is_word_column_in_files,
     read_skipping_unreadable,
 )
-from hierfl.learning.tabular.dialect import find_column_positions
-from hierfl.learning.tabular.time_columns import find_date_columns
+from hierfl.tables.dialect import find_column_positions
+from hierfl.tables.time_columns import find_date_columns
 
 UNNAMED_COLUMN_PATTERN = re.compile(r"(Unnamed: \d+(\.\d+)?)?")
 """Matches an empty column name, as of row numbers, and pandas' replacement, `Unnamed: 0`."""

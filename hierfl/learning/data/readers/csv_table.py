@@ -25,17 +25,11 @@ from hierfl.learning.data.readers.base import (
 from hierfl.learning.data.readers.column_roles import UNNAMED_COLUMN_PATTERN
 from hierfl.learning.data.readers.file_classes import have_known_class
 from hierfl.learning.data.readers.files import report_unreadable_files, train_test_files
-from hierfl.learning.data.readers.recording_proposal import may_have_class_folders
 from hierfl.learning.data.readers.recordings import add_file_classes, split_at_class_changes
 from hierfl.learning.data.readers.row_selection import (
     RowSelection,
     make_file_class_counter,
     report_skipped_checks,
-)
-from hierfl.learning.data.readers.table_proposal import (
-    is_table_file,
-    propose_table_settings,
-    select_table_files,
 )
 from hierfl.learning.data.samples import (
     TEXT_ENCODER_HINT,
@@ -45,16 +39,16 @@ from hierfl.learning.data.samples import (
     WindowSamples,
 )
 from hierfl.learning.data.types import Data, TargetKind
-from hierfl.learning.tabular import data_warnings
-from hierfl.learning.tabular.anomaly_labels import locate_anomaly_label, parse_anomaly_labels
-from hierfl.learning.tabular.cells import (
+from hierfl.tables import data_warnings
+from hierfl.tables.anomaly_labels import locate_anomaly_label, parse_anomaly_labels
+from hierfl.tables.cells import (
     NA_WORDS,
     are_in_brackets,
     find_na_codes,
     is_missing,
     parse_class_label,
 )
-from hierfl.learning.tabular.columns import (
+from hierfl.tables.columns import (
     Array,
     CategoryEncoder,
     TableColumns,
@@ -64,7 +58,7 @@ from hierfl.learning.tabular.columns import (
     exceeds_float32_precision,
     is_text_column,
 )
-from hierfl.learning.tabular.csv_file import (
+from hierfl.tables.csv_file import (
     CSV_KEY,
     CsvFile,
     CsvRowBlock,
@@ -74,23 +68,23 @@ from hierfl.learning.tabular.csv_file import (
     share_decimal_sign,
     warn_once_per_folder,
 )
-from hierfl.learning.tabular.dialect import ColumnIndex, find_column_positions
-from hierfl.learning.tabular.gaps import find_long_silences
-from hierfl.learning.tabular.left_out import LeftOutRows
-from hierfl.learning.tabular.long_table import WideTableSource
-from hierfl.learning.tabular.made_up import CellOrigin, classify_filled_cells
-from hierfl.learning.tabular.missing_indicators import append_indicators, find_incomplete_columns
-from hierfl.learning.tabular.row_origins import RowOrigins
-from hierfl.learning.tabular.series import (
+from hierfl.tables.dialect import ColumnIndex, find_column_positions
+from hierfl.tables.gaps import find_long_silences
+from hierfl.tables.left_out import LeftOutRows
+from hierfl.tables.long_table import WideTableSource
+from hierfl.tables.made_up import CellOrigin, classify_filled_cells
+from hierfl.tables.missing_indicators import append_indicators, find_incomplete_columns
+from hierfl.tables.row_origins import RowOrigins
+from hierfl.tables.series import (
     Recording,
     TimeSeriesIndex,
     fill_series,
 )
-from hierfl.learning.tabular.table_files import TABLE_SUFFIXES, open_tables
-from hierfl.learning.tabular.table_source import UnreadableTableError
-from hierfl.learning.tabular.time_cells import is_part_of_time
-from hierfl.learning.tabular.time_columns import find_time_columns
-from hierfl.learning.tabular.time_cycles import append_cycles
+from hierfl.tables.table_files import TABLE_SUFFIXES, open_tables
+from hierfl.tables.table_source import UnreadableTableError
+from hierfl.tables.time_cells import is_part_of_time
+from hierfl.tables.time_columns import find_time_columns
+from hierfl.tables.time_cycles import append_cycles
 from hierfl.units import format_count
 
 MAX_FLOAT32 = float(np.finfo(np.float32).max)
@@ -158,22 +152,27 @@ class CsvReader(Reader):
 
     @classmethod
     def propose_settings(cls, found: FoundFiles) -> ReaderProposal:
+        from hierfl.scaffold.proposals.table_proposal import propose_table_settings
+
         return propose_table_settings(found)
 
     @classmethod
     def uses_class_folders(cls, found: FoundFiles) -> bool:
         """Return whether the folders are classes, which depends on the tables' columns too."""
-        return (
-            may_have_class_folders(found)
-            and propose_table_settings(found).settings.get("class_from") == "folder"
-        )
+        from hierfl.scaffold.proposals.table_proposal import are_class_folders
+
+        return are_class_folders(found)
 
     @classmethod
     def recognize_file(cls, file: Path) -> bool:
+        from hierfl.scaffold.proposals.table_proposal import is_table_file
+
         return is_table_file(file)
 
     @classmethod
     def select_files(cls, files: Sequence[Path]) -> Sequence[Path]:
+        from hierfl.scaffold.proposals.table_proposal import select_table_files
+
         return select_table_files(files)
 
 

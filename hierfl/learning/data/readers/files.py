@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from hierfl.errors import DataError
-from hierfl.learning.tabular.log_names import get_original_path, get_unpacked_path
 from hierfl.quoting import escape_unprintable
+from hierfl.tables.log_names import get_original_path, get_unpacked_path
 from hierfl.units import format_count, join_names
 
 log = logging.getLogger(__name__)

@@ -25,9 +25,9 @@ from hierfl.learning.data.readers.base import (
 )
 from hierfl.learning.data.readers.files import train_test_files
 from hierfl.learning.data.types import Data
-from hierfl.learning.tabular.columns import encode_class_labels, exceeds_float32_precision
 from hierfl.limits import report_memory_error
 from hierfl.process.resources import read_available_memory
+from hierfl.tables.columns import encode_class_labels, exceeds_float32_precision
 
 _PRECISION_SAMPLE_ROWS = 1000
 """About how many rows are sampled to decide whether the inputs need float64."""

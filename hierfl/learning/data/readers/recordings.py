@@ -13,7 +13,7 @@ from hierfl.learning.data.readers.base import ReadRequest
 from hierfl.learning.data.readers.file_classes import number_file_classes
 from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.data.types import Data
-from hierfl.learning.tabular.csv_file import CSV_KEY
+from hierfl.tables.csv_file import CSV_KEY
 
 
 def split_at_class_changes(

@@ -31,14 +31,13 @@ from hierfl.learning.data.readers.files import (
     describe_first_unreadable,
     report_unreadable_files,
 )
-from hierfl.learning.data.readers.sound_proposal import are_class_folders, propose_sound_settings
 from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.data.sound_files import SOUND_SUFFIXES, UnreadableSoundError, open_sound
 from hierfl.learning.data.sound_pieces import SoundPieces
 from hierfl.learning.data.types import Data
 from hierfl.learning.runtime.dataset_sources import find_writable_cache
-from hierfl.learning.tabular.series import Recording
 from hierfl.process.replace_file import replace_file
+from hierfl.tables.series import Recording
 from hierfl.units import format_count
 
 log = logging.getLogger(__name__)
@@ -131,10 +130,14 @@ class SoundReader(Reader):
 
     @classmethod
     def uses_class_folders(cls, found: FoundFiles) -> bool:
+        from hierfl.scaffold.proposals.sound_proposal import are_class_folders
+
         return are_class_folders(found)
 
     @classmethod
     def propose_settings(cls, found: FoundFiles) -> ReaderProposal:
+        from hierfl.scaffold.proposals.sound_proposal import propose_sound_settings
+
         return propose_sound_settings(found)
 
 

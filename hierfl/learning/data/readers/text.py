@@ -27,8 +27,8 @@ from hierfl.learning.data.readers.base import (
 from hierfl.learning.data.readers.files import train_test_files
 from hierfl.learning.data.samples import TextSamples
 from hierfl.learning.data.types import Data, TargetKind
-from hierfl.learning.tabular.lines import LineReader
 from hierfl.limits import report_memory_error
+from hierfl.tables.lines import LineReader
 
 log = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from hierfl.errors import format_pip_command
 from hierfl.learning.runtime import compute_device, dataset_sources
 from hierfl.link import link_pb2 as pb
 from hierfl.link.link_grid import LinkGrid
-from hierfl.planning.memory import FORKED_PROCESS_BYTES
 from hierfl.planning.plan import resolve_config
+from hierfl.preflight.memory import FORKED_PROCESS_BYTES
 from hierfl.process.resources import read_available_memory, read_cgroup_free_memory
 from hierfl.tls.identity import NodeIdentity
 from tests.link.nodes import Federation
@@ -460,7 +460,7 @@ def test_the_devices_of_one_process(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     """They need the memory of one process, and each of them its own certificate."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(
-        "hierfl.planning.memory.measure_torch_baseline_bytes", lambda: 230 << 20
+        "hierfl.preflight.memory.measure_torch_baseline_bytes", lambda: 230 << 20
     )  # not ours
     edges = "edges=[{name: e, devices: 60}]"
     apart = resolve_config(load_config(None, [*TINY, edges]))

@@ -1,0 +1,1 @@
+"""The heuristics by which `hierfl init` proposes settings for tables and sound."""

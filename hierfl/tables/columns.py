@@ -1,0 +1,313 @@
+"""Converts the columns of a table (a file, a DataFrame or a dict) to rows of numbers.
+
+In such rows, a category is represented by its index among the categories of its column, and a
+missing value by NaN. The model gets a one-hot column for each category, named `COLUMN=WORD`. Free
+texts are indexed like categories, and `data.encoder` turns them into features.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from decimal import Decimal
+from numbers import Real
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from hierfl.datastats.facts import Facts
+from hierfl.datastats.name_matching import is_missing_value, normalize_class_name
+from hierfl.errors import DataError
+from hierfl.tables.cells import (
+    is_missing,
+    is_number_or_time,
+    parse_category,
+    parse_class_label,
+    parse_number,
+)
+
+Array = npt.NDArray[Any]
+
+MAX_INFERRED_CATEGORIES = 100
+"""The maximum number of distinct words in a column that is inferred to be categorical."""
+
+
+class CategoryEncoder(dict[str | None, float]):
+    """Maps a cell's text to the index of its category, in order of appearance; NaN if missing.
+
+    Args:
+        parse_cell: returns the category in a cell; None if the value is missing.
+        known: the categories that get the first indices.
+
+    Attributes:
+        names: the categories, by index.
+    """
+
+    def __init__(
+        self, parse_cell: Callable[[str], str | None] = parse_category, known: Sequence[str] = ()
+    ) -> None:
+        super().__init__([(None, np.nan), *((name, i) for i, name in enumerate(known))])
+        self.names = [*known]
+        self._parse_cell = parse_cell
+        self._index_by_key = {normalize_class_name(name): i for i, name in enumerate(known)}
+
+    def __missing__(self, cell: str) -> float:
+        self[cell] = np.nan
+        if (name := self._parse_cell(cell)) is not None:
+            index = self._index_by_key.setdefault(normalize_class_name(name), len(self.names))
+            self[cell] = index
+            if index == len(self.names):
+                self.names.append(name)
+            else:
+                # Of several spellings the smallest is kept, whatever the order of the rows.
+                self.names[index] = min(name, self.names[index])
+        return self[cell]
+
+    def encode_cells(self, cells: Iterable[Any]) -> Array:
+        """Return the category index of each cell, of any type, float64 [n]; NaN if missing."""
+        return np.array(
+            [self[None if is_missing_value(cell) else str(cell)] for cell in cells], np.float64
+        )
+
+    def sort_and_renumber(self, parts: Sequence[Array]) -> list[str]:
+        """Return the categories used in index arrays, sorted; renumber the arrays in place."""
+        used = {int(one) for part in parts for one in np.unique(part[~np.isnan(part)])}
+        order = sorted(used, key=self.names.__getitem__)
+        new_numbers = np.zeros(len(self.names))
+        new_numbers[order] = range(len(order))
+        for part in parts:
+            known = ~np.isnan(part)
+            part[known] = new_numbers[part[known].astype(np.int64)]
+        return [self.names[place] for place in order]
+
+
+class TextIndexer(CategoryEncoder):
+    """Maps a cell's free text to an index, without normalizing it; NaN if the cell is empty."""
+
+    def __missing__(self, cell: str) -> float:
+        self[cell] = len(self.names) if cell.strip() else np.nan
+        self.names.append(cell.strip())
+        return self[cell]
+
+    def decode_texts(self, numbers: Array) -> list[str]:
+        """Return the text for each index; "" for NaN."""
+        return ["" if np.isnan(one) else self.names[int(one)] for one in numbers.tolist()]
+
+
+@dataclass(frozen=True)
+class TableColumns:
+    """The columns to read from a table, and how their cells are converted to numbers.
+
+    Attributes:
+        names: the column names.
+        encoders: the encoder of each category or text column, by position; other columns are
+            numeric.
+    """
+
+    names: Sequence[str]
+    encoders: Mapping[int, CategoryEncoder]
+
+    @classmethod
+    def from_facts(cls, facts: Facts) -> TableColumns:
+        """Return the columns that a model was trained on; new categories get later indices."""
+        last = [*(CategoryEncoder(known=words) for words in facts.categories.values())]
+        last += [TextIndexer() for _ in facts.texts]
+        return cls(facts.sources, dict(enumerate(last, len(facts.sources) - len(last))))
+
+    def convert_rows(self, rows: Array, source: TableColumns) -> Array:
+        """Return rows [n, f] of `source` with this order of the columns and of their categories."""
+        if source is self:
+            return rows
+        places = [source.names.index(name) for name in self.names]
+        rows = rows[:, places]
+        for place, words in self.encoders.items():
+            names = source.encoders[places[place]].names
+            cells = (None if np.isnan(one) else names[int(one)] for one in rows[:, place])
+            rows[:, place] = [words[cell] for cell in cells]
+        return rows
+
+    def split_off_texts(self, rows: Array) -> tuple[TableColumns, Array, dict[str, list[str]]]:
+        """Split rows [n, f] into the non-text columns, their values, and the texts by column."""
+        texts = {
+            self.names[place]: words.decode_texts(rows[:, place])
+            for place, words in self.encoders.items()
+            if isinstance(words, TextIndexer)
+        }
+        other_positions = [place for place, name in enumerate(self.names) if name not in texts]
+        words = {
+            at: self.encoders[place]
+            for at, place in enumerate(other_positions)
+            if place in self.encoders
+        }
+        others = TableColumns([self.names[place] for place in other_positions], words)
+        return others, rows[:, other_positions] if texts else rows, texts
+
+    def encode_rows(self, cells: Sequence[Any]) -> Array:
+        """Return the rows of a table in memory, float64 [n, f], from the cells of each column.
+
+        Raises:
+            DataError: if a cell is no number, or the columns differ in their lengths.
+        """
+        columns = [
+            self.encoders[place].encode_cells(cells[place])
+            if place in self.encoders
+            else _parse_numeric_column(name, column)
+            for place, (name, column) in enumerate(zip(self.names, cells, strict=True))
+        ]
+        if len({column.shape for column in columns}) > 1:
+            raise DataError("the columns must have equally many rows")
+        return np.stack(columns, 1)
+
+    def sort_categories(self, tables: Sequence[Array]) -> dict[str, tuple[str, ...]]:
+        """Return each category column's sorted categories; renumber the rows [n, f] in place."""
+        return {
+            self.names[place]: tuple(words.sort_and_renumber([rows[:, place] for rows in tables]))
+            for place, words in self.encoders.items()
+            if not isinstance(words, TextIndexer)
+        }
+
+    def count_categories(self, categories: Mapping[str, Sequence[str]]) -> list[int | None]:
+        """Return the number of categories of each column; None for a numeric column."""
+        return [len(categories[name]) if name in categories else None for name in self.names]
+
+    def list_feature_names(self, categories: Mapping[str, Sequence[str]]) -> tuple[str, ...]:
+        """Return the names of the feature columns after `one_hot_encode`."""
+        feature_names: list[str] = []
+        for name in self.names:
+            feature_names += (
+                [f"{name}={one}" for one in categories[name]] if name in categories else [name]
+            )
+        return tuple(feature_names)
+
+
+def one_hot_encode(values: Array, counts: Sequence[int | None]) -> Array:
+    """Replace each category column by one 0/1 column per category; all 0 for a missing value.
+
+    Args:
+        values: [n, f], with indices for categories.
+        counts: the result of `TableColumns.count_categories`.
+
+    >>> one_hot_encode(np.array([[21.5, 1], [22.5, np.nan]]), [None, 2]).tolist()
+    [[21.5, 0.0, 1.0], [22.5, 0.0, 0.0]]
+    """
+    if all(count is None for count in counts):
+        return values
+    columns = [
+        column if count is None else (column == np.arange(count)).astype(values.dtype)
+        for column, count in zip(np.split(values, len(counts), 1), counts, strict=True)
+    ]
+    return np.concatenate(columns, 1)
+
+
+def encode_class_labels(targets: Sequence[Array]) -> tuple[list[Array], list[str]]:
+    """Convert arrays of class names to indices, int64 [n] each; also return the sorted names.
+
+    Raises:
+        DataError: if a sample has no class.
+    """
+    encoder = CategoryEncoder(parse_class_label)
+    numbers = [encoder.encode_cells(part.tolist()) for part in targets]
+    for part, encoded in zip(targets, numbers, strict=True):
+        if np.isnan(encoded).any():
+            sample = int(np.isnan(encoded).argmax())
+            raise DataError(
+                f"the target of sample {sample} is {part.tolist()[sample]!r}, not a class",
+                "Leave out samples without a class.",
+            )
+    names = encoder.sort_and_renumber(numbers)
+    return [encoded.astype(np.int64) for encoded in numbers], names
+
+
+def convert_durations(cells: Any) -> Any:
+    """Return a cell or a column in memory with durations in seconds, as files are read.
+
+    >>> convert_durations(np.array([1500], "timedelta64[ms]")).tolist()
+    [1.5]
+    >>> convert_durations([timedelta(minutes=1), None, "wet"])
+    [60.0, None, 'wet']
+    """
+    kind = getattr(getattr(cells, "dtype", None), "kind", None)
+    if kind == "m":
+        return cells / np.timedelta64(1, "s")
+    if isinstance(cells, timedelta):
+        return cells.total_seconds()
+    is_column = kind == "O" or isinstance(cells, list | tuple)
+    if is_column and any(isinstance(cell, timedelta | np.timedelta64) for cell in cells):
+        return [*map(convert_durations, cells)]
+    return cells
+
+
+def _parse_numeric_column(name: str, cells: Sequence[Any]) -> Array:
+    """Return the numbers in a column, float64 [n]."""
+    values = np.asarray(cells)
+    if values.dtype.kind in "biuf":
+        return values.astype(np.float64)
+    parsed = [
+        np.nan if is_missing_value(c) else parse_number(c) if isinstance(c, str) else c
+        for c in cells
+    ]
+    for cell, value in zip(cells, parsed, strict=True):
+        is_number = isinstance(value, Real | Decimal | np.bool_)
+        if not is_number or (isinstance(cell, str) and "," in cell):
+            raise DataError(
+                f"column {name!r}: {cell!r} is not a number",
+                "Texts need a decimal point; pandas.read_csv makes numbers with decimal=','.",
+            )
+    return np.array(parsed, np.float64)
+
+
+def get_column_names(table: object) -> tuple[str, ...]:
+    """Return the column names of a pandas or polars table, or of a structured array.
+
+    The result is () if the table has no names, or if they are not distinct strings.
+    """
+    if isinstance(table, np.ndarray):
+        return table.dtype.names or ()
+    names = tuple(getattr(table, "columns", ())) if hasattr(table, "to_numpy") else ()
+    are_names = all(isinstance(name, str) for name in names) and len({*names}) == len(names)
+    return names if are_names else ()
+
+
+def are_plausible_categories(words: Sequence[str], rows: int) -> bool:
+    """Return whether a column's distinct words are few enough to be categories, not free text.
+
+    Categories are sent to all nodes, so personal names or notes must not be mistaken for them.
+    """
+    return len(words) <= min(MAX_INFERRED_CATEGORIES, max(10, rows // 2))
+
+
+def is_text_column(cells: Iterable[str]) -> bool:
+    """Return whether most cells that are not missing have no number or time; a note may be "42".
+
+    >>> is_text_column(["pump is loud", "42", "", "ok"]), is_text_column(["21.5", "error", "22"])
+    (True, False)
+    """
+    values = [is_number_or_time(cell) for cell in cells if not is_missing(cell, in_numbers=True)]
+    return 2 * sum(values) < len(values)
+
+
+def exceeds_float32_precision(low: Array, high: Array) -> bool:
+    """Return whether float32 is too coarse for the differences between a column's values.
+
+    Seconds since 1970 would be rounded to 128. Such values are standardized in float64.
+
+    Args:
+        low: the minimum of each column, float64 [f].
+        high: the maximum of each column.
+    """
+    with np.errstate(invalid="ignore", over="ignore"):
+        largest = np.maximum(np.abs(low), np.abs(high)).astype(np.float32)
+        step = np.spacing(largest)
+        value_range = high - low
+    return bool(((step > 1) | ((value_range > 0) & (step > value_range / 4096))).any())
+
+
+def check_target_precision(what: str, low: float, high: float) -> None:
+    """Raise a DataError if float32 cannot resolve targets from `low` to `high`, like timestamps."""
+    if 0 < high - low < 256 * np.spacing(np.float32(max(-low, high))):
+        raise DataError(
+            f"{what}, from {low:.15g} to {high:.15g}, are too large for their differences",
+            "Subtract a constant from them, such as their minimum.",
+        )
