@@ -17,8 +17,8 @@ from hierfl.checkpoint.state import Checkpoint
 from hierfl.clients.device import TrainingDevice
 from hierfl.clients.personal import WEIGHTS_ARRAY_NAME
 from hierfl.config import Config
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
 from hierfl.errors import DataError, HierflError, format_error
+from hierfl.file_names import RunFiles
 from hierfl.learning.adaptation.candidates import CandidateTrainer, build_model_like
 from hierfl.learning.adaptation.chosen_folder import describe_choice, save_chosen_model
 from hierfl.learning.inference.node_model import save_device_model
@@ -169,12 +169,12 @@ def complete_fetched_model(config: Config, name: str, folder: Path, fetched: Pat
     """
     configure_torch()
     # A device that starts after the run has not enrolled: only the model has the run's facts.
-    facts = parse_model_json(fetched / MODEL_DESCRIPTION_FILE)[1]
+    facts = parse_model_json(fetched / RunFiles.DESCRIPTION)[1]
     data = load_node_data(config, name)
     if difference := facts.difference(require_facts(data), "the run", name):
         raise DataError(difference)
     trainer = make_trainer(config, name, data, facts)
-    load_weights(trainer.model, fetched / MODEL_WEIGHTS_FILE, "--state")
+    load_weights(trainer.model, fetched / RunFiles.WEIGHTS, "--state")
     rounds = read_run_info(fetched).get("round", 0)
     details = {} if config.adapt is None else {HOLDS_KEY: "common"}
     save_device_model(folder, config, trainer, rounds, details, name)

@@ -26,7 +26,6 @@ from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.kept_settings import list_unset_settings
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.datastats.data_warnings import compute_data_marks
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.node_comparison import describe_own_mismatch
@@ -38,6 +37,7 @@ from hierfl.errors import (
     RunAlreadyFinished,
     format_error,
 )
+from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.learning.data.readers.files import TooManyDamagedFilesError
 from hierfl.learning.inference import node_model
 from hierfl.learning.training.node_data import (
@@ -418,7 +418,7 @@ def load_previous_model(config: Config, trainer: DeviceTrainer, name: str, state
     state_folders = [state]
     if config.start_from is not None:  # `hierfl run` has a state folder in each run folder
         state_folders.append(config.start_from.parent / state.name)
-    for last in (find_common_model(place / f"{name}.model") for place in state_folders):
+    for last in (find_common_model(NodeFiles(place, name).model) for place in state_folders):
         if last.exists():
             with suppress(HierflError):
                 WarmStart(config, trainer.task, build_flat_model).load_into(trainer.model, last)
@@ -432,10 +432,10 @@ def _load_personal_start(
     """Load the device's model of the run that `start` belongs to, or warn that there is none."""
     run_folder = start.parent if start.is_file() else start
     run_hashes = {read_model_hash(file) for file in run_folder.glob("*.json")} - {""}
-    for place in (run_folder / "checkpoints", state):
-        folder = find_common_model(place / f"{name}.model")
+    for place in (run_folder / RunFiles.CHECKPOINTS, state):
+        folder = find_common_model(NodeFiles(place, name).model)
         # The state folder has the model of the device's last run, which may be another one.
-        if read_model_hash(folder / MODEL_DESCRIPTION_FILE) in run_hashes:
+        if read_model_hash(folder / RunFiles.DESCRIPTION) in run_hashes:
             with suppress(HierflError):
                 WarmStart(config, trainer.task, build_flat_model).load_into(trainer.model, folder)
                 return

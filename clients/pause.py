@@ -11,6 +11,7 @@ from pathlib import Path
 from hierfl.clients.edge_search import EdgeSearch
 from hierfl.config import Config
 from hierfl.config.reach import EdgeReach
+from hierfl.file_names import NodeFiles
 from hierfl.link.connector import ParentConnector
 from hierfl.link.options import (
     ChildOptions,
@@ -59,7 +60,7 @@ def wait_for_next_run(config: Config, names: Sequence[str], state: Path) -> None
 
 
 def _make_keeper(config: Config, name: str, state: Path) -> ModelKeeper:
-    folder = state / f"{name}.model"
+    folder = NodeFiles(state, name).model
     # In a subprocess, because a waiting device would never get PyTorch's memory back.
     complete = "hierfl.clients.adaptation:complete_fetched_model"
     return ModelKeeper(config, folder, partial(run_in_subprocess, complete, config, name, folder))

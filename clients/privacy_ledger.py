@@ -8,6 +8,7 @@ from pathlib import Path
 
 from hierfl.config import Config
 from hierfl.errors import ConfigError, HierflError
+from hierfl.file_names import NodeFiles
 from hierfl.learning.training.node_data import NodeData, load_node_data
 from hierfl.learning.training.private_trainer import PrivateTrainer
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -16,7 +17,6 @@ from hierfl.planning.privacy import compute_total_epsilon, describe_exceeded_lim
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.privacy_history import PrivacyHistory
 from hierfl.runs.privacy_records import (
-    PRIVACY_FILE,
     PrivacyRecord,
     PrivacyRecords,
     list_summary_records,
@@ -50,10 +50,10 @@ class PrivacyLedger:
         self._config = config
         self._privacy = config.privacy
         self._name = name
-        self._file = state / f"{name}.{PRIVACY_FILE}"
+        self._file = NodeFiles(state, name).privacy_ledger
         self._run_steps = config.steps_after(config.algorithm.rounds)
         self._records, details = read_records(self._file)
-        self._secret_file = state / f"{name}.privacy.secret"
+        self._secret_file = NodeFiles(state, name).privacy_secret
         self._summaries = list_summary_records(config.privacy)
         self._details = details
         self._last_key = str(details.get("last"))

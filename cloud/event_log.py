@@ -9,7 +9,7 @@ from hierfl.cloud.views.background import is_droppable_event
 from hierfl.cloud.views.base import Event, TrainingStarted, View
 from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD
-from hierfl.runs.results import EVENTS_FILE
+from hierfl.file_names import RunFiles
 
 
 class EventLogWriter(View):
@@ -24,7 +24,7 @@ class EventLogWriter(View):
 
     def __init__(self, state: RunState, folder: Path) -> None:
         self._state = state
-        self._file = folder / EVENTS_FILE
+        self._file = folder / RunFiles.EVENTS
         self._read_position = state.change_count
 
     def handle(self, event: Event) -> None:

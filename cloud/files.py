@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.errors import HierflError
+from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import replace_file, sync_files
 from hierfl.process.retry import retry_temporary_errors
 from hierfl.report import page
-from hierfl.runs.baseline_file import BASELINE_FILE, BEST_BASELINE_FILE
 from hierfl.runs.results import load_run_result
 
 log = logging.getLogger(__name__)
@@ -53,11 +53,11 @@ def write_summary(out: Path, summary: dict[str, Any]) -> None:
     """
     try:
         run = replace(load_run_result(out), summary=summary)
-        write_file(out / "report.html", page.render_report([run]).encode())
+        write_file(out / RunFiles.REPORT, page.render_report([run]).encode())
     except Exception as error:
         log.warning("no report.html was written: %s: %s", type(error).__name__, error)
     with convert_write_errors(out):  # these change in each round, and are not synced then
-        for name in ("metrics.jsonl", BASELINE_FILE, BEST_BASELINE_FILE):
+        for name in (RunFiles.METRICS, RunFiles.BASELINE, RunFiles.BEST_BASELINE):
             sync_files(out, name)
     text = json.dumps(summary, indent=2, allow_nan=False)
-    write_file(out / "summary.json", text.encode() + b"\n")
+    write_file(out / RunFiles.SUMMARY, text.encode() + b"\n")

@@ -25,6 +25,7 @@ from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.datastats.name_matching import format_spelling_warning, group_similar_names
 from hierfl.datastats.node_comparison import describe_mismatched_nodes
 from hierfl.errors import NodeSkipsRun, RunFailed
+from hierfl.file_names import RunFiles
 from hierfl.learning.data.constant_features import remove_merged_rounding_variance
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.models.flat_model import FlatModel
@@ -58,7 +59,6 @@ from hierfl.rounds.enrolment import (
 )
 from hierfl.rounds.guest_enrolment import GuestSummaries
 from hierfl.runs.repeated import read_previous_facts
-from hierfl.runs.resume import LOST_METRICS_FILE
 from hierfl.telemetry.connected_devices import note_connected_nodes
 
 EnrolFunction = Callable[[NodeData], Facts]
@@ -127,13 +127,13 @@ class CloudInitialState:
             enrol: enrols all nodes, if devices have their own data; not called for a resumed run.
         """
         data = load_node_data(config)
-        trained_samples = check_held_out_samples(config, {CLOUD: data}, out / "checkpoints")
-        store = CheckpointStore(out / "checkpoints", CLOUD, shared_config_values(config))
+        trained_samples = check_held_out_samples(config, {CLOUD: data}, out / RunFiles.CHECKPOINTS)
+        store = CheckpointStore(out / RunFiles.CHECKPOINTS, CLOUD, shared_config_values(config))
         enrolment_store = store.make_sibling_store("enrolment")
         resumed_run = store.find_current_run()
         # A cloud that crashed after the enrolment but before its first checkpoint keeps its run id.
         run = resumed_run or enrolment_store.find_current_run() or uuid.uuid4().hex
-        faults = FaultCounts(lost=int((out / LOST_METRICS_FILE).exists()))
+        faults = FaultCounts(lost=int((out / RunFiles.LOST_METRICS).exists()))
         enrolled = None if enrol is None else load_global_facts(enrolment_store.join_run(run))
         facts = enrolled or (require_facts(data) if enrol is None else enrol(data))
         # A resumed run has its base in the checkpoints. With `repeat`, it must still find out

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hierfl.cloud.evaluation import ModelEvaluation
 from hierfl.cloud.run_writer import RunWriter
-from hierfl.config.paths import LATEST_MODEL_FILE
+from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import replace_file
 
 log = logging.getLogger(__name__)
@@ -19,7 +19,7 @@ MAX_WRITING_SHARE = 0.02
 
 
 class LatestModelWriter:
-    """Saves the model after the last round as `LATEST_MODEL_FILE`, as often as that is cheap.
+    """Saves the model after the last round as `RunFiles.LATEST_WEIGHTS`, as often as that is cheap.
 
     The run does not depend on the file, so errors are only logged.
 
@@ -30,7 +30,7 @@ class LatestModelWriter:
 
     def __init__(self, run_writer: RunWriter, folder: Path) -> None:
         self._run_writer = run_writer
-        self._file = folder / LATEST_MODEL_FILE
+        self._file = folder / RunFiles.LATEST_WEIGHTS
         self._unsaved: ModelEvaluation | None = None
         self._next_write_at = 0.0
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.cloud.files import convert_write_errors, write_file
+from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import rename_path
 from hierfl.process.retry import retry_temporary_errors
 from hierfl.runs.strict_json import parse_metrics_line as parse_line
@@ -64,7 +65,7 @@ class MetricsFile:
             if sum(map(len, raw_lines)) == end:
                 os.truncate(self._path, end)  # this does not rewrite the lines that are kept
             else:
-                damaged_file = self._path.with_name("metrics.damaged.jsonl")
+                damaged_file = self._path.with_name(RunFiles.DAMAGED_METRICS)
                 warning = "%s is damaged: it was renamed to %s, and its undamaged lines are kept"
                 log.warning(warning, self._path, damaged_file)
                 rename_path(self._path, damaged_file)

@@ -16,10 +16,10 @@ from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD
 from hierfl.config.reach import EdgeReach
 from hierfl.errors import PayloadError
+from hierfl.file_names import RunFiles
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.link_grid import LinkGrid
 from hierfl.process.periodic import PeriodicThread
-from hierfl.runs.results import EVENTS_FILE
 from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.presence import PRESENCE_INTERVAL_S, PresenceReporter, make_enrolment_report
 from hierfl.telemetry.progress import (
@@ -127,6 +127,6 @@ class LinkEventAdapter:
         """Update status.json and events.jsonl, and send notifications, during the block."""
         state = self.state
         folder = self._folder
-        state.add_views(BackgroundView(EventLogWriter(state, folder), EVENTS_FILE))
+        state.add_views(BackgroundView(EventLogWriter(state, folder), RunFiles.EVENTS))
         with open_notifier(state.config.notify) as notify, StatusFileWriter(state, folder, notify):
             yield

@@ -6,10 +6,10 @@ import uuid
 from pathlib import Path
 
 from hierfl.config import Config
+from hierfl.file_names import RunFiles
 from hierfl.planning.privacy import check_total_budget, compute_total_epsilon
 from hierfl.protocol.privacy_history import PrivacyHistory, bound_histories
 from hierfl.runs.privacy_records import (
-    PRIVACY_FILE,
     PrivacyRecord,
     collect_run_records,
     list_summary_records,
@@ -35,7 +35,7 @@ class RunPrivacyAccount:
 
     def __init__(self, config: Config, out: Path, run_id: str) -> None:
         self._config = config
-        self._file = out / PRIVACY_FILE
+        self._file = out / RunFiles.PRIVACY
         self._key = run_id or uuid.uuid4().hex
         self._records = collect_run_records(config, out)
         self._reported: PrivacyHistory = {}

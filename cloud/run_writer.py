@@ -19,8 +19,9 @@ from hierfl.cloud.selection import ModelSelection
 from hierfl.cloud.views.base import RoundEvaluated, RunFinished, TrainingStarted, View
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config
-from hierfl.config.paths import BEST_MODEL_FILE, MODEL_WEIGHTS_FILE, PREFERRED_MODEL_KEY
+from hierfl.config.paths import PREFERRED_MODEL_KEY
 from hierfl.config.secrets import choose_file_mode
+from hierfl.file_names import RunFiles
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.link.traffic import FaultCounts
 from hierfl.planning.forecast import forecast_traffic
@@ -28,7 +29,7 @@ from hierfl.planning.privacy import PrivacyAccountant
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.vectors import hash_model
 from hierfl.rounds.state import ParentState, RoundResult
-from hierfl.runs.baseline_file import BASELINE_FILE, BEST_BASELINE_FILE, BaselineRecord
+from hierfl.runs.baseline_file import BaselineRecord
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, is_same_group
 from hierfl.runs.interface_counters import read_interface_counters
 from hierfl.runs.metric_keys import get_column_name, get_line_columns, get_line_metrics
@@ -98,13 +99,13 @@ class RunWriter:
         self._steps = 0
         self._earlier_wall_s = 0.0
         self._started_at = clock()
-        if not (out / "config.yaml").exists():
+        if not (out / RunFiles.CONFIG).exists():
             write_file(
-                out / "config.yaml", config.to_yaml().encode(), mode=choose_file_mode(config)
+                out / RunFiles.CONFIG, config.to_yaml().encode(), mode=choose_file_mode(config)
             )
-        self._metrics_file = MetricsFile(out / "metrics.jsonl")
+        self._metrics_file = MetricsFile(out / RunFiles.METRICS)
         # The facts are needed to load the model.
-        write_file(out / "facts.json", self._facts.to_bytes(with_profile=True) + b"\n")
+        write_file(out / RunFiles.FACTS, self._facts.to_bytes(with_profile=True) + b"\n")
 
     @property
     def last_written_round(self) -> int:
@@ -190,7 +191,7 @@ class RunWriter:
         self._metrics_file.append(metrics.to_json())
         self._view.handle(RoundEvaluated(metrics))
 
-    def _write_baselines(self, record: BaselineRecord, name: str = BASELINE_FILE) -> None:
+    def _write_baselines(self, record: BaselineRecord, name: str = RunFiles.BASELINE) -> None:
         """Write a record; the run goes on without it, and readers ignore an older one."""
         text = record.model_dump_json(exclude_none=True)
         try:
@@ -202,9 +203,9 @@ class RunWriter:
 
     def save_best_model(self, evaluation: ModelEvaluation) -> None:
         """Write the best model so far, with its baselines and the counts of its classes."""
-        self.save_model(BEST_MODEL_FILE, evaluation)
+        self.save_model(RunFiles.BEST_WEIGHTS, evaluation)
         if evaluation.baselines is not None:
-            self._write_baselines(evaluation.baselines, BEST_BASELINE_FILE)
+            self._write_baselines(evaluation.baselines, RunFiles.BEST_BASELINE)
 
     def save_model(
         self, name: str, evaluation: ModelEvaluation, write: Callable[..., None] = write_file
@@ -227,7 +228,7 @@ class RunWriter:
             "metrics": nan_to_none(evaluation.metrics),
             "model_sha256": sha256,
         }
-        if name == BEST_MODEL_FILE and self._config.evaluate.prefer_best:
+        if name == RunFiles.BEST_WEIGHTS and self._config.evaluate.prefer_best:
             run_details[PREFERRED_MODEL_KEY] = True
         write(file.with_suffix(".json"), build_model_json(self._config, self._facts, run_details))
         return sha256
@@ -262,7 +263,7 @@ class RunWriter:
         has_round_time = "edge_steps" in get_line_columns(last)
         steps = last["steps"] if has_round_time else config.steps_after(rounds)
         final = ModelEvaluation(rounds, state.base, state.buffers, get_line_metrics(last))
-        sha256 = self.save_model(MODEL_WEIGHTS_FILE, final)
+        sha256 = self.save_model(RunFiles.WEIGHTS, final)
         sent = traffic.count_by_link("payload")
         coverage = Coverage.from_record(last)
         best: dict[str, Any] | None = None

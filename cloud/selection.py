@@ -14,6 +14,7 @@ from hierfl.cloud.metrics import Figures
 from hierfl.config import Config
 from hierfl.config.sections import Evaluate
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.runs.coverage import COVERAGE_KEY, MAX_MISSED_EVALUATIONS, Coverage, is_same_group
 from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.repeated import find_last_model
@@ -31,7 +32,7 @@ def find_former_metrics_file(config: Config, out: Path) -> Path | None:
     start_model = config.start_from
     previous_model = None if repeat is None or repeat.accept_worse else find_last_model(out.parent)
     return (
-        out / "former.json"
+        out / RunFiles.FORMER
         if start_model and previous_model and start_model.resolve() == previous_model.resolve()
         else None
     )

@@ -16,6 +16,7 @@ from hierfl.cloud.views.base import Awaited, Waiting
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.config import CLOUD
 from hierfl.config.addresses import is_wildcard, split_address
+from hierfl.file_names import RunFiles
 from hierfl.link.roster import format_waiting_message
 from hierfl.membership.policy import compute_quorum_size
 from hierfl.process.log_throttle import RepeatedLineFilter
@@ -23,7 +24,7 @@ from hierfl.process.periodic import PeriodicThread
 from hierfl.process.replace_file import replace_file
 from hierfl.runs.participation import describe_missed_rounds
 from hierfl.runs.repeated import describe_worse_model
-from hierfl.runs.status import ABSENT_STATES, MAX_PAUSE_UPDATE_INTERVAL_S, PAUSE_FILE, STATUS_FILE
+from hierfl.runs.status import ABSENT_STATES, MAX_PAUSE_UPDATE_INTERVAL_S
 from hierfl.runs.strict_json import dump_strict_json
 from hierfl.telemetry.presence import ChildPresence
 from hierfl.units import format_count, format_time, join_names
@@ -36,9 +37,6 @@ MAX_WRITE_INTERVAL_S = 5.0
 
 NOTIFY_DELAY_S = 5.0
 """Seconds that a node's state must last before users are notified of it."""
-
-NOTIFIED_STATES_FILE = ".notified.json"
-"""The file, beside the folders of repeated runs, with each node's last notified state."""
 
 
 class StatusFileWriter(PeriodicThread):
@@ -66,7 +64,7 @@ class StatusFileWriter(PeriodicThread):
         self._written_status: Mapping[str, Any] = {}
         self._written_at = 0.0
         self._is_paused = state.phase == "paused"
-        self._file = folder / (PAUSE_FILE if self._is_paused else STATUS_FILE)
+        self._file = folder / (RunFiles.PAUSE if self._is_paused else RunFiles.STATUS)
         # A pause can last for days, and frequent writes would wear out an SD card.
         self._max_write_interval_s = (
             MAX_PAUSE_UPDATE_INTERVAL_S if self._is_paused else MAX_WRITE_INTERVAL_S
@@ -74,7 +72,7 @@ class StatusFileWriter(PeriodicThread):
         self._repeats = state.config.repeat is not None
         self._notified_edges: dict[str, str | None] = {}
         self._notified_states = (
-            _read_notified_states(folder.parent / NOTIFIED_STATES_FILE) if self._repeats else {}
+            _read_notified_states(folder.parent / RunFiles.NOTIFIED_STATES) if self._repeats else {}
         )
 
     def __exit__(self, *error: object) -> None:
@@ -113,7 +111,7 @@ class StatusFileWriter(PeriodicThread):
                 replace_file(self._file, f"{dump_strict_json(content)}\n".encode(), durable=False)
             if self._repeats and self._notified_states != before:
                 replace_file(
-                    self._folder.parent / NOTIFIED_STATES_FILE,
+                    self._folder.parent / RunFiles.NOTIFIED_STATES,
                     dump_strict_json(self._notified_states).encode(),
                 )
         if self._notify is not None and lines:
@@ -285,7 +283,10 @@ def describe_awaited_nodes(state: RunState, folder: Path, now: float) -> tuple[s
         place = describe_address(config.address_of(parent.name))
         if parent.too_few_since is None:
             if long_gone := [child_state for child_state in gone if child_state.since <= cutoff]:
-                yield _describe_absence(long_gone, f"{parent.name}{place}", folder / "logs") + limit
+                yield (
+                    _describe_absence(long_gone, f"{parent.name}{place}", folder / RunFiles.LOGS)
+                    + limit
+                )
         elif parent.too_few_since <= cutoff and (parent.awaited is None or parent.awaited.waits):
             kind = "device" if parent.name in config.tree.clusters else "edge"
             more = format_count(

@@ -7,6 +7,7 @@ from pathlib import Path
 from hierfl.config import Config, Security
 from hierfl.config.paths import make_path_relative
 from hierfl.config.sections import MetricExporters
+from hierfl.file_names import NodeFiles
 from hierfl.link.joining import FreeNamePool
 from hierfl.redaction import hide_value_secrets
 
@@ -30,7 +31,7 @@ def make_free_names(config: Config, name: str, state: Path) -> FreeNamePool | No
     return FreeNamePool(
         name,
         devices[min_devices:],
-        state / f"{name}.names.json",
+        NodeFiles(state, name).joined_names,
         _make_shareable_config(config).to_node_yaml(),
     )
 

@@ -14,7 +14,6 @@ from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.kept_settings import adopt_reader_settings
-from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.edge.cluster import EdgeCluster
 from hierfl.edge.enrolment import enrol_cluster
 from hierfl.edge.executors import ThreadExecutor
@@ -27,6 +26,7 @@ from hierfl.edge.trained_model import (
     write_plain_model,
 )
 from hierfl.errors import RunAlreadyFinished
+from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.connector import ParentConnector
@@ -91,7 +91,7 @@ class EdgeProcess(EdgeShell):
         )
         self.took_part = False
         self._state_folder = state
-        self._model_folder = state / f"{name}.model"
+        self._model_folder = NodeFiles(state, name).model
         self._keeper = ModelKeeper(config, self._model_folder)
         # With personal parameters, only devices have complete models.
         self._keeps_model = keep and not config.personal
@@ -168,7 +168,7 @@ class EdgeProcess(EdgeShell):
             self._keeper.conclude_run(outcome, [self._upstream], save_held)
         self._node.finish_run()
         if self._tells_late_children:
-            weights = self._model_folder / MODEL_WEIGHTS_FILE
+            weights = self._model_folder / RunFiles.WEIGHTS
             hand_out_model(self._config, self._name, weights, lacking)
 
     def _enrol(self, loop: LinkLoop) -> None:
@@ -278,12 +278,12 @@ def wait_with_children(config: Config, name: str, state: Path) -> ExpectedNodes:
         HierflError: if the node's address cannot be bound, or its parent refuses the node.
     """
     wait_for_valid_certificate(config, name)
-    previous_model = state / f"{name}.model"
+    previous_model = NodeFiles(state, name).model
     keeper = ModelKeeper(config, previous_model)
     parent = make_idle_options(
         config, make_child_options(config, name, load_identity(config, name))
     )
-    with hold_children_between_runs(config, name, previous_model / MODEL_WEIGHTS_FILE) as waiting:
+    with hold_children_between_runs(config, name, previous_model / RunFiles.WEIGHTS) as waiting:
 
         def pass_on_model() -> None:
             if keeper.fetch(parent):

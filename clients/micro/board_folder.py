@@ -21,6 +21,7 @@ from hierfl.config.addresses import split_address
 from hierfl.config.boards import list_boards
 from hierfl.config.validators import make_unknown_node_error
 from hierfl.errors import ConfigError, DataError
+from hierfl.file_names import NodeFiles
 from hierfl.loader import imported_modules
 from hierfl.process.replace_file import replace_file
 from hierfl.tls.identity import NodeIdentity
@@ -244,7 +245,7 @@ def run_local_board(config: Config, name: str, state: Path, token: str) -> None:
         ConfigError: see `write_board_folder`.
         DataError: if the gateway refuses the board.
     """
-    folder = state / f"{name}.board"
+    folder = NodeFiles(state, name).board
     write_board_folder(config, name, folder, BoardOptions(token=token, is_local=True))
     os.chdir(folder)
     if config.repeat is not None and not token:

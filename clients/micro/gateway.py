@@ -34,7 +34,6 @@ from hierfl.clients.micro.listener import BoardHello, BoardListener
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
 from hierfl.datastats.data_warnings import compute_data_marks
 from hierfl.datastats.profile import DataProfile
 from hierfl.errors import (
@@ -45,6 +44,7 @@ from hierfl.errors import (
     RunAlreadyFinished,
     format_error,
 )
+from hierfl.file_names import RunFiles
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient
 from hierfl.link.enrolment_client import EnrolmentClient
@@ -247,11 +247,11 @@ class BoardSession:
             folder = Path(temporary, "model")
             if self._config.repeat and (known := self._model_hashes.get(self._stored_checksum)):
                 folder.mkdir()  # the edge does not send a model with this hash again
-                (folder / MODEL_DESCRIPTION_FILE).write_text(json.dumps({"model_sha256": known}))
+                (folder / RunFiles.DESCRIPTION).write_text(json.dumps({"model_sha256": known}))
             if not fetch_parent_model(self._config, self._upstream, folder):
                 return False
             facts = read_model_facts(folder)
-            tensors = load_file(folder / MODEL_WEIGHTS_FILE)
+            tensors = load_file(folder / RunFiles.WEIGHTS)
         if facts is None:
             return False
         layout = make_layout(list_layer_sizes(self._config, facts))

@@ -26,6 +26,7 @@ from hierfl.deploy.flower.settings import (
 )
 from hierfl.deploy.flower.subtree import build_edge_keys, collect_edge_subtrees
 from hierfl.errors import RunFailed
+from hierfl.file_names import RunFiles
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.planning.plan import resolve_config
 from hierfl.runs.folder import claim_run_folder
@@ -82,7 +83,7 @@ def open_run_folder(
         HierflError: see `claim_run_folder`.
     """
     out = Path(discovery.out) if discovery.out else None
-    source = None if out is None else out / "config.yaml"
+    source = None if out is None else out / RunFiles.CONFIG
     with claim_run_folder(config, out, source=source, resume=out is not None) as (folder, warnings):
         for line in warnings:
             print(f"warning: {line}", flush=True)

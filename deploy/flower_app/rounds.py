@@ -34,6 +34,7 @@ from hierfl.config import CLOUD, Tree
 from hierfl.deploy.flower_app.attendance import ExchangeAttendance, RoundAttendance
 from hierfl.deploy.flower_app.sizes import count_array_elements
 from hierfl.deploy.flower_app.strategies import DEFAULT_WEIGHT_KEY
+from hierfl.file_names import RunFiles
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
 from hierfl.link.traffic import NO_FAULTS, FaultCounts, TrafficLedger
@@ -125,7 +126,7 @@ class AppRoundTracker(View):
         view: View,
         network: NetworkAccount | None = None,
     ) -> None:
-        self._file = MetricsFile(folder / "metrics.jsonl")
+        self._file = MetricsFile(folder / RunFiles.METRICS)
         self._file.resume(sys.maxsize)
         self.network = network
         self.collect_node_costs: Callable[[], Mapping[str, Any]] = dict

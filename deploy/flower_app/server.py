@@ -52,6 +52,7 @@ from hierfl.deploy.flower_app.server_grid import NodesChanged, ServerAppGrid
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError, RunFailed
+from hierfl.file_names import RunFiles
 from hierfl.flower.batching import BatchingGrid
 from hierfl.flower.compressed_grid import CompressedGrid
 from hierfl.flower.compression import ModelCompressor
@@ -92,7 +93,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     _route_flower_log_to_stdout(keep_copy=launched and not _is_stderr_same_as_stdout())
     keep_freed_memory()
     flower_app = read_topology_app(config)
-    journal = ReplyJournal(out / "checkpoints" / "replies")
+    journal = ReplyJournal(out / RunFiles.CHECKPOINTS / "replies")
     app = _load_server_app(flower_app, journal)
     wait_for_address(config.cloud.address, report=_print_and_log)
     display_config = state.config

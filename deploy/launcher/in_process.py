@@ -35,6 +35,7 @@ from hierfl.deploy.launcher.simulation import FederationSimulation, SimulatedGri
 from hierfl.deploy.launcher.workers import WorkerEventRelay, fork_workers
 from hierfl.edge.inner_node import AnyInnerNode, make_inner_node
 from hierfl.edge.inner_node import make_inner_node_app as edge_app
+from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.learning.runtime.compute_device import count_gpus
 from hierfl.learning.training.class_coverage import collect_class_warnings
 from hierfl.learning.training.node_data import (
@@ -59,7 +60,7 @@ from hierfl.planning.plan import RunPlan, check_runtime, make_plan
 from hierfl.process.resources import count_usable_cores
 from hierfl.runs.new_rows import save_sample_count
 from hierfl.runs.repeated import read_previous_facts
-from hierfl.runs.step_record import MEMORY_RUNTIME_FOLDER, RoundRecord, StepRecordWriter
+from hierfl.runs.step_record import RoundRecord, StepRecordWriter
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +90,7 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
             log.warning("%s", remark)
     for remark in compare_node_profiles(config, data_by_node):
         log.warning("%s", remark)
-    trained_samples = check_held_out_samples(config, data_by_node, out / "checkpoints")
+    trained_samples = check_held_out_samples(config, data_by_node, out / RunFiles.CHECKPOINTS)
     for remark in collect_class_warnings(config, data_by_node):
         log.warning("%s", remark)
     cores = count_worker_cores(config, data_by_node)
@@ -123,7 +124,7 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
     if config.repeat is not None and config.repeat.when is not None:
         for name in config.tree.devices:
             count = data_by_node[name].count_samples_before_split()
-            save_sample_count(out / "checkpoints", name, count)
+            save_sample_count(out / RunFiles.CHECKPOINTS, name, count)
 
 
 def can_devices_undo_rounds(config: Config) -> bool:
@@ -139,7 +140,7 @@ def _make_round_recorder(config: Config, out: Path) -> RoundRecorder:
     if not (config.is_simulated or config.algorithm.round_time):
         return lambda edge, record: None
     records = {edge: StepRecordWriter(out, edge) for edge in config.tree.clusters}
-    return lambda edge, record: records[edge].write_round(MEMORY_RUNTIME_FOLDER, record)
+    return lambda edge, record: records[edge].write_round(RunFiles.STEPS, record)
 
 
 def count_worker_cores(config: Config, data_by_node: Mapping[str, NodeData]) -> int:
@@ -204,7 +205,15 @@ def run_with_loaded_data(
     if simulation is not None:
         make_grid = partial(SimulatedGrid, simulation)
     nodes = _InProcessNodes(
-        config, plan, trainers, view, make_grid, record, simulation, state, out / "checkpoints"
+        config,
+        plan,
+        trainers,
+        view,
+        make_grid,
+        record,
+        simulation,
+        state,
+        out / RunFiles.CHECKPOINTS,
     )
 
     former = FormerModel.from_initial_model(config, data, start)
@@ -258,7 +267,7 @@ class _InProcessNodes:
         for name in self._nodes.keys() & self.config.tree.children[parent]:
             node = self._nodes[name]
             if isinstance(node, TrainingDevice):
-                path = self.models_folder / f"{name}.model"
+                path = NodeFiles(self.models_folder, name).model
                 if not self.adaptation.finish_device(node, best_round):
                     save_device_model(node, self.trainers[name], path, best_round)
             else:
@@ -315,7 +324,7 @@ class _InProcessNodes:
         device = TrainingDevice(name, self.config, plan, trainer, store, None, self._shared_model)
         self._nodes[name] = device
         device.join_run("memory")
-        self.adaptation.add_device(device, trainer, self.models_folder / f"{name}.model")
+        self.adaptation.add_device(device, trainer, NodeFiles(self.models_folder, name).model)
         if self.simulation is not None:
             self.simulation.track_gradient_time(name, device)
         return device

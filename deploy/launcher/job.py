@@ -27,6 +27,7 @@ from hierfl.config.digest import compute_config_digest
 from hierfl.config.hosts import can_use_any_gpu, list_process_nodes, list_process_roles
 from hierfl.deploy.launcher.supervisor import NodePlacement
 from hierfl.errors import ConfigError, DataError, RunFailed
+from hierfl.file_names import RunFiles
 from hierfl.limits import MAX_OUTPUT_BYTES
 from hierfl.process import slurm
 from hierfl.process.manager import quote_log_lines
@@ -58,7 +59,7 @@ def find_requeued_run(config: Config, out: Path | None) -> Path | None:
         for folder in [out] if out else sorted(Path("runs").glob(f"{config.name}-*")):
             with suppress(OSError):
                 if (folder / JOB_MARKER_FILE).read_bytes() == _format_job_marker(config):
-                    status = "is finished" if (folder / "summary.json").exists() else "is resumed"
+                    status = "is finished" if (folder / RunFiles.SUMMARY).exists() else "is resumed"
                     print(
                         f"job {slurm.get_job_id()} was requeued: {folder} {status}", file=sys.stderr
                     )
@@ -297,7 +298,7 @@ def place_on_job_machines(
             f"security.certs={json.dumps(str(certs.absolute()), ensure_ascii=False)}",
             *([f"hosts={json.dumps(hosts)}"] if hosts != config.hosts else []),
         ]
-        placed = load_config(out / "config.yaml", overrides)
+        placed = load_config(out / RunFiles.CONFIG, overrides)
         make_certificates(placed, certs)
         (certs / "ca.key").unlink()  # nobody needs to issue further certificates
         print(format_placement(placed, machine_by_process, machines), file=sys.stderr, flush=True)

@@ -17,7 +17,6 @@ from hierfl.config.boards import list_boards, list_gateway_addresses
 from hierfl.config.conflicts import check_conflicts
 from hierfl.config.features import RunMode
 from hierfl.config.hosts import list_process_nodes, list_process_roles
-from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.deploy.launcher.job import (
     MachineLostError,
     assign_gpus,
@@ -25,6 +24,7 @@ from hierfl.deploy.launcher.job import (
     write_job_marker,
 )
 from hierfl.deploy.launcher.supervisor import NodePlacement, ProcessSupervisor
+from hierfl.file_names import RunFiles
 from hierfl.membership.policy import can_fail_over, can_run_without
 from hierfl.process import slurm
 from hierfl.process.manager import ProcessManager, ProcessSpec
@@ -88,7 +88,7 @@ def run_local(
                 role,
                 name,
                 [*arguments, *(["--events", events] if events and role == "cloud" else [])],
-                out / "logs" / f"{name}.log",
+                out / RunFiles.LOGS / f"{name}.log",
                 inherited_streams=(1,) if role == "cloud" and not quiet else (),
                 namespace=placement.namespaces.get(name, ""),
                 environment={**environment, **placement.process_environments.get(name, {})},
@@ -126,7 +126,7 @@ def run_local(
 def _read_model_time(out: Path) -> int:
     """Return when the final model of a run folder was written, in nanoseconds; 0: never."""
     with suppress(OSError):
-        return (out / MODEL_WEIGHTS_FILE).stat().st_mtime_ns
+        return (out / RunFiles.WEIGHTS).stat().st_mtime_ns
     return 0
 
 
@@ -170,8 +170,8 @@ def build_node_command(role: str, name: str, sets: Sequence[str], out: Path) -> 
     if role == "cloud":
         folder_options = ["--out", str(out), "--launched"]
     else:
-        folder_options = ["--state", str(out / "checkpoints"), "--launched"]
-    config = format_path_argument(out / "config.yaml")
+        folder_options = ["--state", str(out / RunFiles.CHECKPOINTS), "--launched"]
+    config = format_path_argument(out / RunFiles.CONFIG)
     return ["-m", "hierfl", role, config, "--name", name, *sets, *folder_options]
 
 

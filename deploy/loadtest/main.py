@@ -20,6 +20,7 @@ from hierfl.deploy.loadtest.report import (
 )
 from hierfl.deploy.loadtest.results import LoadTestLogs, LoadTestResults
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.process.manager import ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
 from hierfl.process.resources import count_usable_cores, read_available_memory
@@ -40,13 +41,13 @@ def measure_load(load: LoadTestSettings, folder: Path) -> tuple[LoadTestLogs, Lo
     """
     ram, _ = read_available_memory()
     (folder / "meters").mkdir(parents=True)
-    (folder / "checkpoints").mkdir()
+    (folder / RunFiles.CHECKPOINTS).mkdir()
 
     def command(name: str) -> ProcessSpec:
         arguments = ["-m", "hierfl.deploy.loadtest", name, str(folder), json.dumps(asdict(load))]
         role = name.partition("-")[0]
         shown = (2,) if name == CLOUD else ()
-        return ProcessSpec(role, name, arguments, folder / "logs" / f"{name}.log", shown)
+        return ProcessSpec(role, name, arguments, folder / RunFiles.LOGS / f"{name}.log", shown)
 
     names = [CLOUD, *load.assign_devices(), *(f"devices-{i}" for i in range(load.processes))]
     with PortReservations() as ports, ProcessManager(PRELOADED_MODULES) as processes:

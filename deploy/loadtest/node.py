@@ -36,6 +36,7 @@ from hierfl.deploy.loadtest.meter import MeterWriter, StepTimer, TimeMark, log_r
 from hierfl.edge.main import run as run_edge
 from hierfl.edge.voting import VotingRound
 from hierfl.errors import HierflError, RunFailed, format_error
+from hierfl.file_names import RunFiles
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient, serve_clients
 from hierfl.link.connections import ConnectionPool
@@ -242,7 +243,7 @@ def main(name: str, folder_path: str, parameters: str) -> int:
         with log_resource_usage(folder / "meters" / f"{name}.jsonl") as write_entry:
             config = make_config(json.loads((folder / "config.json").read_bytes()))
             plan = make_load_test_plan(config, load.parameters)
-            state = folder / "checkpoints"
+            state = folder / RunFiles.CHECKPOINTS
             role, _, index = name.partition("-")
             if role == "cloud":
                 run_load_test_cloud(config, plan, state, write_entry)

@@ -26,6 +26,7 @@ from hierfl.deploy.replay.grid import (
     collect_participants,
 )
 from hierfl.errors import ConfigError, HierflError, RunFailed
+from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.learning.inference.saved_model import load_model
 from hierfl.learning.training.node_data import load_cloud_and_device_data
 from hierfl.link.responder import RequestResponder
@@ -33,12 +34,7 @@ from hierfl.runs.folder import format_resume_command
 from hierfl.runs.metric_keys import drop_shared_metrics, get_line_columns
 from hierfl.runs.placement_record import PlacementRecord, get_placement_record_path, read_placements
 from hierfl.runs.results import read_metrics, read_summary
-from hierfl.runs.step_record import (
-    MEMORY_RUNTIME_FOLDER,
-    STEP_RECORD_SUFFIX,
-    RoundRecord,
-    read_step_record,
-)
+from hierfl.runs.step_record import RoundRecord, read_step_record
 
 
 def replay_run(config: Config, folder: Path) -> None:
@@ -53,7 +49,7 @@ def replay_run(config: Config, folder: Path) -> None:
         HierflError: the run is not finished, its record cannot be read, or data are not here.
     """
     check_conflicts(config, RunMode.REPLAY)
-    summary = read_summary(folder / "summary.json")
+    summary = read_summary(folder / RunFiles.SUMMARY)
     if summary is None:  # summary.json is the last file that a run writes
         raise ConfigError(
             "", f"{folder} holds no finished run", f"Finish it: {format_resume_command(folder)}"
@@ -89,7 +85,7 @@ def replay_run(config: Config, folder: Path) -> None:
 def _check_schedule_allows_replay(config: Config, folder: Path) -> None:
     """Raise ConfigError if the run was extended, and its learning rates depend on its length."""
     schedule = config.algorithm.schedule
-    if schedule != "constant" and any(folder.glob("summary-*.json")):
+    if schedule != "constant" and any(folder.glob(RunFiles.EARLIER_SUMMARY.format(rounds="*"))):
         raise ConfigError(
             "algorithm.schedule",
             f"{folder} was extended, which changed the {schedule} schedule's "
@@ -120,7 +116,7 @@ class _RecordedRun:
     @classmethod
     def from_folder(cls, config: Config, folder: Path) -> _RecordedRun:
         """Read metrics.jsonl and the edges' step records."""
-        lines, _ = read_metrics(folder / "metrics.jsonl")
+        lines, _ = read_metrics(folder / RunFiles.METRICS)
         reported = {line["round"]: line["quorum"] for line in lines if line.get("quorum")}
         placements = _read_placement_records(config, folder)
         absent = {line["round"]: {*get_line_columns(line).get("absent", ())} for line in lines}
@@ -182,7 +178,7 @@ class _RecordedRun:
             raise ConfigError(
                 "algorithm.round_time",
                 f"{self.folder} has no record of how many steps {edge} took",
-                f"Copy its {edge}{STEP_RECORD_SUFFIX} there: see Replay in "
+                f"Copy its {NodeFiles(Path(), edge).step_record} there: see Replay in "
                 "`hierfl docs reliability`.",
             )
         print(f"{edge} has no record here: all its devices are taken to have voted on each step")
@@ -325,7 +321,7 @@ def _read_placement_records(config: Config, folder: Path) -> dict[str, dict[int,
     Raises:
         HierflError: if a record is missing or cannot be read.
     """
-    state = folder / "checkpoints"
+    state = folder / RunFiles.CHECKPOINTS
     run = CheckpointStore(state, CLOUD).find_current_run()
     if config.failover is None or run is None:
         return {}
@@ -348,12 +344,12 @@ def _read_step_records(config: Config, folder: Path) -> dict[str, dict[int, Roun
     Raises:
         HierflError: if a record cannot be read.
     """
-    state = folder / "checkpoints"
+    state = folder / RunFiles.CHECKPOINTS
     run = CheckpointStore(state, CLOUD).find_current_run()
-    records = folder / MEMORY_RUNTIME_FOLDER if run is None else state / run
+    records = folder / RunFiles.STEPS if run is None else state / run
     found = {}
     for edge in config.tree.clusters:
-        path = records / f"{edge}{STEP_RECORD_SUFFIX}"
+        path = NodeFiles(records, edge).step_record
         try:
             found[edge] = read_step_record(path)
         except FileNotFoundError:

@@ -8,9 +8,10 @@ from functools import partial
 from hierfl.deploy.ssh.apply import LineReporter
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.file_names import RunFiles
 from hierfl.runs.metric_keys import drop_shared_metrics
 from hierfl.runs.repeated import describe_worse_model
-from hierfl.runs.status import PAUSE_FILE, STATUS_FILE, describe_absent_nodes, parse_status
+from hierfl.runs.status import describe_absent_nodes, parse_status
 from hierfl.runs.strict_json import parse_summary
 
 HostAction = Callable[[RemoteShell, DesiredHostState, LineReporter], None]
@@ -63,7 +64,7 @@ def fetch_absent_nodes(remote: RemoteShell, runs: str, report: LineReporter) -> 
     script = f"""
 cd {runs} 2>/dev/null || exit 0
 cd "./$(ls | grep -x '[0-9][0-9]*' | sort -n | tail -n 1)"
-for file in {STATUS_FILE} {PAUSE_FILE} summary.json; do
+for file in {RunFiles.STATUS} {RunFiles.PAUSE} {RunFiles.SUMMARY}; do
   if [ -f $file ]; then tr -d '\\n' < $file; fi
   echo
 done

@@ -20,6 +20,7 @@ from typing import BinaryIO, TypeVar
 
 from hierfl.checkpoint.state import Checkpoint, JsonValue, read_checkpoint, serialize_checkpoint
 from hierfl.errors import CheckpointError, HierflError, IncompatibleReleaseError, PayloadError
+from hierfl.file_names import NodeFiles
 from hierfl.process.replace_file import replace_file
 from hierfl.process.retry import retry_temporary_errors
 
@@ -182,7 +183,7 @@ class RunCheckpoints:
 
     def list_rounds(self) -> list[int]:
         """Return the rounds with a checkpoint, valid or not, in order."""
-        pattern = re.compile(re.escape(self._name) + r"\.([0-9]{1,18})\.state")
+        pattern = NodeFiles(self._folder, self._name).checkpoint_pattern
         try:
             names = [entry.name for entry in self._folder.iterdir()]
         except OSError:
@@ -258,7 +259,7 @@ class RunCheckpoints:
     @property
     def notes_path(self) -> Path:
         """The path of the node's cache file, which is kept as long as the run's checkpoints."""
-        return self._folder / f"{self._name}.notes"
+        return NodeFiles(self._folder, self._name).notes
 
     def write_notes(self, checkpoint: Checkpoint) -> None:
         """Write a cache of recomputable results to `notes_path`; unsynced, and may fail."""
@@ -279,16 +280,16 @@ class RunCheckpoints:
 
     @property
     def _finished_path(self) -> Path:
-        return self._folder / f"{self._name}.finished"
+        return NodeFiles(self._folder, self._name).finished
 
     @property
     def _partial_path(self) -> Path:
         """The file to which a checkpoint is written before it is renamed."""
-        return self._folder / f"{self._name}.part"
+        return NodeFiles(self._folder, self._name).partial_checkpoint
 
     def get_path(self, round_: int) -> Path:
         """Return the file of a round's checkpoint."""
-        return self._folder / f"{self._name}.{round_}.state"
+        return NodeFiles(self._folder, self._name).locate_checkpoint(round_)
 
 
 class CheckpointStore:

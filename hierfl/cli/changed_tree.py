@@ -13,6 +13,7 @@ from hierfl.config.digest import shared_config_values
 from hierfl.config.paths import resolve_model_file
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.quoting import format_path_argument, format_shell_command
 from hierfl.runs.model_choice import choose_model
 from hierfl.units import join_names
@@ -35,7 +36,9 @@ def check_tree_unchanged(
     Raises:
         ConfigError: if the nodes differ; its hint has the command that continues from the model.
     """
-    if not (folder and (folder / "config.yaml").is_file() and resolve_model_file(folder).is_file()):
+    if not (
+        folder and (folder / RunFiles.CONFIG).is_file() and resolve_model_file(folder).is_file()
+    ):
         return
     config = load_config(topology, list(overrides))
     former_parents = _find_parents(_read_stored_values(folder))
@@ -71,13 +74,13 @@ def check_tree_unchanged(
 
 def _read_stored_values(folder: Path) -> Mapping[str, Any]:
     """Return a run's `shared_config_values`, from a checkpoint since users may edit config.yaml."""
-    store = CheckpointStore(folder / "checkpoints", CLOUD)
+    store = CheckpointStore(folder / RunFiles.CHECKPOINTS, CLOUD)
     if (run := store.find_current_run()) is not None:
         files = store.open_run(run)
         checkpoint = files.read(max(files.list_valid_rounds(), default=0))
         if checkpoint is not None and "edges" in checkpoint.config:
             return checkpoint.config
-    return shared_config_values(load_config(folder / "config.yaml"))
+    return shared_config_values(load_config(folder / RunFiles.CONFIG))
 
 
 def _find_parents(values: Mapping[str, Any]) -> dict[str, str]:

@@ -30,6 +30,7 @@ from hierfl.cli.run_context import (
     spawn_process_per_run,
 )
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.process.flower_log import silence_flower_log
 from hierfl.process.manager import ProcessManager
@@ -81,10 +82,10 @@ def run(
         raise ConfigError("--controls", "needs a testbed and a page", "Add --testbed netns --page.")
     endpoint = open_page_endpoint(page)
     # Without --resume, the folder of a finished run is refused, whatever its nodes are.
-    if out is not None and (resume or (topology and not (out / "summary.json").exists())):
+    if out is not None and (resume or (topology and not (out / RunFiles.SUMMARY).exists())):
         from hierfl.cli.changed_tree import check_tree_unchanged
 
-        check_tree_unchanged("run", topology or out / "config.yaml", sets, out)
+        check_tree_unchanged("run", topology or out / RunFiles.CONFIG, sets, out)
     if resume:
         topology = _prepare_resume(topology, sets, out, accept_loss)
         sets = []
@@ -173,7 +174,7 @@ def _wait_for_next_run(
     check_new_run_budget(next_run.config, next_run.folder)
     if next_run.last_folder is not None:
         devices = config.tree.devices
-        previous = load_sample_count(next_run.last_folder / "checkpoints", devices)
+        previous = load_sample_count(next_run.last_folder / RunFiles.CHECKPOINTS, devices)
         if not previous and (facts := read_run_facts(next_run.last_folder)):  # it did not count
             previous = round(facts.examples / (1 - config.data.validation))
         with serve_pause_page(next_run, endpoint):
@@ -246,15 +247,15 @@ def _prepare_resume(
             "a resumed run keeps its configuration",
             "Use it with --out DIR, without a topology; --set algorithm.rounds=N adds rounds.",
         )
-    if not (out / "config.yaml").exists():
+    if not (out / RunFiles.CONFIG).exists():
         raise make_no_run_error(out)
-    if (out / "summary.json").exists() and not has_rounds_override(overrides):
+    if (out / RunFiles.SUMMARY).exists() and not has_rounds_override(overrides):
         from hierfl.config import load_config
 
         hint = "For more rounds, add --set algorithm.rounds=N."
-        if load_config(out / "config.yaml", []).app is not None:
+        if load_config(out / RunFiles.CONFIG, []).app is not None:
             hint = "A Flower app decides itself how many rounds it has: start a new run."
         raise ConfigError("--resume", f"the run in {out} is finished", hint)
     for line in change_run_config(out, overrides, accept_loss) if overrides else ():
         print(f"warning: {line}", file=sys.stderr)
-    return out / "config.yaml"
+    return out / RunFiles.CONFIG

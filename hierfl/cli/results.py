@@ -22,6 +22,7 @@ from hierfl.cli.model_options import (
 from hierfl.cli.options import OverridesOption, make_out_option
 from hierfl.cli.run_context import load_resolved_config
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.process.flower_log import silence_flower_log
 from hierfl.quoting import escape_unprintable
@@ -51,7 +52,7 @@ def report(
     from hierfl.report.page import render_report as page
     from hierfl.runs.results import load_run_results
 
-    file = out or (runs[0] / "report.html" if len(runs) == 1 else Path("report.html"))
+    file = out or (runs[0] / RunFiles.REPORT if len(runs) == 1 else Path(RunFiles.REPORT))
     text = page(load_run_results(runs))
     try:
         file.write_text(text, encoding="utf-8")
@@ -99,7 +100,7 @@ def replay(
     """
     from hierfl.runs.results import make_no_run_error
 
-    file = run / "config.yaml"
+    file = run / RunFiles.CONFIG
     if not file.is_file():
         raise make_no_run_error(run)
     from hierfl.config import load_config

@@ -34,6 +34,7 @@ from hierfl.cli.run_context import (
     spawn_process_per_run,
 )
 from hierfl.errors import ConfigError, ParentUnreachable, RunAlreadyFinished
+from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.process.flower_log import silence_flower_log
 
@@ -153,7 +154,7 @@ def cloud(
     with (
         restart_after_run(config, launched, is_first=is_first),
         claim_folder_and_warn(config, out, on_interrupt=on_interrupt, **claim_options) as folder,
-        lock_node_state(folder / "checkpoints", name),
+        lock_node_state(folder / RunFiles.CHECKPOINTS, name),
         open_cloud_views(config, folder, endpoint, events, stay) as state,
     ):
         if config.app is not None:
@@ -191,7 +192,7 @@ def _keep_settings_of_run(config: Config, topology: Config, out: Path) -> Config
     from hierfl.config.stored_reading import inherit_reader_settings
 
     config = restore_kept_settings(inherit_reader_settings(config, out, resumes=True), out)
-    if (out / "config.yaml").exists() and (options := format_set_options(config, topology)):
+    if (out / RunFiles.CONFIG).exists() and (options := format_set_options(config, topology)):
         log.warning(
             "this run keeps the settings with which it started; start its devices with %s", options
         )
@@ -235,7 +236,6 @@ def edge(
     start_gateway(config, name, topology, sets, folder)
     has_notified_children = config.app is not None
     with _restart_nodes_after_run(config, [name], folder, launched) as waits:
-        from hierfl.config.paths import MODEL_WEIGHTS_FILE
         from hierfl.edge.main import run, wait_with_children
         from hierfl.membership.deadlines import DEVICE_STARTUP_S
         from hierfl.rounds.between_runs import announce_run_over
@@ -255,7 +255,7 @@ def edge(
             config,
             name,
             None if stay else DEVICE_STARTUP_S,
-            folder / f"{name}.model" / MODEL_WEIGHTS_FILE,
+            NodeFiles(folder, name).model / RunFiles.WEIGHTS,
         )
 
 
@@ -306,7 +306,7 @@ def device(
     folder = get_state_folder(config, state)
     if config.repeat is not None and not launched:
         for name in devices:
-            config = inherit_reader_settings(config, folder / f"{name}.model")
+            config = inherit_reader_settings(config, NodeFiles(folder, name).model)
     with _restart_nodes_after_run(config, devices, folder, launched) as waits:
         if waits:
             from hierfl.clients.pause import wait_for_next_run as wait
@@ -404,14 +404,14 @@ def _restart_nodes_after_run(
 
         if waits:
             wait_for_run_end(make_child_options(config, names[0], load_identity(config, names[0])))
-        while launched and not (state.parent / "summary.json").exists():  # or it is stopped
+        while launched and not (state.parent / RunFiles.SUMMARY).exists():  # or it is stopped
             time.sleep(WAIT_POLL_S)
 
     tries_again = waits or SERVICE_VARIABLE in os.environ
-    is_first = not any((state / f"{name}.model").exists() for name in names)
+    is_first = not any(NodeFiles(state, name).model.exists() for name in names)
     with (
         restart_after_run(config, launched, is_first=is_first, skip_run=skip_run),
-        back_off_while_refused(config, state / f"{names[0]}.refused")
+        back_off_while_refused(config, NodeFiles(state, names[0]).refusal)
         if tries_again
         else nullcontext(),
     ):

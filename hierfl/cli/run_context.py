@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hierfl.errors import ConfigError, HierflError, NodeSkipsRun, ParentFailed, format_error
+from hierfl.file_names import RunFiles
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.process.program import build_python_command
 from hierfl.process.restart_loop import RESTART_EXIT_CODE, enter_restart_loop
@@ -79,8 +80,8 @@ def claim_folder_and_warn(
         try:
             yield folder
         except KeyboardInterrupt:
-            has_begun = (folder / "checkpoints").exists()
-            if on_interrupt and has_begun and not (folder / "summary.json").exists():
+            has_begun = (folder / RunFiles.CHECKPOINTS).exists()
+            if on_interrupt and has_begun and not (folder / RunFiles.SUMMARY).exists():
                 print(
                     on_interrupt.format(out=quote_shell_path(folder)), file=sys.stderr, flush=True
                 )

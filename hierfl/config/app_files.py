@@ -12,8 +12,9 @@ from pathlib import Path
 
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.config.schema import Config
+from hierfl.file_names import RunFiles
 
-_LOCAL_FOLDER_MARKS = ("*/pyvenv.cfg", "*/ca.key", "runs/*/config.yaml")
+_LOCAL_FOLDER_MARKS = ("*/pyvenv.cfg", "*/ca.key", f"runs/*/{RunFiles.CONFIG}")
 """Files that show a folder to be a virtual environment, a CA, or the results of a run."""
 
 

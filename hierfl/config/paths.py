@@ -11,23 +11,14 @@ from hierfl import loader
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.schema import Config
 from hierfl.deprecation import warn_of_former_name
+from hierfl.file_names import RunFiles
 
 _FORMERLY_CWD_RELATIVE_KEYS = {"start_from", "data.root", "security.certs"}
 
-MODEL_WEIGHTS_FILE = "model.safetensors"
-"""The name of the file with the model's weights in a run folder or model folder."""
-
-BEST_MODEL_FILE = "best.safetensors"
-"""The best model of a run with `evaluate.keep_best`; best.json describes it."""
 
 PREFERRED_MODEL_KEY = "is_preferred"
 """The key of best.json that says that the run has `evaluate.prefer_best`."""
 
-LATEST_MODEL_FILE = "latest.safetensors"
-"""The name of the file with the last saved model of a run that is not finished."""
-
-MODEL_DESCRIPTION_FILE = "model.json"
-"""The name of the file that describes a model; see `hierfl.runs.model_folder`."""
 
 COMMON_MODEL_FOLDER = "common.model"
 """The model folder with the common model, inside that of a device which uses another model."""
@@ -40,13 +31,15 @@ def resolve_model_file(path: Path) -> Path:
     if (path / COMMON_MODEL_FOLDER).is_dir():  # what a device has adapted never starts a run
         path /= COMMON_MODEL_FOLDER
     # A finished run that gets more rounds has both files for a while.
-    is_unfinished = (path / LATEST_MODEL_FILE).is_file() and not (path / "summary.json").exists()
-    return path / (LATEST_MODEL_FILE if is_unfinished else MODEL_WEIGHTS_FILE)
+    is_unfinished = (path / RunFiles.LATEST_WEIGHTS).is_file() and not (
+        path / RunFiles.SUMMARY
+    ).exists()
+    return path / (RunFiles.LATEST_WEIGHTS if is_unfinished else RunFiles.WEIGHTS)
 
 
 def prefers_best_model(folder: Path) -> bool:
     """Return whether a folder has the best model of a run with `evaluate.prefer_best`."""
-    weights = folder / BEST_MODEL_FILE
+    weights = folder / RunFiles.BEST_WEIGHTS
     try:
         description = json.loads(weights.with_suffix(".json").read_bytes())
         return bool(description[PREFERRED_MODEL_KEY]) and weights.is_file()
@@ -91,7 +84,9 @@ def resolve_config_paths(config: Config, file: Path | None, option_keys: Collect
     if config.start_from is None:
         return config
     if prefers_best_model(config.start_from):
-        return replace_config_values(config, {"start_from": config.start_from / BEST_MODEL_FILE})
+        return replace_config_values(
+            config, {"start_from": config.start_from / RunFiles.BEST_WEIGHTS}
+        )
     return replace_config_values(config, {"start_from": resolve_model_file(config.start_from)})
 
 

@@ -17,9 +17,9 @@ from hierfl.config.formats import (
     get_dotted_value,
     upgrade_config,
 )
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.config.schema import Config
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.version import __version__
 
 
@@ -60,8 +60,8 @@ def describe_release_changes(folder: Path) -> str:
 def read_stored_config(folder: Path) -> RawConfig:
     """Return the raw configuration in a run folder or model folder; {} if there is none."""
     tree: object = None
-    run = folder / "config.yaml"
-    model = folder / MODEL_DESCRIPTION_FILE
+    run = folder / RunFiles.CONFIG
+    model = folder / RunFiles.DESCRIPTION
     with suppress(OSError, ValueError, yaml.YAMLError):
         if model.exists() and not run.exists():
             tree = json.loads(model.read_bytes())

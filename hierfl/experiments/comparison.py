@@ -38,6 +38,7 @@ from hierfl.experiments.trials import (
     make_trial,
     run_trials,
 )
+from hierfl.file_names import RunFiles
 from hierfl.learning.data.statistics import read_class_labels
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.node_data import require_facts as known_facts
@@ -193,7 +194,9 @@ def compare(
     except OSError as error:
         raise ConfigError("out", f"{folder} cannot be created: {error.strerror}") from None
     file = folder / "topology.yaml"
-    if file.exists() and not (is_generated_config(file) or any(folder.glob("*/config.yaml"))):
+    if file.exists() and not (
+        is_generated_config(file) or any(folder.glob(f"*/{RunFiles.CONFIG}"))
+    ):
         raise ConfigError(
             "out",
             f"{file} was not written by hierfl, and would be overwritten",

@@ -23,6 +23,7 @@ from hierfl.experiments.table_formats import (
 )
 from hierfl.experiments.table_targets import TargetColumns
 from hierfl.experiments.trials import ExperimentTrial, filter_trials, list_setting_values
+from hierfl.file_names import RunFiles
 from hierfl.quoting import format_csv_line
 from hierfl.report.sections import list_metric_columns
 from hierfl.runs.folder import report_write_errors
@@ -440,7 +441,7 @@ def compute_bytes_per_device(summary: Mapping[str, Any]) -> float:
 
 def _find_max_learning_rate(trial: ExperimentTrial) -> float | None:
     """Return the highest learning rate of a run's rounds, which can depend on the model."""
-    rows, _ = read_metrics(trial.folder / "metrics.jsonl")
+    rows, _ = read_metrics(trial.folder / RunFiles.METRICS)
     rates = [rate for rate in Metrics(rows).column("lr") if rate is not None]
     return float(f"{max(rates):.6g}") if rates else trial.config.algorithm.lr
 

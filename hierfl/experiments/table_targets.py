@@ -10,6 +10,7 @@ from typing import Any
 
 from hierfl.errors import ConfigError
 from hierfl.experiments.trials import ExperimentTrial
+from hierfl.file_names import RunFiles
 from hierfl.runs.results import JsonRow, Metrics, read_metrics
 
 
@@ -113,7 +114,7 @@ class TargetColumns:
 
     def _find_first_row(self, trial: ExperimentTrial) -> JsonRow | None:
         """Return the first line of a trial's metrics.jsonl that reaches the target, or None."""
-        rows, _ = read_metrics(trial.folder / "metrics.jsonl")
+        rows, _ = read_metrics(trial.folder / RunFiles.METRICS)
         metrics = Metrics(rows)
         if self.metric not in metrics.names():
             return None

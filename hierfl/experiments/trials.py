@@ -31,6 +31,7 @@ from hierfl.config.read import read_raw_config
 from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.config.user_modules import list_user_source_files
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
+from hierfl.file_names import RunFiles
 from hierfl.planning.plan import check_runtime, resolve_config
 from hierfl.process import slurm
 from hierfl.process.manager import (
@@ -48,7 +49,7 @@ from hierfl.runs.results import read_summary
 from hierfl.runs.resume import describe_differences
 from hierfl.units import format_duration
 
-TRIAL_LOG_FILE = Path("logs", "run.log")
+TRIAL_LOG_FILE = Path(RunFiles.LOGS, "run.log")
 
 TRIAL_LOCK_FILE = ".trial.lock"
 """The lock file in a trial's folder; the command that holds the lock runs the trial."""
@@ -78,7 +79,7 @@ class ExperimentTrial:
     @property
     def is_done(self) -> bool:
         """Whether the run has finished (it has written summary.json) and need not be repeated."""
-        return (self.folder / "summary.json").exists() and not self.needs_this_process
+        return (self.folder / RunFiles.SUMMARY).exists() and not self.needs_this_process
 
     @property
     def needs_this_process(self) -> bool:
@@ -94,7 +95,7 @@ class ExperimentTrial:
         Raises:
             ConfigError: if the summary is damaged.
         """
-        return read_summary(self.folder / "summary.json") or {}
+        return read_summary(self.folder / RunFiles.SUMMARY) or {}
 
     def read_failure_reason(self) -> str:
         """Return why the last attempt has failed, in one line: the error that ends its log."""
@@ -144,7 +145,7 @@ def make_trial_in_folder(
     Raises:
         ConfigError: if the folder holds a run of another configuration.
     """
-    stored_file = folder / "config.yaml"
+    stored_file = folder / RunFiles.CONFIG
     config = inherit_reader_settings(config, folder, resumes=True)
     if stored_file.exists() and (
         changed := describe_differences(
@@ -175,7 +176,7 @@ def _apply_original_defaults(config: Config, experiment: Path, overrides: Sequen
 
     The trials are compared with each other, so the remaining trials must not use newer defaults.
     """
-    first_config = min(experiment.glob("*/config.yaml"), default=None)
+    first_config = min(experiment.glob(f"*/{RunFiles.CONFIG}"), default=None)
     if first_config is None or config.app is not None:
         return config
     config = inherit_reader_settings(config, first_config.parent, resumes=True)
@@ -267,7 +268,7 @@ def run_trials(
         file
         for trial in done
         for file in list_user_source_files(trial.config)
-        if file.stat().st_mtime > (trial.folder / "summary.json").stat().st_mtime
+        if file.stat().st_mtime > (trial.folder / RunFiles.SUMMARY).stat().st_mtime
     }:
         more = f" and {len(newer) - 1} more" if len(newer) > 1 else ""
         what = f"{min(newer)}{more} changed after some runs had finished, which are not repeated"
@@ -400,7 +401,7 @@ def _remove_files(folder: Path, *names: str) -> None:
 
 def _run_in_this_process(trial: ExperimentTrial) -> HierflError | None:
     """Run a trial in this process, replacing earlier results; return its error or None."""
-    _remove_files(trial.folder, *RESULT_FILES, "config.yaml")
+    _remove_files(trial.folder, *RESULT_FILES, RunFiles.CONFIG)
     try:
         run(yaml.safe_load(trial.config.to_yaml()), out=trial.folder, progress=False)
     except HierflError as error:
@@ -413,12 +414,12 @@ def _prepare_trial_command(trial: ExperimentTrial, slot: _TrialSlot) -> ProcessS
     """Return the command that resumes a trial with checkpoints, or starts it from scratch."""
     config = trial.config
     folder = trial.folder
-    unfinished = (folder / "checkpoints").exists()
+    unfinished = (folder / RunFiles.CHECKPOINTS).exists()
     if not unfinished:
         _remove_files(folder, *RESULT_FILES)
     with claim_run_folder(config, folder, resume=unfinished, nodes=config.tree.roles):
         pass  # writes config.yaml
-    source_argument = "--resume" if unfinished else format_path_argument(folder / "config.yaml")
+    source_argument = "--resume" if unfinished else format_path_argument(folder / RunFiles.CONFIG)
     arguments = ["-m", "hierfl", "run", source_argument, "--out", str(folder)]
     command = ProcessSpec("run", folder.name, arguments, folder / TRIAL_LOG_FILE)
     gpu = slot.index if can_use_any_gpu(config, config.tree.roles) else None
@@ -503,7 +504,7 @@ class TrialRegistry:
                     folder = self._out / name
                     merged.append(
                         ExperimentTrial(
-                            _load_resolved_config(folder / "config.yaml"), folder, setting
+                            _load_resolved_config(folder / RunFiles.CONFIG), folder, setting
                         )
                     )
         if len(merged) == len(trials):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import grpc
 
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
+from hierfl.file_names import RunFiles
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionRefused, CallContext
@@ -60,8 +60,8 @@ class PauseServer:
         }
         if model is not None:
             self._files = {
-                MODEL_WEIGHTS_FILE: model,
-                MODEL_DESCRIPTION_FILE: model.with_suffix(".json"),
+                RunFiles.WEIGHTS: model,
+                RunFiles.DESCRIPTION: model.with_suffix(".json"),
             }
             self.methods[GET_MODEL_METHOD] = grpc.unary_stream_rpc_method_handler(
                 self._handle_get_model
@@ -156,7 +156,7 @@ class PauseServer:
         if task := asyncio.current_task():
             self.open_downloads.add(task)
             task.add_done_callback(self.open_downloads.discard)
-        sha256 = read_model_hash(self._files[MODEL_DESCRIPTION_FILE])
+        sha256 = read_model_hash(self._files[RunFiles.DESCRIPTION])
         if not sha256:  # an empty reply would say that the child has the right one
             await context.abort(grpc.StatusCode.NOT_FOUND, "it has no model")
         if sha256 != request.sha256:

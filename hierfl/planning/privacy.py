@@ -23,6 +23,7 @@ from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.features import TASKS_WITH_NOISY_METRICS
 from hierfl.config.sections import Privacy
 from hierfl.errors import ConfigError, format_pip_command
+from hierfl.file_names import RunFiles
 from hierfl.protocol.privacy_history import PrivacyHistory
 from hierfl.runs.privacy_records import (
     PrivacyRecord,
@@ -220,7 +221,7 @@ def check_new_run_budget(config: Config, out: Path | None) -> None:
     Nothing is checked if there is no such limit, or if the run has already begun in `out`.
     """
     has_limit = config.privacy is not None and config.privacy.total_epsilon is not None
-    if has_limit and not (out is not None and (out / "config.yaml").exists()):
+    if has_limit and not (out is not None and (out / RunFiles.CONFIG).exists()):
         check_total_budget(config, [*collect_run_records(config, out).values()])
 
 

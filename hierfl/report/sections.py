@@ -6,11 +6,12 @@ from collections.abc import Iterable, Sequence
 from html import escape
 
 from hierfl.config.dotted_keys import flatten_to_dotted_keys
+from hierfl.file_names import RunFiles
 from hierfl.protocol.group_kinds import describe_split
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage
 from hierfl.runs.privacy_records import format_privacy_budget
-from hierfl.runs.results import EVENTS_FILE, MAIN_METRICS, RunResult
+from hierfl.runs.results import MAIN_METRICS, RunResult
 from hierfl.units import format_bytes, format_duration, format_metric
 
 LINK_LABELS = {
@@ -164,7 +165,7 @@ def render_events_table(runs: Sequence[RunResult]) -> str:
         for event in run.events[:MAX_EVENTS]
     ]
     left_out = sum(max(0, len(run.events) - MAX_EVENTS) for run in runs)
-    more = f"<p>{left_out:,} more events are in {EVENTS_FILE}.</p>" if left_out else ""
+    more = f"<p>{left_out:,} more events are in {RunFiles.EVENTS}.</p>" if left_out else ""
     return render_table(["time", "node", "event"], rows) + more if rows else ""
 
 

@@ -14,8 +14,8 @@ import grpc
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.errors import HierflError, ParentUnreachable
+from hierfl.file_names import RunFiles
 from hierfl.link.connector import ParentBusy, ParentConnector, RetryPolicy
 from hierfl.link.options import ChildOptions
 from hierfl.link.pause import download_model_parts, read_model_hash
@@ -51,7 +51,7 @@ def download_parent_model(
     The model with the hash `known` is not downloaded; by default, that is the one in the folder.
     """
     if known is None:
-        known = read_model_hash(find_common_model(folder) / MODEL_DESCRIPTION_FILE)
+        known = read_model_hash(find_common_model(folder) / RunFiles.DESCRIPTION)
     connector = replace(ParentConnector(**parent), patience=patience)
 
     def download(channel: grpc.Channel) -> bool:

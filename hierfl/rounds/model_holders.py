@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.config.paths import MODEL_WEIGHTS_FILE, resolve_model_file
+from hierfl.config.paths import resolve_model_file
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.link.frames import MODEL_HOLDER_FIELDS
 from hierfl.link.roster import ChildRecord
 from hierfl.runs.model_folder import REPEATED_KEY, is_model_intact, read_run_info
@@ -18,7 +19,7 @@ _REPEATED_MODEL_AT, _OTHER_MODEL_AT = MODEL_HOLDER_FIELDS
 
 def describe_held_model(config: Config, name: str, folder: Path) -> dict[str, str]:
     """Return `ParentConnector.model_holders` for a node with this model folder."""
-    if config.repeat is None or not is_model_intact(folder / MODEL_WEIGHTS_FILE):
+    if config.repeat is None or not is_model_intact(folder / RunFiles.WEIGHTS):
         return {}
     return {_REPEATED_MODEL_AT if REPEATED_KEY in read_run_info(folder) else _OTHER_MODEL_AT: name}
 

@@ -14,8 +14,8 @@ from enum import Enum, auto
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
 from hierfl.errors import HierflError, RunFailed, format_error
+from hierfl.file_names import RunFiles
 from hierfl.link.options import ChildOptions
 from hierfl.link.pause import read_model_hash
 from hierfl.link.run_waiter import WAIT_POLL_S
@@ -167,7 +167,7 @@ class ModelKeeper:
 
     def _copy_model(self, source: Path) -> None:
         with replace_model_folder(self._folder, self._config) as new:
-            for name in (MODEL_WEIGHTS_FILE, MODEL_DESCRIPTION_FILE):
+            for name in (RunFiles.WEIGHTS, RunFiles.DESCRIPTION):
                 shutil.copyfile(source / name, new / name)
 
     @staticmethod
@@ -193,5 +193,5 @@ class ModelKeeper:
 
 def _read_intact_hash(folder: Path) -> str:
     """Return the hash of the model in a folder; "" if a file is missing or cut off."""
-    is_intact = is_model_intact(folder / MODEL_WEIGHTS_FILE)
-    return read_model_hash(folder / MODEL_DESCRIPTION_FILE) if is_intact else ""
+    is_intact = is_model_intact(folder / RunFiles.WEIGHTS)
+    return read_model_hash(folder / RunFiles.DESCRIPTION) if is_intact else ""

@@ -6,7 +6,8 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from hierfl.config.paths import COMMON_MODEL_FOLDER, MODEL_DESCRIPTION_FILE
+from hierfl.config.paths import COMMON_MODEL_FOLDER
+from hierfl.file_names import RunFiles
 
 HOLDS_KEY = "holds"
 """Which model the folder holds: "common", "adapted" or "alone"."""
@@ -18,7 +19,7 @@ GUARDED_CLASSES_KEY = "guarded_classes"
 def read_held_kind(folder: Path) -> str:
     """Return a model folder's value of `HOLDS_KEY`; "" if it has none."""
     with suppress(OSError, ValueError, LookupError, TypeError):
-        return str(json.loads((folder / MODEL_DESCRIPTION_FILE).read_bytes())[HOLDS_KEY])
+        return str(json.loads((folder / RunFiles.DESCRIPTION).read_bytes())[HOLDS_KEY])
     return ""
 
 

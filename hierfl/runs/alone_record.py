@@ -11,6 +11,7 @@ from pydantic import BaseModel
 
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
+from hierfl.file_names import NodeFiles
 from hierfl.process.replace_file import replace_file
 
 COMPARISON_PERIOD = 10
@@ -49,7 +50,7 @@ def plan_alone_comparison(config: Config, folder: Path, samples: int, model: str
     new = AloneRecord(settings=sha256(values.encode()).hexdigest(), samples=samples, models=[model])
     if config.repeat is None:
         return new
-    file = folder.with_suffix(".alone")
+    file = NodeFiles(folder.parent, folder.stem).alone_record
     if config.start_from and not file.exists():  # `hierfl run` has a state folder in each run
         file = config.start_from.parent / folder.parent.name / file.name
     with suppress(OSError, ValueError):
@@ -66,4 +67,4 @@ def save_alone_record(folder: Path, record: AloneRecord | None) -> None:
     """Store the record beside a model folder; None: training alone has won."""
     with suppress(OSError):  # at worst, the next run compares again
         text = "null" if record is None else record.model_dump_json()
-        replace_file(folder.with_suffix(".alone"), text.encode())
+        replace_file(NodeFiles(folder.parent, folder.stem).alone_record, text.encode())

@@ -10,13 +10,9 @@ from typing import Annotated
 from pydantic import BaseModel, Field, FiniteFloat, model_validator
 
 from hierfl.config.sections import METRIC_MODES
+from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
 from hierfl.units import format_metric
-
-BASELINE_FILE = "baseline.json"
-
-BEST_BASELINE_FILE = "best-baseline.json"
-"""The same for the best model, with `evaluate.keep_best`."""
 
 Count = Annotated[int, Field(ge=0, lt=1 << 63)]
 
@@ -120,7 +116,7 @@ class BaselineRecord(BaseModel):
 
 def read_baseline_record(folder: Path, round_: int) -> BaselineRecord | None:
     """Return the record of a run's last or best round; None if it is missing or damaged."""
-    for name in (BASELINE_FILE, BEST_BASELINE_FILE):
+    for name in (RunFiles.BASELINE, RunFiles.BEST_BASELINE):
         with suppress(OSError, ValueError):
             record = BaselineRecord.model_validate_json((folder / name).read_bytes())
             if record.round == round_:

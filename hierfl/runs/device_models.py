@@ -9,9 +9,9 @@ from pathlib import Path
 
 from hierfl.config import Config, load_config
 from hierfl.config.boards import list_boards
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.config.validators import make_unknown_node_error
 from hierfl.errors import ConfigError
+from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.model_choice import ModelChoice, choose_model
 
@@ -29,12 +29,12 @@ def choose_device_model(folder: Path, name: str, best: bool | None = None) -> Mo
     """
     common = choose_model(folder, best is not False)
     if not common.is_run:
-        if folder.resolve().name != f"{name}.model":
+        if folder.resolve().name != NodeFiles(folder.parent, name).model.name:
             raise ConfigError(
                 "--name", f"{folder} holds a single model", "Give the run folder, or no name."
             )
         return common
-    config = load_config(common.folder / "config.yaml")
+    config = load_config(common.folder / RunFiles.CONFIG)
     own_folder = _find_model_folder(common.folder, config, name)
     # A device that has joined saves its model under a name that the topology does not have.
     if own_folder is None and name not in config.tree.devices:
@@ -64,13 +64,15 @@ def _find_model_folder(run: Path, config: Config, name: str) -> Path | None:
     """Return the folder in which a device has saved its model of a run; None if there is none."""
     if config.tree.roles.get(name, "device") != "device":
         return None
-    launched = run / "checkpoints" / f"{name}.model"
-    if (launched / MODEL_DESCRIPTION_FILE).is_file():
+    launched = NodeFiles(run / RunFiles.CHECKPOINTS, name).model
+    if (launched / RunFiles.DESCRIPTION).is_file():
         return launched
     # `hierfl device` keeps the model of its last run, which may be another one.
-    kept = Path(".hierfl", config.name, f"{name}.model")
-    run_hashes = {_read_hash(run / file) for file in (MODEL_DESCRIPTION_FILE, "best.json")} - {""}
-    common_hash = _read_hash(find_common_model(kept) / MODEL_DESCRIPTION_FILE)
+    kept = NodeFiles(Path(".hierfl", config.name), name).model
+    run_hashes = {
+        _read_hash(run / file) for file in (RunFiles.DESCRIPTION, RunFiles.BEST_DESCRIPTION)
+    } - {""}
+    common_hash = _read_hash(find_common_model(kept) / RunFiles.DESCRIPTION)
     return kept if common_hash in run_hashes else None
 
 

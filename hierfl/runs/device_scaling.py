@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE
+from hierfl.file_names import RunFiles
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def has_pooled_scaling(folder: Path) -> bool:
     """Return whether a model folder is marked with `POOLED_SCALING_KEY`."""
     with suppress(OSError, ValueError):
         return bool(
-            json.loads((folder / MODEL_DESCRIPTION_FILE).read_bytes()).get(POOLED_SCALING_KEY)
+            json.loads((folder / RunFiles.DESCRIPTION).read_bytes()).get(POOLED_SCALING_KEY)
         )
     return False
 

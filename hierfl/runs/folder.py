@@ -21,6 +21,7 @@ from hierfl.config.paths import make_paths_absolute
 from hierfl.config.secrets import choose_file_mode, protect_topology_file
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.errors import ConfigError, RunFailed
+from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.process.replace_file import replace_file
 from hierfl.quoting import format_shell_command, quote_shell_path
 from hierfl.runs.locks import find_lock_holder, hold_lock
@@ -29,23 +30,21 @@ from hierfl.runs.resume import ROUNDS_KEY, check_resumable, describe_differences
 from hierfl.units import format_count
 
 RESULT_FILES = (
-    "metrics.jsonl",
-    "events.jsonl",
-    "summary.json",
-    "model.safetensors",
-    "checkpoints",
-    "report.html",
-    "baseline.json",
+    RunFiles.METRICS,
+    RunFiles.EVENTS,
+    RunFiles.SUMMARY,
+    RunFiles.WEIGHTS,
+    RunFiles.CHECKPOINTS,
+    RunFiles.REPORT,
+    RunFiles.BASELINE,
 )
-RESUMABLE_FILES = ("metrics.jsonl", "events.jsonl", "checkpoints")
+RESUMABLE_FILES = (RunFiles.METRICS, RunFiles.EVENTS, RunFiles.CHECKPOINTS)
 """A folder that has any of these files holds a run that can be resumed."""
 
 FIRST_ROUND_FILE_PATTERN = re.compile(
     r"(.+/)?[^/]+\.(lock|part|1\.state|privacy\.json|trained)|replies/run"
 )
 """Matches the files that can exist below `checkpoints` before a run's first round has ended."""
-
-RUN_LOCK_FILE = ".lock"
 
 
 @contextmanager
@@ -89,10 +88,10 @@ def claim_run_folder(
             folder.parent.mkdir(parents=True, exist_ok=True)
             folder.mkdir(mode=0o700, exist_ok=True)
             if not launched:
-                stack.enter_context(hold_lock(folder / RUN_LOCK_FILE, str(folder)))
+                stack.enter_context(hold_lock(folder / RunFiles.LOCK, str(folder)))
                 _clear_failed_start(config, folder, keep_same=resume)
             _refuse_existing_results(folder, resume)
-            _write_config(config, folder / "config.yaml", source)
+            _write_config(config, folder / RunFiles.CONFIG, source)
             messages = check_resumable(config, folder, nodes, accept_loss) if resume else []
             if out is None:
                 messages += _suggest_resuming_last_run(config, folder, one_node=resume)
@@ -123,8 +122,8 @@ def change_run_config(
             does not increase.
         RunFailed: if another process uses the folder, or the folder cannot be written to.
     """
-    file = folder / "config.yaml"
-    with report_write_errors(folder), hold_lock(folder / RUN_LOCK_FILE, str(folder)):
+    file = folder / RunFiles.CONFIG
+    with report_write_errors(folder), hold_lock(folder / RunFiles.LOCK, str(folder)):
         config = load_config(file)
         changed = load_config(file, list(overrides))
         former_rounds = config.algorithm.rounds
@@ -149,8 +148,8 @@ def change_run_config(
         # be left looking unfinished.
         if not accept_loss:
             check_resumable(changed, folder, changed.tree.roles, accept_loss)
-        summary = folder / "summary.json"
-        renamed_summary = folder / f"summary-{former_rounds}.json"
+        summary = folder / RunFiles.SUMMARY
+        renamed_summary = folder / RunFiles.EARLIER_SUMMARY.format(rounds=former_rounds)
         with suppress(FileNotFoundError):
             summary.rename(renamed_summary)
         try:
@@ -181,7 +180,7 @@ def _refuse_existing_results(folder: Path, resume: bool) -> None:
     """Raise ConfigError if the folder has results of another run than the one to resume."""
     existing = [name for name in RESULT_FILES if (folder / name).exists()]
     if resume and any(name in RESUMABLE_FILES for name in existing):
-        existing = [name for name in existing if name == "summary.json"]
+        existing = [name for name in existing if name == RunFiles.SUMMARY]
     if not existing:
         return
     if _is_resumable(folder):
@@ -204,8 +203,8 @@ def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) ->
         run_folder: the run folder.
         keep_same: whether to keep the files if the configuration is unchanged, to resume that run.
     """
-    file = run_folder / "config.yaml"
-    states = run_folder / "checkpoints"
+    file = run_folder / RunFiles.CONFIG
+    states = run_folder / RunFiles.CHECKPOINTS
     # Files are deleted only if hierfl wrote the configuration, and no round has left a result.
     state_files = [path for path in states.rglob("*") if not path.is_dir()]
     if (
@@ -250,10 +249,10 @@ def is_generated_config(file: Path) -> bool:
 
 def _is_resumable(folder: Path) -> bool:
     """Return whether a folder has an unfinished run that `hierfl run --resume` continues."""
-    if (folder / "summary.json").exists() or not (folder / "checkpoints").is_dir():
+    if (folder / RunFiles.SUMMARY).exists() or not (folder / RunFiles.CHECKPOINTS).is_dir():
         return False
     with suppress(ConfigError):
-        return load_config(folder / "config.yaml").runtime == "process"
+        return load_config(folder / RunFiles.CONFIG).runtime == "process"
     return False
 
 
@@ -278,9 +277,9 @@ def _suggest_resuming_last_run(config: Config, new_folder: Path, *, one_node: bo
     if (
         last == new_folder
         or not _is_resumable(last)
-        or not read_metrics(last / "metrics.jsonl")[0]  # no finished round to save
-        or find_lock_holder(last / RUN_LOCK_FILE) is not None
-        or _describe_config_changes(config, last / "config.yaml")
+        or not read_metrics(last / RunFiles.METRICS)[0]  # no finished round to save
+        or find_lock_holder(last / RunFiles.LOCK) is not None
+        or _describe_config_changes(config, last / RunFiles.CONFIG)
     ):
         return []
     same = f"give this command --out {quote_shell_path(last)}"
@@ -289,7 +288,7 @@ def _suggest_resuming_last_run(config: Config, new_folder: Path, *, one_node: bo
 
 
 def _describe_progress(folder: Path) -> str:
-    rounds, _ = read_metrics(folder / "metrics.jsonl")
+    rounds, _ = read_metrics(folder / RunFiles.METRICS)
     return f"has ended after {format_count(len(rounds), 'round')}"
 
 
@@ -362,9 +361,9 @@ def _write_config(config: Config, file: Path, source: Path | None) -> None:
 
 def is_run_finished(config: Config, folder: Path) -> bool:
     """Return whether a folder has a finished run of this configuration."""
-    file = folder / "config.yaml"
+    file = folder / RunFiles.CONFIG
     return (
-        (folder / "summary.json").exists()
+        (folder / RunFiles.SUMMARY).exists()
         and file.exists()
         and not _describe_config_changes(config, file)
     )
@@ -405,7 +404,7 @@ def lock_node_state(state: Path, name: str, parent_address: str = "") -> Iterato
         RunFailed: another process uses the node's state, or the folder cannot be written to.
     """
     with ExitStack() as stack:
-        lock = state / f"{name}{_make_address_suffix(parent_address)}.lock"
+        lock = NodeFiles(state, name + _make_address_suffix(parent_address)).lock
         try:
             make_private_folder(state)
             lock.touch(mode=0o600)

@@ -14,14 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hierfl.config.paths import (
-    BEST_MODEL_FILE,
-    LATEST_MODEL_FILE,
-    MODEL_DESCRIPTION_FILE,
-    MODEL_WEIGHTS_FILE,
-    prefers_best_model,
-    resolve_model_file,
-)
+from hierfl.config.paths import prefers_best_model, resolve_model_file
+from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import MODEL_PHRASES
 from hierfl.runs.adapted_folder import read_held_kind
@@ -51,7 +45,7 @@ class ModelChoice:
     """
 
     folder: Path
-    file: str = MODEL_WEIGHTS_FILE
+    file: str = RunFiles.WEIGHTS
     is_run: bool = True
     later_runs: tuple[str, ...] = ()
     device: str | None = None
@@ -59,12 +53,12 @@ class ModelChoice:
     @property
     def is_best(self) -> bool:
         """Whether this is the model that `evaluate.keep_best` has saved."""
-        return self.file == BEST_MODEL_FILE
+        return self.file == RunFiles.BEST_WEIGHTS
 
     @property
     def is_unfinished(self) -> bool:
         """Whether the model is that of a run that has not reached its end."""
-        return self.is_run and resolve_model_file(self.folder).name == LATEST_MODEL_FILE
+        return self.is_run and resolve_model_file(self.folder).name == RunFiles.LATEST_WEIGHTS
 
     def read_round(self) -> int | None:
         """Return the round after which the model was saved; None if the folder does not say."""
@@ -113,7 +107,7 @@ class ModelChoice:
             values = _compare_values(metric, best_value, last_value)
             if COVERAGE_KEY in best:  # the two values cannot be compared
                 values = f"by {escape_unprintable(metric)}; other devices evaluated the last one"
-            if (self.folder / BEST_MODEL_FILE).is_file():
+            if (self.folder / RunFiles.BEST_WEIGHTS).is_file():
                 return f"{better} is better ({values}); {best_option} selects it"
             return f"{better} was better ({values}), but only evaluate.keep_best saves it"
         return ""
@@ -132,9 +126,9 @@ def choose_model(folder: Path, best: bool | None) -> ModelChoice:
         ConfigError: if the folder is none of these.
     """
     later_runs: tuple[str, ...] = ()
-    if not (folder / "config.yaml").is_file():
+    if not (folder / RunFiles.CONFIG).is_file():
         # A run folder has model.json too; one with a damaged config.yaml is no model folder.
-        if (folder / MODEL_DESCRIPTION_FILE).is_file() and not (folder / "config.yaml").exists():
+        if (folder / RunFiles.DESCRIPTION).is_file() and not (folder / RunFiles.CONFIG).exists():
             return ModelChoice(folder, is_run=False)
         if (weights := find_last_model(folder)) is None:
             raise make_no_run_error(folder)
@@ -143,15 +137,15 @@ def choose_model(folder: Path, best: bool | None) -> ModelChoice:
         later_runs = tuple(names[names.index(folder.name) + 1 :])
     if best is None:
         best = prefers_best_model(folder)
-    has_best = best and (folder / BEST_MODEL_FILE).exists()
-    file = BEST_MODEL_FILE if has_best else resolve_model_file(folder).name
+    has_best = best and (folder / RunFiles.BEST_WEIGHTS).exists()
+    file = RunFiles.BEST_WEIGHTS if has_best else resolve_model_file(folder).name
     return ModelChoice(folder, file, later_runs=later_runs)
 
 
 def read_best_evaluation(folder: Path) -> tuple[int, dict[str, float | None]] | None:
     """Return the round and all metrics of a run's best model; None if it has saved none."""
     with suppress(OSError, ValueError, KeyError, TypeError):
-        description = json.loads((folder / BEST_MODEL_FILE).with_suffix(".json").read_bytes())
+        description = json.loads((folder / RunFiles.BEST_WEIGHTS).with_suffix(".json").read_bytes())
         metrics = description["metrics"]
         numbers = {
             name: None if metrics[name] is None else float(metrics[name]) for name in metrics
@@ -162,12 +156,12 @@ def read_best_evaluation(folder: Path) -> tuple[int, dict[str, float | None]] | 
 
 def warn_of_better_start(weights: Path) -> None:
     """Log a warning if `start_from` is of an unfinished run, or of one with a better model."""
-    if weights.name == LATEST_MODEL_FILE:
+    if weights.name == RunFiles.LATEST_WEIGHTS:
         log.warning("start_from is %s", ModelChoice(weights.parent, weights.name).describe())
-    if weights.name != MODEL_WEIGHTS_FILE:
+    if weights.name != RunFiles.WEIGHTS:
         return
     choice = ModelChoice(weights.parent)
-    if better := choice.describe_better_model(f"the file {BEST_MODEL_FILE}"):
+    if better := choice.describe_better_model(f"the file {RunFiles.BEST_WEIGHTS}"):
         log.warning("start_from is %s; %s", choice.describe(), better)
 
 

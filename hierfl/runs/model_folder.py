@@ -17,10 +17,10 @@ from typing import Any
 from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
 from hierfl.config.formats import make_format_header
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE, MODEL_WEIGHTS_FILE
 from hierfl.config.user_modules import collect_user_code
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
+from hierfl.file_names import RunFiles
 from hierfl.loader import add_search_folder
 from hierfl.process.replace_file import replace_file, replace_folder
 from hierfl.runs.adaptation_record import ADAPTATION_KEY
@@ -92,7 +92,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
     return ("{\n  " + ",\n  ".join(lines) + "\n}\n").encode()
 
 
-def read_run_info(folder: Path, weights_file: str = MODEL_WEIGHTS_FILE) -> dict[str, Any]:
+def read_run_info(folder: Path, weights_file: str = RunFiles.WEIGHTS) -> dict[str, Any]:
     """Return the round, metrics, hash and threshold of a model in a folder; {} if unreadable."""
     try:
         tree = json.loads((folder / weights_file).with_suffix(".json").read_bytes())
@@ -121,8 +121,8 @@ def write_model_folder(
         HierflError: if the folder cannot be written; an existing folder is then unchanged.
     """
     with replace_model_folder(folder, config) as new:
-        replace_file(new / MODEL_WEIGHTS_FILE, *weights)
-        replace_file(new / MODEL_DESCRIPTION_FILE, build_model_json(config, facts, run_info))
+        replace_file(new / RunFiles.WEIGHTS, *weights)
+        replace_file(new / RunFiles.DESCRIPTION, build_model_json(config, facts, run_info))
 
 
 @contextmanager
@@ -163,7 +163,7 @@ def is_model_intact(weights: Path) -> bool:
 def read_model_facts(folder: Path) -> Facts | None:
     """Return the summary of a saved model's training data; None without a valid model."""
     try:
-        return parse_model_json(folder / MODEL_DESCRIPTION_FILE)[1]
+        return parse_model_json(folder / RunFiles.DESCRIPTION)[1]
     except ConfigError:
         return None
 
@@ -174,6 +174,6 @@ def read_model_folder(folder: Path) -> tuple[Config, Facts]:
     Raises:
         ConfigError: if the folder has no model, or a later release has written it.
     """
-    config_and_facts = parse_model_json(folder / MODEL_DESCRIPTION_FILE)
+    config_and_facts = parse_model_json(folder / RunFiles.DESCRIPTION)
     add_search_folder(folder.resolve())
     return config_and_facts

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from hierfl.config import Config
 from hierfl.errors import HierflError
+from hierfl.file_names import NodeFiles
 from hierfl.process.program import run_in_subprocess
 from hierfl.process.replace_file import replace_file
 
@@ -91,4 +92,4 @@ def load_sample_count(state: Path, names: Sequence[str]) -> int:
 
 
 def _get_sample_count_file(state: Path, name: str) -> Path:
-    return state / f"{name}.rows"
+    return NodeFiles(state, name).sample_count

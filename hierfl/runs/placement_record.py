@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from hierfl.checkpoint.store import make_private_folder
 from hierfl.errors import PayloadError
+from hierfl.file_names import NodeFiles
 from hierfl.protocol.placement import DevicePlacement
 
 log = logging.getLogger(__name__)
@@ -32,7 +33,7 @@ class PlacementRecord(NamedTuple):
 
 def get_placement_record_path(folder: Path, parent: str) -> Path:
     """Return the record of the cloud or a region, in the folder of a run's checkpoints."""
-    return folder / f"{parent}.placements.jsonl"
+    return NodeFiles(folder, parent).placement_record
 
 
 def append_placement(path: Path, round_: int, record: PlacementRecord) -> None:

@@ -17,16 +17,13 @@ from typing import Any
 
 from hierfl.config import Config, load_config
 from hierfl.config.data_section import Data
-from hierfl.config.paths import MODEL_DESCRIPTION_FILE
 from hierfl.config.sections import Privacy
 from hierfl.errors import ConfigError, HierflError
+from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.privacy_history import PrivacyHistory, is_valid_mechanism
 from hierfl.runs.repeated import list_runs, read_summary_or_empty
 from hierfl.runs.results import read_metrics
-
-PRIVACY_FILE = "privacy.json"
-"""The records of a run folder; a device's are in NAME.privacy.json in its state folder."""
 
 RECORDS_KEY = "privacy_spent"
 """The key of the records in such a file, and in the `model.json` of a model folder."""
@@ -157,7 +154,7 @@ def collect_run_records(config: Config, out: Path | None) -> PrivacyRecords:
         ConfigError: see `read_records`.
     """
     visited = set() if out is None else {out.resolve()}
-    found = [] if out is None else [read_records(out / PRIVACY_FILE)[0]]
+    found = [] if out is None else [read_records(out / RunFiles.PRIVACY)[0]]
     sources = [config.start_from] if config.start_from is not None else []
     if config.repeat is not None and out is not None:
         sources += list_runs(out.parent)
@@ -180,27 +177,27 @@ def _read_source_records(source: Path, visited: set[Path]) -> PrivacyRecords:
     if folder in visited:
         return {}
     visited.add(folder)
-    if (folder / PRIVACY_FILE).is_file():
-        return read_records(folder / PRIVACY_FILE)[0]
-    if (folder / "config.yaml").is_file() and (folder / "metrics.jsonl").is_file():
+    if (folder / RunFiles.PRIVACY).is_file():
+        return read_records(folder / RunFiles.PRIVACY)[0]
+    if (folder / RunFiles.CONFIG).is_file() and (folder / RunFiles.METRICS).is_file():
         return _reconstruct_records(folder, visited)
     if source.is_dir() and (runs := list_runs(folder)):
         return _merge_records(_read_source_records(run, visited) for run in runs)
     try:
-        return read_records(folder / MODEL_DESCRIPTION_FILE)[0]
+        return read_records(folder / RunFiles.DESCRIPTION)[0]
     except ConfigError:  # weights of another program, which has a file of the same name
         return {}
 
 
 def _reconstruct_records(run: Path, visited: set[Path]) -> PrivacyRecords:
     """Return the records of a run that has no such file, with or without noise."""
-    config = load_config(run / "config.yaml")
+    config = load_config(run / RunFiles.CONFIG)
     records = {} if config.start_from is None else _read_source_records(config.start_from, visited)
     if config.privacy is not None and config.is_noisy and config.privacy.noise_multiplier:
         summary = read_summary_or_empty(run)
         # An unfinished run was interrupted in the round after its last line.
         last_line = max(
-            (line["round"] for line in read_metrics(run / "metrics.jsonl")[0]), default=0
+            (line["round"] for line in read_metrics(run / RunFiles.METRICS)[0]), default=0
         )
         rounds = summary.get("rounds") or min(last_line + 1, config.algorithm.rounds)
         key = summary.get("model_sha256") or f"unfinished run {run.name}"

@@ -13,12 +13,12 @@ from typing import Any
 
 from hierfl.config import Config, load_config
 from hierfl.config.digest import shared_config_values
-from hierfl.config.paths import BEST_MODEL_FILE, MODEL_WEIGHTS_FILE
 from hierfl.config.quantities import parse_period_s
 from hierfl.config.sections import Repeat
 from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.datastats.facts import Facts
 from hierfl.errors import HierflError, PayloadError
+from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.metric_keys import drop_shared_metrics
 from hierfl.runs.results import MAIN_METRICS, read_summary
@@ -121,7 +121,7 @@ class NextRun:
         last = runs[-1]
         next_folder = last.with_name(str(int(last.name) + 1))
         clock = RepeatSchedule(repeat, _read_start_time(last))
-        is_finished = (last / "summary.json").exists()
+        is_finished = (last / RunFiles.SUMMARY).exists()
         if (
             not is_finished
             and clock.compute_seconds_left(time.time()) > 0
@@ -165,7 +165,7 @@ def find_last_model(folder: Path) -> Path | None:
     """Return the weights file of the last finished run whose model was not worse, or None."""
     for run in reversed(list_runs(folder)):
         # Up to 0.4.0, a power cut could leave the summary and the model empty.
-        has_model = _has_content(run / "summary.json") and (run / MODEL_WEIGHTS_FILE).exists()
+        has_model = _has_content(run / RunFiles.SUMMARY) and (run / RunFiles.WEIGHTS).exists()
         if has_model and not read_summary_or_empty(run).get("worse_than_former"):
             return find_run_model(run)
     return None
@@ -177,7 +177,9 @@ def _has_content(file: Path) -> bool:
 
 def find_run_model(run: Path) -> Path:
     """Return a run's weights file: the best model with `evaluate.keep_best`, else the final one."""
-    return run / (BEST_MODEL_FILE if (run / BEST_MODEL_FILE).exists() else MODEL_WEIGHTS_FILE)
+    return run / (
+        RunFiles.BEST_WEIGHTS if (run / RunFiles.BEST_WEIGHTS).exists() else RunFiles.WEIGHTS
+    )
 
 
 def read_summary_or_empty(run: Path) -> Mapping[str, Any]:
@@ -186,7 +188,7 @@ def read_summary_or_empty(run: Path) -> Mapping[str, Any]:
     In the result, a key such as `failures` is always hierfl's own, never a user's metric.
     """
     with suppress(HierflError):
-        return drop_shared_metrics(read_summary(run / "summary.json") or {})
+        return drop_shared_metrics(read_summary(run / RunFiles.SUMMARY) or {})
     return {}
 
 
@@ -206,7 +208,7 @@ def read_previous_facts(config: Config, out: Path) -> Facts | None:
     if config.repeat is None:
         return None
     for run in reversed(list_runs(out.parent)):
-        if run != out and (run / "summary.json").exists():
+        if run != out and (run / RunFiles.SUMMARY).exists():
             return read_run_facts(run)
     return None
 
@@ -214,7 +216,7 @@ def read_previous_facts(config: Config, out: Path) -> Facts | None:
 def read_run_facts(run: Path) -> Facts | None:
     """Return the data statistics in a run's facts.json; None if missing or unreadable."""
     try:
-        return Facts.from_bytes((run / "facts.json").read_bytes())
+        return Facts.from_bytes((run / RunFiles.FACTS).read_bytes())
     except (OSError, PayloadError):
         return None
 
@@ -240,7 +242,7 @@ def format_run_history(folder: Path) -> list[str]:
 def _has_same_config(config: Config, run: Path) -> bool:
     """Return whether a stored run matches `config` in all keys that nodes must share."""
     try:
-        return shared_config_values(load_config(run / "config.yaml")) == shared_config_values(
+        return shared_config_values(load_config(run / RunFiles.CONFIG)) == shared_config_values(
             config
         )
     except HierflError:  # config.yaml is incomplete
@@ -250,6 +252,6 @@ def _has_same_config(config: Config, run: Path) -> bool:
 def _read_start_time(run: Path) -> float:
     """Return when a run began, which is the modification time of its config.yaml; 0 if unknown."""
     try:
-        return (run / "config.yaml").stat().st_mtime
+        return (run / RunFiles.CONFIG).stat().st_mtime
     except OSError:
         return 0.0

@@ -12,6 +12,7 @@ from hierfl.config import Config, load_config
 from hierfl.config.sections import METRIC_MODES
 from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, HierflError, IncompatibleReleaseError, format_pip_command
+from hierfl.file_names import RunFiles
 from hierfl.quoting import quote_shell_path
 from hierfl.runs import strict_json
 from hierfl.runs.metric_keys import METRICS_KEY, get_column_name, get_line_columns, get_line_metrics
@@ -27,8 +28,6 @@ down; `bytes_all` that of all links."""
 ENERGY_AXIS = "joules"
 """A further x axis of runs that report energy: what all nodes with a known power have used."""
 
-EVENTS_FILE = "events.jsonl"
-"""The file with the events of nodes during the training."""
 
 REPR_HEAD_ROWS = 5
 """The number of first rounds, and of last rounds, that the repr of long `Metrics` shows."""
@@ -277,16 +276,16 @@ def make_no_run_error(path: Path) -> ConfigError:
     """Return the error for a path that is not a run folder, with a hint at a nearby run folder."""
     problem = "has no config.yaml" if path.exists() else "does not exist"
     nested_runs = [
-        file.parent for depth in ("*", "*/*") for file in path.glob(f"{depth}/config.yaml")
+        file.parent for depth in ("*", "*/*") for file in path.glob(f"{depth}/{RunFiles.CONFIG}")
     ]
     hint = "Give a folder in `runs/`."
     if path.is_file():
         problem = "is a file"
         hint = f"For all runs beside it, give {quote_shell_path(path.parent)}/*/"
-        if (path.parent / "config.yaml").exists():
+        if (path.parent / RunFiles.CONFIG).exists():
             hint = f"Give the folder that has it, {quote_shell_path(path.parent)}."
     elif nested_runs:
-        last = max(nested_runs, key=lambda run: (run / "config.yaml").stat().st_mtime)
+        last = max(nested_runs, key=lambda run: (run / RunFiles.CONFIG).stat().st_mtime)
         hint = f"Give a folder in it, such as {quote_shell_path(last)}."
     return ConfigError("", f"{path} is not a run folder: it {problem}", hint)
 
@@ -300,10 +299,10 @@ def load_run_result(folder: Path | str) -> RunResult:
         ConfigError: if it is not a run folder, or from an incompatible version of hierfl.
     """
     folder = Path(folder)
-    if not (folder / "config.yaml").is_file():
+    if not (folder / RunFiles.CONFIG).is_file():
         raise make_no_run_error(folder)
     try:
-        config = load_config(folder / "config.yaml", [])
+        config = load_config(folder / RunFiles.CONFIG, [])
     except IncompatibleReleaseError:
         raise
     except ConfigError as error:
@@ -314,9 +313,9 @@ def load_run_result(folder: Path | str) -> RunResult:
         ) from None
     if config.app is not None:
         config = config.with_app_as_algorithm()
-    rows, damaged = read_metrics(folder / "metrics.jsonl")
-    summary = read_summary(folder / "summary.json")
-    events, bad = _read_json_lines(folder / EVENTS_FILE, strict_json.parse_event_line)
+    rows, damaged = read_metrics(folder / RunFiles.METRICS)
+    summary = read_summary(folder / RunFiles.SUMMARY)
+    events, bad = _read_json_lines(folder / RunFiles.EVENTS, strict_json.parse_event_line)
     label = format_path(folder.resolve().name)
     damaged = [*damaged, *bad]
     return RunResult(folder, config, Metrics(rows), summary, tuple(damaged), tuple(events), label)

@@ -11,12 +11,9 @@ from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import shared_config_values
 from hierfl.errors import ConfigError, HierflError
+from hierfl.file_names import RunFiles
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.results import read_metrics
-
-METRICS_FILE = "metrics.jsonl"
-LOST_METRICS_FILE = "metrics.lost.jsonl"
-"""The new name of metrics.jsonl if the run must start again at round 1."""
 
 ACCEPT_LOSS_OPTION = "--accept-loss"
 
@@ -46,12 +43,12 @@ def check_resumable(
     """
     if config.app is not None:  # a Flower app resumes from stored replies, not from checkpoints
         return []
-    store = CheckpointStore(folder / "checkpoints", CLOUD)
+    store = CheckpointStore(folder / RunFiles.CHECKPOINTS, CLOUD)
     run = store.find_current_run()
     if run is None:
         # Old checkpoints lie directly in this folder, without a subfolder for each run. Reading
         # them raises IncompatibleReleaseError if this release cannot resume from them.
-        RunCheckpoints(folder / "checkpoints", CLOUD).list_valid_rounds()
+        RunCheckpoints(folder / RunFiles.CHECKPOINTS, CLOUD).list_valid_rounds()
         return _prepare_restart(store, folder, accept_loss)
     files = store.open_run(run)
     checkpoint = files.read(max(files.list_valid_rounds()))
@@ -67,7 +64,7 @@ def check_resumable(
             f"{folder} has a run with another configuration:\n  " + "\n  ".join(changed),
             "Restore these keys to resume it, or start a new run in another folder.",
         )
-    messages = _check_metrics(folder / METRICS_FILE, checkpoint.round - 1, files.list_rounds())
+    messages = _check_metrics(folder / RunFiles.METRICS, checkpoint.round - 1, files.list_rounds())
     # After the last round nothing is trained, so the other nodes' state is no longer needed.
     is_over = checkpoint.round > config.algorithm.rounds
     if not is_over and (lost := _find_lost_nodes(config, folder, run, checkpoint.round, nodes)):
@@ -111,7 +108,9 @@ def _find_lost_nodes(
     names = [name for name in tree.roles if name in nodes and name != CLOUD]
     if not names:
         return []
-    states = {name: CheckpointStore(folder / "checkpoints", name).open_run(run) for name in names}
+    states = {
+        name: CheckpointStore(folder / RunFiles.CHECKPOINTS, name).open_run(run) for name in names
+    }
     rounds = {name: frozenset(state.list_valid_rounds()) for name, state in states.items()}
     # Other nodes may have old checkpoints or none, because they were not connected.
     lost = {name for name in names if states[name].list_rounds() and not rounds[name]} - required
@@ -188,7 +187,7 @@ def _find_required_nodes(config: Config) -> set[str]:
 
 def _prepare_restart(store: CheckpointStore, folder: Path, accept_loss: bool) -> list[str]:
     """Prepare a start at round 1; discarding an earlier run's progress needs `accept_loss`."""
-    metrics = folder / METRICS_FILE
+    metrics = folder / RunFiles.METRICS
     if not (damaged := store.list_runs()) and not read_metrics(metrics)[0]:
         return []
     problem = f"all checkpoints of the cloud are {'damaged' if damaged else 'missing'}"
@@ -198,7 +197,7 @@ def _prepare_restart(store: CheckpointStore, folder: Path, accept_loss: bool) ->
         for run in damaged:
             store.open_run(run).mark_damaged()
         metrics.touch()
-        metrics.rename(folder / LOST_METRICS_FILE)
+        metrics.rename(folder / RunFiles.LOST_METRICS)
     except OSError as error:
         raise HierflError(f"cannot rename {metrics}: {error.strerror}") from None
     return [f"{problem}; starting again at round 1"]

@@ -14,9 +14,9 @@ from pydantic import BaseModel, Field
 from hierfl.config import CLOUD
 from hierfl.config.formats import check_format_supported
 from hierfl.errors import ConfigError, HierflError
+from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.costs import format_node_costs, format_run_energy
-from hierfl.runs.folder import RUN_LOCK_FILE
 from hierfl.runs.locks import find_lock_holder
 from hierfl.runs.metric_keys import drop_shared_metrics
 from hierfl.runs.repeated import describe_worse_model, read_summary_or_empty
@@ -24,12 +24,8 @@ from hierfl.runs.results import RunResult, load_run_result, make_no_run_error
 from hierfl.telemetry.progress import MAX_TIMESTAMP_S
 from hierfl.units import format_count
 
-STATUS_FILE = "status.json"
-PAUSE_FILE = "pause.json"
-"""The status file that the cloud writes while the nodes wait for the next run (`repeat`)."""
-
 MAX_PAUSE_UPDATE_INTERVAL_S = 60.0
-"""The maximum seconds between two updates of `PAUSE_FILE`."""
+"""The maximum seconds between two updates of `RunFiles.PAUSE`."""
 
 ABSENT_STATES = ("missing", "turned away")
 """The states of nodes that do not participate in the run."""
@@ -77,17 +73,17 @@ def read_status(run: Path) -> dict[str, Any]:
         ConfigError: there is no run in the folder, or its status cannot be read.
         IncompatibleReleaseError: a later release has written the run folder.
     """
-    check_format_supported(run / "config.yaml")
-    running = find_lock_holder(run / RUN_LOCK_FILE) is not None
-    state = "finished" if (run / "summary.json").exists() else "running" if running else "stopped"
+    check_format_supported(run / RunFiles.CONFIG)
+    running = find_lock_holder(run / RunFiles.LOCK) is not None
+    state = "finished" if (run / RunFiles.SUMMARY).exists() else "running" if running else "stopped"
     try:
-        status = json.loads((run / STATUS_FILE).read_bytes())
+        status = json.loads((run / RunFiles.STATUS).read_bytes())
         if not isinstance(status, dict):
             raise ValueError
         if "edges" in status:
             _RunStatusSchema.model_validate(status)
     except FileNotFoundError:
-        if not (run / "config.yaml").exists():
+        if not (run / RunFiles.CONFIG).exists():
             raise make_no_run_error(run) from None
         status = {}
         with suppress(HierflError):  # the run's state is known even if the results are damaged
@@ -95,12 +91,12 @@ def read_status(run: Path) -> dict[str, Any]:
     except NotADirectoryError:
         raise make_no_run_error(run) from None
     except (OSError, ValueError, RecursionError):
-        raise ConfigError(str(run / STATUS_FILE), "cannot be read") from None
+        raise ConfigError(str(run / RunFiles.STATUS), "cannot be read") from None
     # For these fields, summary.json is the only source, or more recent than status.json.
     names = "failures", "messages_down", "worse_than_former", "missed_rounds", "absences"
     summary = drop_shared_metrics(read_summary_or_empty(run))
     extra_fields = {name: summary[name] for name in names if name in summary}
-    if (pause := parse_status(run / PAUSE_FILE)) is not None:
+    if (pause := parse_status(run / RunFiles.PAUSE)) is not None:
         extra_fields["pause"] = pause
     return {"state": state, "running": running, **status, **extra_fields}
 

@@ -14,13 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.checkpoint.store import make_private_folder
+from hierfl.file_names import NodeFiles
 
 log = logging.getLogger(__name__)
-
-STEP_RECORD_SUFFIX = ".steps.jsonl"
-
-MEMORY_RUNTIME_FOLDER = "steps"
-"""The folder of the records in the run folder of `runtime: memory`, which has no checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -102,7 +98,7 @@ class StepRecordWriter:
 
     def write_round(self, run: str, record: RoundRecord) -> None:
         """Append one round's record to the file of the run with the id `run`."""
-        path = self._state_folder / run / f"{self._edge}{STEP_RECORD_SUFFIX}"
+        path = NodeFiles(self._state_folder / run, self._edge).step_record
         try:
             make_private_folder(path.parent)
             with path.open("a", encoding="utf-8") as file:

@@ -10,14 +10,10 @@ import numpy as np
 
 from hierfl.config import Config, load_config, make_config
 from hierfl.config.formats import make_format_header
-from hierfl.config.paths import (
-    BEST_MODEL_FILE,
-    MODEL_WEIGHTS_FILE,
-    find_model_description,
-    resolve_model_file,
-)
+from hierfl.config.paths import find_model_description, resolve_model_file
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, PayloadError
+from hierfl.file_names import RunFiles
 from hierfl.runs.repeated import read_run_facts
 
 STORED_CONFIG_KEYS = {"name", "seed", "task", "model", "data"}
@@ -52,8 +48,8 @@ def read_stored_model(path: Path) -> StoredModel | None:
     if (description := find_model_description(file)) is not None:
         return StoredModel(file, *parse_model_json(description))
     # Runs of 0.1.0 have no model.json.
-    config_file = file.with_name("config.yaml")
-    is_of_run = file.name in (MODEL_WEIGHTS_FILE, BEST_MODEL_FILE) and config_file.is_file()
+    config_file = file.with_name(RunFiles.CONFIG)
+    is_of_run = file.name in (RunFiles.WEIGHTS, RunFiles.BEST_WEIGHTS) and config_file.is_file()
     if is_of_run and (facts := read_run_facts(file.parent)) is not None:
         return StoredModel(file, load_config(config_file), facts)
     return None

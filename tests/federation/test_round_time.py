@@ -15,12 +15,12 @@ from hierfl.clients.replica import ModelReplica
 from hierfl.config import load_config
 from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.tally import MajorityTally
 from hierfl.planning.plan import resolve_config
 from hierfl.rounds.runner import merge_reports
-from hierfl.runs.step_record import MEMORY_RUNTIME_FOLDER
 from tests.federation import test_recovery as recovery
 from tests.federation.test_simulation import ROUNDS, STEPS, model, run
 from tests.federation.toy import toy
@@ -83,7 +83,7 @@ def test_a_run_in_real_time_is_replayed_from_its_record(
     result = run(tmp_path, "algorithm.round_time=30ms", f"algorithm.name={name}")
     replay_run(result.config, tmp_path)
     assert f"model {model(result)}: the same bits" in capsys.readouterr().out
-    shutil.rmtree(tmp_path / MEMORY_RUNTIME_FOLDER)
+    shutil.rmtree(tmp_path / RunFiles.STEPS)
     with pytest.raises(ConfigError, match="no record of how many steps"):
         replay_run(result.config, tmp_path)
 

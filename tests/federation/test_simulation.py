@@ -13,9 +13,10 @@ from hierfl.config import load_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import RunFailed
+from hierfl.file_names import RunFiles
 from hierfl.planning.plan import collect_config_notes, resolve_config
 from hierfl.runs.results import RunResult, load_run_result
-from hierfl.runs.step_record import MEMORY_RUNTIME_FOLDER, STEP_RECORD_SUFFIX, read_step_record
+from hierfl.runs.step_record import read_step_record
 
 ROUNDS, STEPS = 3, 4
 TINY = (
@@ -52,7 +53,7 @@ def test_the_slowest_device_sets_the_time_and_the_model_is_the_same(tmp_path: Pa
     assert model(slow) == model(plain)
     assert slow.summary and slow.summary["simulated"] is True
     assert plain.summary and "simulated" not in plain.summary
-    assert not (tmp_path / "plain" / MEMORY_RUNTIME_FOLDER).exists()
+    assert not (tmp_path / "plain" / RunFiles.STEPS).exists()
 
 
 @pytest.mark.medium
@@ -97,7 +98,7 @@ def test_a_late_device_is_waited_for_max_missed_times(tmp_path: Path, missed: in
     result = run(tmp_path, "speeds={'*': 1s, east-2: 100x}", *sets)
     assert seconds(result) == pytest.approx(ROUNDS * STEPS + missed, abs=0.2)
     assert [line["quorum"]["east"] for line in result.metrics] == [2] * ROUNDS
-    first = read_step_record(tmp_path / MEMORY_RUNTIME_FOLDER / f"east{STEP_RECORD_SUFFIX}")[1]
+    first = read_step_record(tmp_path / RunFiles.STEPS / "east.steps.jsonl")[1]
     assert first.get_voters(1).late == first.get_voters(2).absent == ("east-2",)
 
 

@@ -12,7 +12,7 @@ import pytest
 from hierfl.config import load_config
 from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import ConfigError
-from hierfl.runs.step_record import STEP_RECORD_SUFFIX, RoundRecord, read_step_record
+from hierfl.runs.step_record import RoundRecord, read_step_record
 from hierfl.runs.strict_json import REQUIRED_LINKS
 from tests.system import test_own_data as own
 from tests.system.harness import (
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.system
 
 
 def record(out: Path, edge: str) -> dict[int, RoundRecord]:
-    (path,) = (out / "checkpoints").glob(f"*/{edge}{STEP_RECORD_SUFFIX}")
+    (path,) = (out / "checkpoints").glob(f"*/{edge}.steps.jsonl")
     return read_step_record(path)
 
 
@@ -105,7 +105,7 @@ def test_a_run_whose_edges_kept_their_own_pace(tmp_path: Path) -> None:
 def test_replay_names_the_first_step_that_differs(tmp_path: Path) -> None:
     out = tmp_path / "run"
     assert hierfl("run", *TINY, "--set", "algorithm.rounds=3", "--out", str(out)).returncode == 0
-    (path,) = (out / "checkpoints").glob(f"*/west{STEP_RECORD_SUFFIX}")
+    (path,) = (out / "checkpoints").glob("*/west.steps.jsonl")
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     third = int(lines[1]["decisions"][16:24], 16)
     lines[1]["decisions"] = f"{lines[1]['decisions'][:16]}{third ^ 1:08x}" + "0" * 8

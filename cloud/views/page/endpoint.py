@@ -12,9 +12,7 @@ from pathlib import Path
 
 from hierfl.config.addresses import is_address, is_loopback, is_wildcard, split_address
 from hierfl.errors import ConfigError, RunFailed
-
-TOKEN_FILE = "page.token"
-"""The token is stored in the run folder, so that it does not change when the cloud restarts."""
+from hierfl.file_names import RunFiles
 
 
 @dataclass(frozen=True)
@@ -119,7 +117,7 @@ def get_or_create_token(endpoint: HttpEndpoint, folder: Path, always_required: b
     """
     if endpoint.is_loopback and not always_required:
         return ""
-    file = folder / TOKEN_FILE
+    file = folder / RunFiles.PAGE_TOKEN
     try:
         with suppress(FileNotFoundError):
             if stored := file.read_text(encoding="ascii", errors="replace").strip():

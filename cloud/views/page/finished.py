@@ -13,9 +13,9 @@ from hierfl.cloud.metrics import Summary, Worst
 from hierfl.cloud.views.state import EventLine, RunState
 from hierfl.config import CLOUD, Config
 from hierfl.errors import RunFailed
+from hierfl.file_names import RunFiles
 from hierfl.runs.metric_keys import get_summary_metrics
 from hierfl.runs.results import load_run_result
-from hierfl.runs.status import STATUS_FILE
 
 
 class FinishedRunState(RunState):
@@ -34,7 +34,7 @@ class FinishedRunState(RunState):
     def __init__(self, config: Config, folder: Path) -> None:
         super().__init__(config)
         result = load_run_result(folder)
-        summary_file = folder / "summary.json"
+        summary_file = folder / RunFiles.SUMMARY
         self.phase = "done"
         self.summary = _parse_summary(result.summary or {}, summary_file)
         # Events have times since the first step. The summary was written right after the last one.
@@ -90,7 +90,7 @@ def _parse_summary(record: Mapping[str, Any], file: Path) -> Summary:
 def _read_known_nodes(folder: Path) -> set[str]:
     """Return the nodes in the run's last status.json, with those that joined during the run."""
     with suppress(OSError, ValueError, LookupError, TypeError):
-        status = json.loads((folder / STATUS_FILE).read_bytes())
+        status = json.loads((folder / RunFiles.STATUS).read_bytes())
         return set(_iter_node_names(status["edges"]))
     return set()
 

@@ -41,6 +41,7 @@ from hierfl.cloud.views.page.finished import FinishedRunState
 from hierfl.cloud.views.state import RunState, StateChange
 from hierfl.config import CLOUD, Config
 from hierfl.errors import HierflError
+from hierfl.file_names import RunFiles
 from hierfl.runs.repeated import format_run_history
 from hierfl.runs.results import read_metrics
 
@@ -70,12 +71,12 @@ CONNECTION_CLOSE_HEADERS = [("Connection", "close")]
 """Headers of all responses, which make clients close the connection after one request."""
 
 DOWNLOAD_LABELS = {
-    "report.html": "Open the report",
-    "model.safetensors": "Download the model",
-    "model.json": "The model's description",
-    "best.safetensors": "The best round's model",
-    "best.json": "The best model's description",
-    "metrics.jsonl": "Metrics",
+    RunFiles.REPORT: "Open the report",
+    RunFiles.WEIGHTS: "Download the model",
+    RunFiles.DESCRIPTION: "The model's description",
+    RunFiles.BEST_WEIGHTS: "The best round's model",
+    RunFiles.BEST_DESCRIPTION: "The best model's description",
+    RunFiles.METRICS: "Metrics",
 }
 """The files of a finished run that the page offers. No other file of the run folder is served."""
 
@@ -379,7 +380,7 @@ def serve_finished_page(config: Config, endpoint: HttpEndpoint, folder: Path) ->
 def _read_history(folder: Path) -> list[Any]:
     """Return the rounds in a run folder; none if they cannot be read."""
     try:
-        rows, damaged = read_metrics(folder / "metrics.jsonl")
+        rows, damaged = read_metrics(folder / RunFiles.METRICS)
     except HierflError as error:
         log.warning("%s", error)
         return []

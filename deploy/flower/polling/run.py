@@ -48,6 +48,7 @@ from hierfl.deploy.flower.submission import submit_edge_run
 from hierfl.deploy.flower.subtree import build_subtree, collect_edge_subtrees
 from hierfl.edge.inner_node import make_inner_node
 from hierfl.edge.inner_node import make_inner_node_app as edge_app
+from hierfl.file_names import NodeFiles
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.learning.training.node_data import NodeData, load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
@@ -254,7 +255,7 @@ def _answer_as_device(node: FlowerNode, config: Config, request: pb.Tunnelled) -
         device.import_state(paused)
     child = _make_responder(device_app(device), node.name, device.vote, config.privacy is not None)
     with closing(AdaptationWorker(waits=True)) as adaptation:
-        adaptation.add_device(device, trainer, folder / f"{node.name}.model")
+        adaptation.add_device(device, trainer, NodeFiles(folder, node.name).model)
         answer = _answer_frame(child, request)
     pause_checkpoints.write(device.export_state())
     return answer

@@ -11,6 +11,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import Dataset, Npz
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, DataError
+from hierfl.file_names import RunFiles
 from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.profiling import measure_profile
@@ -87,7 +88,7 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
 
 def _load_cloud_samples(run: SavedModel) -> tuple[SampleSet, bool]:
     where = "the cloud of this run"
-    if run.config.data.dataset.name is None and not (run.folder / "config.yaml").exists():
+    if run.config.data.dataset.name is None and not (run.folder / RunFiles.CONFIG).exists():
         where = "a model folder"
         samples = None
     else:
@@ -199,7 +200,7 @@ def override_data_path(run: SavedModel, path: Path, targets: bool) -> tuple[Conf
         _check_loader_accepts_path(str(dataset.name), path)
     if dataset.name is None:
         reader = make_reader(dataset)
-        is_model_folder = not (run.folder / "config.yaml").exists()
+        is_model_folder = not (run.folder / RunFiles.CONFIG).exists()
         inputs = ModelInputFiles(root, file, run.facts, targets, is_model_folder)
         with guard_user_code(str(dataset)):
             changes, targets = reader.adapt_settings(inputs)

@@ -15,8 +15,9 @@ import torch
 from torch import nn
 
 from hierfl.config import Config
-from hierfl.config.paths import BEST_MODEL_FILE, COMMON_MODEL_FOLDER
+from hierfl.config.paths import COMMON_MODEL_FOLDER
 from hierfl.errors import ConfigError, HierflError, format_pip_command
+from hierfl.file_names import RunFiles
 from hierfl.learning.data.preprocessing import fill_with_mean
 from hierfl.learning.data.samples import Batch
 from hierfl.learning.inference.export_description import (
@@ -132,7 +133,9 @@ def _export_folder(
 ) -> None:
     """Write a model folder; for tables also an ONNX graph, if its packages are installed."""
     run_info = read_run_info(run.folder, run.file)
-    if run.file == BEST_MODEL_FILE and (summary := read_summary(run.folder / "summary.json")):
+    if run.file == RunFiles.BEST_WEIGHTS and (
+        summary := read_summary(run.folder / RunFiles.SUMMARY)
+    ):
         metrics = dict(summary.get("best") or {})
         if isinstance(metrics.get(COVERAGE_KEY), Mapping):  # not a user's metric of this name
             del metrics[COVERAGE_KEY]
@@ -173,7 +176,7 @@ def _export_folder(
 
 def _read_covering_records(run: SavedModel) -> PrivacyRecords:
     """Return the records of epsilon; none for a run without noise, or for a device's alarms."""
-    if (run.folder / "config.yaml").is_file() and not run.config.is_noisy:
+    if (run.folder / RunFiles.CONFIG).is_file() and not run.config.is_noisy:
         return {}
     if run.device is not None and run.alarms.threshold is not None:
         return {}

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from hierfl.config.types import get_spec_name
+from hierfl.file_names import RunFiles
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.inference.target_names import list_prediction_columns, list_target_names
 from hierfl.learning.models.encoder import ModelWithEncoder
@@ -168,7 +169,7 @@ def _warn_of_rounded_columns(run: SavedModel) -> None:
 
 
 def _name_model(run: SavedModel) -> str:
-    is_run = (run.folder / "config.yaml").is_file()
+    is_run = (run.folder / RunFiles.CONFIG).is_file()
     return ModelChoice(run.folder, run.file, is_run).describe(run.config.name)
 
 

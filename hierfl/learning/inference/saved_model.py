@@ -13,9 +13,9 @@ import numpy as np
 from torch import nn
 
 from hierfl.config import Config, load_config
-from hierfl.config.paths import MODEL_WEIGHTS_FILE
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, PayloadError
+from hierfl.file_names import RunFiles
 from hierfl.learning.data.preprocessing import InputStandardizer, StandardizingModel
 from hierfl.learning.inference.alarm_calibration import AlarmCalibration
 from hierfl.learning.inference.alarms import add_alarms
@@ -55,9 +55,6 @@ from hierfl.tables.columns import Array
 
 log = logging.getLogger(__name__)
 
-FACTS_FILE = "facts.json"
-"""A file of the run folder: the facts about all nodes' data."""
-
 
 @dataclass(frozen=True, repr=False)
 class SavedModel:
@@ -77,7 +74,7 @@ class SavedModel:
     config: Config
     task: Task
     facts: Facts
-    file: str = MODEL_WEIGHTS_FILE
+    file: str = RunFiles.WEIGHTS
     device: str | None = None
     omits_alarms: bool = False
 
@@ -120,7 +117,7 @@ class SavedModel:
         """The anomaly score and threshold; for a run folder, from its data on this machine."""
         if self.omits_alarms or not isinstance(self.task, Reconstruction):
             return AlarmCalibration()
-        if (self.folder / "config.yaml").exists():
+        if (self.folder / RunFiles.CONFIG).exists():
             devices = list_data_devices(self)
             alarms = calibrate_from_local_data(self.config, self.task, self.flat(), devices)
         else:
@@ -144,7 +141,7 @@ class SavedModel:
         predictor = TorchPredictor(self.flat().module.eval(), self.task, self.config, self.facts)
         predictor.checker = self.checker
         # Other runs have the task's score, and need not read their data for it.
-        if self.config.evaluate.false_alarms or not (self.folder / "config.yaml").exists():
+        if self.config.evaluate.false_alarms or not (self.folder / RunFiles.CONFIG).exists():
             predictor.score_function = self.alarms.make_score_function(self.task)
             predictor.recent_past = self.alarms.recent_past
         return predictor
@@ -253,15 +250,15 @@ def load_chosen_model(choice: ModelChoice, needs_scaling: bool = True) -> SavedM
         if needs_scaling:
             warn_of_missing_scaling(folder, config)
         return SavedModel(folder, config, make_task(config, facts), facts, device=choice.device)
-    config = load_config(folder / "config.yaml")
+    config = load_config(folder / RunFiles.CONFIG)
     if not (folder / choice.file).is_file():
         raise _make_no_model_error(folder, config)
     try:
-        facts = Facts.from_bytes((folder / FACTS_FILE).read_bytes())
+        facts = Facts.from_bytes((folder / RunFiles.FACTS).read_bytes())
     except FileNotFoundError:
         facts = _recompute_facts(config, folder)
     except (OSError, PayloadError) as error:
-        raise ConfigError("RUN", f"{folder / FACTS_FILE}: {error}") from error
+        raise ConfigError("RUN", f"{folder / RunFiles.FACTS}: {error}") from error
     if needs_scaling:
         warn_of_missing_scaling(folder, config)
     return SavedModel(folder, config, make_task(config, facts), facts, choice.file, choice.device)
@@ -283,9 +280,9 @@ def _make_no_model_error(run: Path, config: Config) -> ConfigError:
     """Return the error for a run without a model; it says why there is none."""
     if config.app is not None:
         return ConfigError("RUN", f"{run} has no model: a Flower app saves its model itself")
-    if (run / "summary.json").exists():
+    if (run / RunFiles.SUMMARY).exists():
         return ConfigError(
-            "RUN", f"{run} has no {MODEL_WEIGHTS_FILE}", "Use the folder of a finished run."
+            "RUN", f"{run} has no {RunFiles.WEIGHTS}", "Use the folder of a finished run."
         )
     return ConfigError(
         "RUN",
@@ -302,9 +299,9 @@ def _recompute_facts(config: Config, folder: Path) -> Facts:
     """
     if config.data.is_own:
         raise ConfigError(
-            "RUN", f"{folder} has no {FACTS_FILE}", "Use the folder of a finished run."
+            "RUN", f"{folder} has no {RunFiles.FACTS}", "Use the folder of a finished run."
         )
     facts = require_facts(load_node_data(config))
     with suppress(OSError):  # others may only read the folder
-        replace_file(folder / FACTS_FILE, facts.to_bytes() + b"\n")
+        replace_file(folder / RunFiles.FACTS, facts.to_bytes() + b"\n")
     return facts

@@ -18,6 +18,7 @@ import numpy as np
 from hierfl.config import CLOUD, Config
 from hierfl.config.formats import get_dotted_value
 from hierfl.config.stored_reading import read_stored_config
+from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.learning.data.identities import Hashes, hash_texts
 from hierfl.learning.training.node_data import NodeData
 from hierfl.process.replace_file import replace_file
@@ -74,7 +75,7 @@ def check_held_out_samples(
     for name, data in data_by_node.items():
         if data.sides is None or config.data.is_own == (name == CLOUD):
             continue
-        file = state / f"{name}.trained"
+        file = NodeFiles(state, name).trained_samples
         own = _read_record(file)
         # With other settings, this is no resumed run, but a new one in the same state folder.
         if not continues_model and not np.array_equal(own[:1], settings):
@@ -112,7 +113,7 @@ def _read_ancestor_record(config: Config, file_name: str) -> Hashes:
         # A device that has sat out the last run has no record there.
         runs = [run, *(list_runs(run.parent) if config.repeat and run.name.isdecimal() else ())]
     for run in reversed(runs):
-        if len(record := _read_record(run / "checkpoints" / file_name)):
+        if len(record := _read_record(run / RunFiles.CHECKPOINTS / file_name)):
             return record
     return np.zeros(0, np.uint64)
 

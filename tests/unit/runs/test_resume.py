@@ -18,8 +18,9 @@ from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.digest import shared_config_values
 from hierfl.errors import ConfigError, RunFailed
+from hierfl.file_names import RunFiles
 from hierfl.planning.plan import resolve_config
-from hierfl.runs.folder import RUN_LOCK_FILE, claim_run_folder, lock_node_state
+from hierfl.runs.folder import claim_run_folder, lock_node_state
 from hierfl.runs.resume import check_resumable, find_lost_states
 from hierfl.runs.strict_json import REQUIRED_LINKS
 from hierfl.version import __version__
@@ -339,7 +340,7 @@ def test_a_place_where_no_state_can_be_is_the_moment_s_fault(tmp_path: Path) -> 
         lock_node_state(tmp_path / "file", "east-0"),
     ):
         pass
-    assert not (tmp_path / RUN_LOCK_FILE).exists()
+    assert not (tmp_path / RunFiles.LOCK).exists()
 
 
 def test_another_node_may_make_its_checkpoints_folder_meanwhile(

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from hierfl.errors import DataError
+from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
 from hierfl.tables.log_names import get_original_path, get_unpacked_path
 from hierfl.units import format_count, join_names
@@ -46,7 +47,7 @@ _NO_DATA_PATTERN = re.compile(
 )
 """Matches the names of documents, code and settings."""
 
-_RESULT_FILE_NAMES = {"config.yaml", "model.json"}
+_RESULT_FILE_NAMES = {RunFiles.CONFIG, RunFiles.DESCRIPTION}
 """The files by which the folder of a run or of a model is recognized."""
 
 

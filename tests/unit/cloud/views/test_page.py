@@ -21,13 +21,14 @@ import pytest
 from hierfl.cloud.views.base import RoundEvaluated, TrainingStarted
 from hierfl.cloud.views.page import server
 from hierfl.cloud.views.page.document import load_page_html
-from hierfl.cloud.views.page.endpoint import TOKEN_FILE, HttpEndpoint, open_page_endpoint
+from hierfl.cloud.views.page.endpoint import HttpEndpoint, open_page_endpoint
 from hierfl.cloud.views.page.server import LivePageServer, NodeControls
 from hierfl.cloud.views.state import RunState
 from hierfl.compat.adapters.page_state import PageState
 from hierfl.config import Config
 from hierfl.config.sections import Repeat
 from hierfl.errors import ConfigError, RunFailed
+from hierfl.file_names import RunFiles
 from tests.unit.cloud.views.events import CONFIG, FORECAST, evaluated, finished, step
 from tests.unit.conftest import Run
 
@@ -163,7 +164,7 @@ def test_a_browser_from_elsewhere_needs_the_token_which_stays_the_same(tmp_path:
                 assert code == 403 and "token is missing or wrong" in text
                 assert len(text.splitlines()) == 1
         assert get(f"{place}?token={token}")[0] == 200
-    assert stat.S_IMODE((tmp_path / TOKEN_FILE).stat().st_mode) == 0o600
+    assert stat.S_IMODE((tmp_path / RunFiles.PAGE_TOKEN).stat().st_mode) == 0o600
     with page(tmp_path, "0.0.0.0:0") as (again, _):
         assert again.endswith(f"?token={token}")
 
