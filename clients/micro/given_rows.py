@@ -81,7 +81,8 @@ def _is_plain(config: Config, file: Path) -> bool:
     client = import_client_module("hierfl_rows")
     with file.open("rb") as lines:
         rows = (cells for cells in map(client.split_cells, lines) if cells is None or any(cells))
-        if (names := next(rows, [])) is None:
+        names: list[str] | None = next(rows, [])
+        if names is None:
             return False
         targets = match_column_names(csv.target or (), names)
         features = csv.features or [one for i, one in enumerate(names) if one and i not in targets]

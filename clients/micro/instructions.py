@@ -16,6 +16,9 @@ from hierfl.units import format_bytes, format_count, format_latency, join_names
 
 FORMER_SKETCH = Path("examples", "sensor_node")
 
+LARGE_ROWS_BYTES = 500_000
+"""Beside the Wi-Fi's code, the usual layouts of a Pico W and an ESP32 have little more room."""
+
 _SKETCH_NAME_PATTERN = re.compile(r"\w[\w.-]{0,62}", re.ASCII)
 
 
@@ -33,7 +36,7 @@ def describe_period(config: Config, period_s: float | None) -> str:
 def describe_python_folder(config: Config, folder: Path) -> Iterator[str]:
     """Yield lines about a folder with the Python client."""
     if files := list_csv_files(folder / "data"):
-        yield f"its rows take {format_bytes(sum(file.stat().st_size for file in files))} of flash"
+        yield _describe_size("its rows", sum(file.stat().st_size for file in files))
     else:
         yield "its data are not on this machine: let main.py record rows, or add data/*.csv"
     if config.data.dataset.csv and config.data.dataset.csv.class_from:
@@ -47,8 +50,8 @@ def describe_python_folder(config: Config, folder: Path) -> Iterator[str]:
 def describe_sketch(config: Config, name: str, sketch: SketchContent) -> Iterator[str]:
     """Yield lines about a board's sketch."""
     if sketch.rows:
-        size = format_bytes(4 * (len(sketch.columns) + 1) * sketch.rows)
-        yield f"the sketch starts with {format_count(sketch.rows, 'row')}, in {size} of flash"
+        size = 4 * (len(sketch.columns) + 1) * sketch.rows
+        yield _describe_size(f"the sketch's {format_count(sketch.rows, 'row')}", size)
     else:
         yield "it has no rows on this machine: let the sketch record some"
     yield f"for Arduino: open {quote_shell_path(sketch.file)}, and fill in read_sensors"
@@ -58,6 +61,18 @@ def describe_sketch(config: Config, name: str, sketch: SketchContent) -> Iterato
     yield "  on a Pico, choose a layout with a file system (FS) in Tools > Flash Size"
     yield "for this machine, in the folder: cmake -B build && cmake --build build && build/board"
     yield from (f"warning: {line}" for line in _collect_sketch_warnings(config, name, sketch))
+
+
+def _describe_size(rows: str, size: int) -> str:
+    """Return a line about the flash that the given rows need.
+
+    >>> _describe_size("its rows", 1_700_000)
+    'warning: 1.70 MB of flash for its rows may not fit a microcontroller: give it fewer files'
+    """
+    line = f"{format_bytes(size)} of flash for {rows}"
+    if size > LARGE_ROWS_BYTES:
+        return f"warning: {line} may not fit a microcontroller: give it fewer files"
+    return f"it needs {line}"
 
 
 def _collect_sketch_warnings(config: Config, name: str, sketch: SketchContent) -> Iterator[str]:
