@@ -18,8 +18,9 @@ from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.checkpoint.stored_vector import InMemoryVector, OnDiskVector, StoredVector
 from hierfl.clients.masked_sums import MaskedSumResponder
-from hierfl.clients.replica import ModelReplica
+from hierfl.clients.replica import ModelReplica, Replica
 from hierfl.clients.shared_replica import SharedModel, SharedReplica
+from hierfl.clients.trainer import GradientTrainer
 from hierfl.config import Config
 from hierfl.errors import CheckpointError, PayloadError
 from hierfl.link import link_pb2 as pb
@@ -51,7 +52,6 @@ from hierfl.secure.array_sums import NamedArrays
 
 if TYPE_CHECKING:  # the gateway of boards uses this module without torch
     from hierfl.clients.privacy_ledger import PrivacyLedger
-    from hierfl.learning.training.trainer import DeviceTrainer
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ class TrainingDevice(RoundFollower):
         name: the device's name.
         config: the federation's resolved configuration.
         plan: the algorithm, codecs and message sizes for the trainer's model.
-        trainer: the model and the device's samples.
+        trainer: the model and the device's samples, or a replica that makes its ballots elsewhere.
         store: stores a checkpoint at the start of each round; None: no checkpoints.
         ledger: counts the device's privacy budget across runs; None: only the cloud counts it.
         shared_model: the model that the devices of this process share; None: the trainer's is used.
@@ -119,7 +119,7 @@ class TrainingDevice(RoundFollower):
         name: str,
         config: Config,
         plan: RunPlan,
-        trainer: DeviceTrainer,
+        trainer: GradientTrainer | Replica,
         store: CheckpointStore | None = None,
         ledger: PrivacyLedger | None = None,
         shared_model: SharedModel | None = None,
@@ -138,25 +138,26 @@ class TrainingDevice(RoundFollower):
         self.config = config
         self.algorithm = plan.algorithm
         buffer_patterns = () if config.personal_buffers == "shared" else config.personal
-        self.replica = (
-            ModelReplica(trainer, plan.algorithm, plan.downlink, buffer_patterns)
-            if shared_model is None
-            else SharedReplica(trainer, plan.algorithm, plan.downlink, shared_model)
-        )
+        if isinstance(trainer, Replica):
+            self.replica = trainer
+        elif shared_model is None:
+            self.replica = ModelReplica(trainer, plan.algorithm, plan.downlink, buffer_patterns)
+        else:
+            self.replica = SharedReplica(trainer, plan.algorithm, plan.downlink, shared_model)
         self.answer_adaptation: Callable[[AdaptRequest], AdaptStatus] = lambda _: AdaptStatus()
         self.adaptation_sums = AdaptationSums()
         self.masked_sums = MaskedSumResponder(self)
-        self._trainer = trainer
+        self._trainer = self.replica.trainer
         self._ledger = ledger
         if ledger is not None:
-            ledger.attach(trainer)
+            ledger.attach(self._trainer)
         self.round_state = DeviceRoundState()
         self._has_round_time = config.algorithm.round_time is not None
         self._max_steps = config.algorithm.most_steps
         # The round's last step. With `round_time`, it is known only from the next base.
         self._last_step = self._max_steps
         hides_sample_count = config.is_masked and config.data.is_own
-        self._examples = 1 if hides_sample_count else trainer.examples
+        self._examples = 1 if hides_sample_count else self._trainer.examples
 
     @property
     def position(self) -> tuple[int, int]:

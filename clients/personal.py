@@ -9,17 +9,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from hierfl.algorithms.base import Abstention, Algorithm, LocalSteps, State, Step
 from hierfl.algorithms.common_scales import SECURE_SUM_VARIANTS
 from hierfl.checkpoint.state import require_array, require_arrays_like
+from hierfl.clients.trainer import GradientModel
 from hierfl.numerics.accelerator import has_finite_norm
-
-if TYPE_CHECKING:  # the gateway of boards uses this module without torch
-    from hierfl.learning.models.flat_model import FlatModel
 
 WEIGHTS_ARRAY_NAME = "personal"
 """The name of the personal parameters in a checkpoint."""
@@ -39,7 +36,7 @@ class PersonalBuffers:
         patterns: the patterns of `personal`.
     """
 
-    def __init__(self, model: FlatModel, patterns: Sequence[str]) -> None:
+    def __init__(self, model: GradientModel, patterns: Sequence[str]) -> None:
         layers = {*map(_get_layer_name, model.personal_layout.names)}
         layers -= {*map(_get_layer_name, model.layout.names)}
         self._model = model
@@ -69,7 +66,7 @@ class PersonalOptimizer:
         algorithm: the federation's algorithm, whose class and settings are reused.
     """
 
-    def __init__(self, model: FlatModel, algorithm: Algorithm) -> None:
+    def __init__(self, model: GradientModel, algorithm: Algorithm) -> None:
         local_settings = replace(
             algorithm.settings, participation=1.0, uplink=None, air=None, factors=(), summed=0
         )

@@ -6,12 +6,12 @@ import logging
 from contextlib import suppress
 from pathlib import Path
 
+from hierfl.clients.trainer import Trainer
 from hierfl.config import Config
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import NodeFiles
 from hierfl.learning.training.node_data import NodeData, load_node_data
 from hierfl.learning.training.private_trainer import PrivateTrainer
-from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.numerics.secret_noise import SECRET_BYTES, draw_secret
 from hierfl.planning.privacy import compute_total_epsilon, describe_exceeded_limit
 from hierfl.process.replace_file import replace_file
@@ -67,7 +67,7 @@ class PrivacyLedger:
         """The number of noisy gradients released so far, by (sample rate, noise multiplier)."""
         return sum_records(self._records.values())
 
-    def attach(self, trainer: DeviceTrainer) -> None:
+    def attach(self, trainer: Trainer) -> None:
         """Make a `PrivateTrainer` record its gradients in this ledger; ignore other trainers."""
         if isinstance(trainer, PrivateTrainer):
             trainer.reserve_budget = self.reserve

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from hierfl.algorithms.schedule import decode_learning_rate, encode_learning_rat
 from hierfl.checkpoint.state import Checkpoint, bytes_to_array, prefix_state_arrays
 from hierfl.checkpoint.stored_vector import InMemoryVector, StoredVector
 from hierfl.clients.personal import PersonalBuffers, PersonalOptimizer
+from hierfl.clients.trainer import GradientModel, GradientTrainer, Model, Trainer
 from hierfl.codecs import AnyCodec
 from hierfl.link import link_pb2 as pb
 from hierfl.numerics.accelerator import has_finite_norm, is_finite, move_to_device_of, to_host
@@ -28,22 +29,17 @@ from hierfl.protocol.vectors import (
     view_finite_vector,
 )
 
-if TYPE_CHECKING:  # the gateway of boards uses this module without torch
-    from hierfl.learning.models.flat_model import FlatModel
-    from hierfl.learning.training.trainer import DeviceTrainer
-
 _TRAINER_ARRAY_NAME = "payload.trainer"
 """The name of the trainer's state in a checkpoint."""
 
 
-class ModelReplica:
-    """A device's copy of the model: applies its edge's updates, and computes its ballots.
+class Replica(ABC):
+    """A device's copy of the model: applies its edge's updates. A subclass makes the ballots.
 
     Args:
         trainer: the model and the device's samples.
         algorithm: makes ballots and applies decisions.
         downlink: decodes the change between two bases.
-        buffer_patterns: the patterns of `personal`, if buffers of personal layers are not shared.
 
     Attributes:
         base: the global model from which the current round started.
@@ -51,40 +47,22 @@ class ModelReplica:
         gradient_count: the number of minibatch gradients computed so far.
     """
 
-    def __init__(
-        self,
-        trainer: DeviceTrainer,
-        algorithm: Algorithm,
-        downlink: AnyCodec,
-        buffer_patterns: Sequence[str] = (),
-    ) -> None:
+    def __init__(self, trainer: Trainer, algorithm: Algorithm, downlink: AnyCodec) -> None:
         self.base: StoredVector = InMemoryVector(trainer.model.weights)
         self.hash = ""
         self.gradient_count = 0
-        self._trainer = trainer
+        self.trainer = trainer
         self._algorithm = algorithm
-        self._is_built_in = type(algorithm) in BUILT_IN_ALGORITHMS.values()
         self.reset_algorithm_state()
         self._downlink = downlink
-        # By round and step: the unused generator for which a minibatch was prefetched.
-        self._prefetch_rngs: dict[tuple[int, int], np.random.Generator] = {}
         self._has_initial_weights = True  # the weights are those that the model was built with
         self._opening = get_round_opening(algorithm)
-        self._local_steps = count_local_steps(algorithm)
-        self._adjusts_gradients = (
-            isinstance(algorithm, LocalSteps)
-            and type(algorithm).adjust_gradient is not LocalSteps.adjust_gradient
-        )
-        self._personal = (
-            PersonalOptimizer(self._model, algorithm) if self._model.personal_layout.d else None
-        )
-        self._personal_buffers = (
-            PersonalBuffers(self._model, buffer_patterns) if buffer_patterns else None
-        )
+        self._personal: PersonalOptimizer | None = None
+        self._personal_buffers: PersonalBuffers | None = None
 
     @property
-    def _model(self) -> FlatModel:
-        return self._trainer.model
+    def _model(self) -> Model:
+        return self.trainer.model
 
     # -- bases -----------------------------------------------------------------------------------
 
@@ -144,34 +122,15 @@ class ModelReplica:
             metric: the metric whose worst value is reported.
             is_former: whether the base is the model of the last run.
         """
-        trainer = self._trainer
+        trainer = self.trainer
         evaluation = trainer.evaluate_former(metric) if is_former else trainer.evaluate(metric)
         return b"" if evaluation is None else evaluation.to_bytes()
 
     # -- a round ---------------------------------------------------------------------------------
 
     def compute_opening_contribution(self, at: Step) -> bytes:
-        """Return the gradient payload that some algorithms send before a round's first step.
-
-        It is b"" if the algorithm needs none or the gradient is not finite.
-        The model's buffers are not changed.
-        """
-        batches = self._opening.opening_batches
-        if not batches:
-            return b""
-        buffers = self._model.buffers()
-        rng = at.draw("opening")
-        total = move_to_device_of(
-            self._reference_vector, np.zeros(self._model.layout.d, np.float32)
-        )
-        self._model.enter()
-        for _ in range(batches):
-            self._trainer.compute_gradient(rng)
-            self.gradient_count += 1
-            total += move_to_device_of(self._reference_vector, self._model.gradient)
-        self._model.set_buffers(buffers)
-        total /= np.float32(batches)
-        return self._opening.contribute(total, at) if is_finite(total) else b""
+        """Return what the device sends before a round's first step; by default, nothing."""
+        return b""
 
     def accept_opening_answer(self, answer: bytes, at: Step) -> None:
         """Update the algorithm state with the edge's answer to the gradient sent before step 1."""
@@ -181,89 +140,12 @@ class ModelReplica:
         """Update the weights in place with the edge's decision: the result of one step's vote."""
         self._algorithm.apply(self._model.weights, decision, at)
 
+    @abstractmethod
     def compute_ballot(self, at: Step, is_last_step: bool) -> pb.Ballot:
-        """Return the device's ballot (such as gradient signs) for a step, at the current weights.
+        """Return the device's ballot for a step, at the current weights."""
 
-        If the gradient's norm or the loss is not finite, the device abstains, and its state is not
-        changed. Ballots made of larger gradients could overflow at the edge, which refuses them.
-
-        Args:
-            at: the step.
-            is_last_step: whether the step can be the round's last; the ballot then includes the
-                model's buffers.
-        """
-        try:
-            reply = self._make_ballot(at, is_last_step)
-        except Abstention:
-            reply = pb.Ballot(round=at.round, step=at.step, abstains=ALGORITHM_ABSTAINS)
-        if is_last_step and (measured := self._algorithm.measure_device(self.state, at)) != {}:
-            reply.quantities = encode_quantities(convert_quantities(measured, "measure_device"))
-        return reply
-
-    def _make_ballot(self, at: Step, is_last_step: bool) -> pb.Ballot:
-        if self._local_steps == 1:
-            ballot_and_loss = self._run_local_steps(at, self._model.weights)
-        else:
-            # Local steps move the weights, but only decisions may change a replica. The algorithm
-            # state is rolled back too if the device abstains.
-            weights = self._model.weights.copy()
-            state = _copy_state(self.state)
-            try:
-                ballot_and_loss = self._run_local_steps(at, weights)
-            finally:
-                self._model.weights[:] = weights
-            self.state = state if ballot_and_loss is None else self.state
-        reply = pb.Ballot(round=at.round, step=at.step)
-        if ballot_and_loss is None and getattr(self._trainer, "is_out_of_budget", False):
-            reply.abstains = "its privacy budget is spent; steps repeated at other weights count"
-            return reply
-        if ballot_and_loss is None:
-            where = f"round {at.round}, step {at.step}"
-            reply.abstains = f"its gradient of {where} is not finite, or its norm is above 1.8e19"
-            return reply
-        reply.ballot, reply.loss = ballot_and_loss
-        if is_last_step:
-            buffers = self._model.buffers()
-            if self._personal_buffers is not None:
-                buffers = self._personal_buffers.hide_in(buffers)
-            reply.buffers = vector_to_bytes(buffers)
-        return reply
-
-    def prefetch_minibatch(self, at: Step) -> None:
-        """Make the minibatch of a step in advance."""
-        rng = at.draw("minibatch")
-        self._trainer.prefetch_minibatch(rng)
-        self._prefetch_rngs = {(at.round, at.step): rng}
-
-    def _run_local_steps(self, at: Step, start: np.ndarray) -> tuple[bytes, float] | None:
-        """Return the algorithm's ballot and the mean loss, or None if something is not finite."""
-        steps = self._local_steps
-        model = self._model
-        parameters = model.parameters
-        total = 0.0
-        rng = self._prefetch_rngs.pop((at.round, at.step), None) or at.draw("minibatch")
-        model.enter()
-        personal = self._personal
-        for steps_left in reversed(range(steps)):
-            loss = self._trainer.compute_gradient(rng)
-            self.gradient_count += 1
-            gradient = move_to_device_of(self._reference_vector, model.gradient)
-            if self._adjusts_gradients and isinstance(self._algorithm, LocalSteps):
-                current = to_host(parameters)
-                gradient = self._algorithm.adjust_gradient(self.state, gradient, current, start, at)
-            if not (math.isfinite(loss) and has_finite_norm(gradient)):
-                return None
-            if personal is not None:
-                if not personal.has_finite_gradient:
-                    return None
-                personal.step(at)
-            total += loss
-            if steps_left and isinstance(self._algorithm, LocalSteps):
-                weights = move_to_device_of(self._reference_vector, parameters)
-                self._algorithm.local_step(self.state, weights, gradient, at)
-                if weights is not parameters:
-                    parameters[:] = move_to_device_of(parameters, weights)
-        return self._algorithm.ballot(self.state, gradient, at), total / steps
+    def prefetch_minibatch(self, at: Step) -> None:  # noqa: B027
+        """Prepare a step while the device waits; by default, do nothing."""
 
     # -- checkpoints -----------------------------------------------------------------------------
 
@@ -278,7 +160,7 @@ class ModelReplica:
         arrays = {"base": self._model.weights, "buffers": self._model.buffers()}
         if self._personal is not None:
             arrays |= self._personal.export_arrays()
-        if trainer := self._trainer.export_state():
+        if trainer := self.trainer.export_state():
             arrays[_TRAINER_ARRAY_NAME] = bytes_to_array(trainer)
         arrays |= prefix_state_arrays(_move_state_to_host(self.state))
         return Checkpoint(
@@ -313,7 +195,7 @@ class ModelReplica:
         weights = checkpoint.get_array("weights", np.float32, d) if "weights" in arrays else base
         lr = decode_learning_rate(checkpoint.get_value("lr", int))
         rests = checkpoint.get_value("rests", bool)
-        self._trainer.restore_state(
+        self.trainer.restore_state(
             checkpoint.get_bytes(_TRAINER_ARRAY_NAME) if _TRAINER_ARRAY_NAME in arrays else b""
         )
         if self._personal is not None:
@@ -325,6 +207,156 @@ class ModelReplica:
         self._model.set_buffers(buffers)
         self._model.weights[:] = weights
         return replace(at, round=checkpoint.round, step=0, lr=lr, weight=1.0), rests
+
+    def _move_to_compute_device(self, state: State) -> State:
+        return state
+
+
+class ModelReplica(Replica):
+    """A replica that makes its ballots from gradients which are computed in this process.
+
+    Args:
+        trainer: the model and the device's samples.
+        algorithm: makes ballots and applies decisions.
+        downlink: decodes the change between two bases.
+        buffer_patterns: the patterns of `personal`, if buffers of personal layers are not shared.
+    """
+
+    trainer: GradientTrainer
+
+    def __init__(
+        self,
+        trainer: GradientTrainer,
+        algorithm: Algorithm,
+        downlink: AnyCodec,
+        buffer_patterns: Sequence[str] = (),
+    ) -> None:
+        self._is_built_in = type(algorithm) in BUILT_IN_ALGORITHMS.values()
+        super().__init__(trainer, algorithm, downlink)
+        # By round and step: the unused generator for which a minibatch was prefetched.
+        self._prefetch_rngs: dict[tuple[int, int], np.random.Generator] = {}
+        self._local_steps = count_local_steps(algorithm)
+        self._adjusts_gradients = (
+            isinstance(algorithm, LocalSteps)
+            and type(algorithm).adjust_gradient is not LocalSteps.adjust_gradient
+        )
+        self._personal = (
+            PersonalOptimizer(self._model, algorithm) if self._model.personal_layout.d else None
+        )
+        self._personal_buffers = (
+            PersonalBuffers(self._model, buffer_patterns) if buffer_patterns else None
+        )
+
+    @property
+    def _model(self) -> GradientModel:
+        return self.trainer.model
+
+    def compute_opening_contribution(self, at: Step) -> bytes:
+        """Return the gradient payload that some algorithms send before a round's first step.
+
+        It is b"" if the algorithm needs none or the gradient is not finite.
+        The model's buffers are not changed.
+        """
+        batches = self._opening.opening_batches
+        if not batches:
+            return b""
+        buffers = self._model.buffers()
+        rng = at.draw("opening")
+        total = move_to_device_of(
+            self._reference_vector, np.zeros(self._model.layout.d, np.float32)
+        )
+        self._model.enter()
+        for _ in range(batches):
+            self.trainer.compute_gradient(rng)
+            self.gradient_count += 1
+            total += move_to_device_of(self._reference_vector, self._model.gradient)
+        self._model.set_buffers(buffers)
+        total /= np.float32(batches)
+        return self._opening.contribute(total, at) if is_finite(total) else b""
+
+    def compute_ballot(self, at: Step, is_last_step: bool) -> pb.Ballot:
+        """Return the device's ballot (such as gradient signs) for a step, at the current weights.
+
+        If the gradient's norm or the loss is not finite, the device abstains, and its state is not
+        changed. Ballots made of larger gradients could overflow at the edge, which refuses them.
+
+        Args:
+            at: the step.
+            is_last_step: whether the step can be the round's last; the ballot then includes the
+                model's buffers.
+        """
+        try:
+            reply = self._make_ballot(at, is_last_step)
+        except Abstention:
+            reply = pb.Ballot(round=at.round, step=at.step, abstains=ALGORITHM_ABSTAINS)
+        if is_last_step and (measured := self._algorithm.measure_device(self.state, at)) != {}:
+            reply.quantities = encode_quantities(convert_quantities(measured, "measure_device"))
+        return reply
+
+    def _make_ballot(self, at: Step, is_last_step: bool) -> pb.Ballot:
+        if self._local_steps == 1:
+            ballot_and_loss = self._run_local_steps(at, self._model.weights)
+        else:
+            # Local steps move the weights, but only decisions may change a replica. The algorithm
+            # state is rolled back too if the device abstains.
+            weights = self._model.weights.copy()
+            state = _copy_state(self.state)
+            try:
+                ballot_and_loss = self._run_local_steps(at, weights)
+            finally:
+                self._model.weights[:] = weights
+            self.state = state if ballot_and_loss is None else self.state
+        reply = pb.Ballot(round=at.round, step=at.step)
+        if ballot_and_loss is None and getattr(self.trainer, "is_out_of_budget", False):
+            reply.abstains = "its privacy budget is spent; steps repeated at other weights count"
+            return reply
+        if ballot_and_loss is None:
+            where = f"round {at.round}, step {at.step}"
+            reply.abstains = f"its gradient of {where} is not finite, or its norm is above 1.8e19"
+            return reply
+        reply.ballot, reply.loss = ballot_and_loss
+        if is_last_step:
+            buffers = self._model.buffers()
+            if self._personal_buffers is not None:
+                buffers = self._personal_buffers.hide_in(buffers)
+            reply.buffers = vector_to_bytes(buffers)
+        return reply
+
+    def prefetch_minibatch(self, at: Step) -> None:
+        """Make the minibatch of a step in advance."""
+        rng = at.draw("minibatch")
+        self.trainer.prefetch_minibatch(rng)
+        self._prefetch_rngs = {(at.round, at.step): rng}
+
+    def _run_local_steps(self, at: Step, start: np.ndarray) -> tuple[bytes, float] | None:
+        """Return the algorithm's ballot and the mean loss, or None if something is not finite."""
+        steps = self._local_steps
+        model = self._model
+        parameters = model.parameters
+        total = 0.0
+        rng = self._prefetch_rngs.pop((at.round, at.step), None) or at.draw("minibatch")
+        model.enter()
+        personal = self._personal
+        for steps_left in reversed(range(steps)):
+            loss = self.trainer.compute_gradient(rng)
+            self.gradient_count += 1
+            gradient = move_to_device_of(self._reference_vector, model.gradient)
+            if self._adjusts_gradients and isinstance(self._algorithm, LocalSteps):
+                current = to_host(parameters)
+                gradient = self._algorithm.adjust_gradient(self.state, gradient, current, start, at)
+            if not (math.isfinite(loss) and has_finite_norm(gradient)):
+                return None
+            if personal is not None:
+                if not personal.has_finite_gradient:
+                    return None
+                personal.step(at)
+            total += loss
+            if steps_left and isinstance(self._algorithm, LocalSteps):
+                weights = move_to_device_of(self._reference_vector, parameters)
+                self._algorithm.local_step(self.state, weights, gradient, at)
+                if weights is not parameters:
+                    parameters[:] = move_to_device_of(parameters, weights)
+        return self._algorithm.ballot(self.state, gradient, at), total / steps
 
     @property
     def _reference_vector(self) -> np.ndarray:

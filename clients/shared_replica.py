@@ -9,19 +9,15 @@ the same memory for all devices' passes also keeps it in the CPU's cache.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from hierfl.algorithms.base import Algorithm, Step
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.clients.replica import ModelReplica
+from hierfl.clients.trainer import GradientModel, GradientTrainer
 from hierfl.codecs import AnyCodec
 from hierfl.protocol.messages import Base
-
-if TYPE_CHECKING:  # the gateway of boards uses this module without torch
-    from hierfl.learning.models.flat_model import FlatModel
-    from hierfl.learning.training.trainer import DeviceTrainer
 
 
 @dataclass(frozen=True)
@@ -50,7 +46,7 @@ class SharedModel:
             parameters. The replicas must all be used in one thread.
     """
 
-    def __init__(self, model: FlatModel) -> None:
+    def __init__(self, model: GradientModel) -> None:
         self.model = model
         self.initial_weights = model.weights
         self.last_decision: _DecisionUpdate | None = None
@@ -61,23 +57,26 @@ class SharedReplica(ModelReplica):
     """A replica that takes over an update if the previous device has computed the same one.
 
     Args:
-        trainer: the device's samples; its model is replaced by the shared one.
+        trainer: the device's samples, with `shared.model` as its model.
         algorithm: a built-in algorithm.
         downlink: a built-in codec.
         shared: the model of all devices, with the trainer's initial weights.
     """
 
     def __init__(
-        self, trainer: DeviceTrainer, algorithm: Algorithm, downlink: AnyCodec, shared: SharedModel
+        self,
+        trainer: GradientTrainer,
+        algorithm: Algorithm,
+        downlink: AnyCodec,
+        shared: SharedModel,
     ) -> None:
-        trainer.model = shared.model
         self._shared = shared
         self._weights = shared.initial_weights
         self._learns_from_bases = type(algorithm).learn is not Algorithm.learn
         super().__init__(trainer, algorithm, downlink)
 
     @property
-    def _model(self) -> FlatModel:
+    def _model(self) -> GradientModel:
         return self._bind_weights()
 
     def apply_base(self, base: Base, at: Step) -> None:
@@ -112,7 +111,7 @@ class SharedReplica(ModelReplica):
         self._copy_weights()
         return super().restore_checkpoint(checkpoint, at)
 
-    def _bind_weights(self) -> FlatModel:
+    def _bind_weights(self) -> GradientModel:
         """Return the shared model, with this device's weights."""
         model = self._shared.model
         if model.weights is not self._weights:

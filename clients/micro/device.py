@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, cast
 
 from hierfl.algorithms.base import Step
 from hierfl.checkpoint.state import Checkpoint
@@ -13,15 +12,12 @@ from hierfl.clients.device import DeviceRoundState, TrainingDevice
 from hierfl.clients.micro.connection import BoardLost
 from hierfl.clients.micro.frames import BaseSource
 from hierfl.clients.micro.trainer import BoardTrainer
-from hierfl.clients.replica import ModelReplica
+from hierfl.clients.replica import Replica
 from hierfl.config import Config
 from hierfl.errors import PayloadError
 from hierfl.link import link_pb2 as pb
 from hierfl.planning.plan import RunPlan, make_plan
 from hierfl.protocol.messages import Base
-
-if TYPE_CHECKING:
-    from hierfl.learning.training.trainer import DeviceTrainer
 
 
 @contextmanager
@@ -33,11 +29,11 @@ def treat_bad_reply_as_loss() -> Iterator[None]:
         raise BoardLost(f"it sent {error}") from None
 
 
-class BoardReplica(ModelReplica):
+class BoardReplica(Replica):
     """The gateway's copy of a board's model; the algorithm's state is on the board."""
 
     def __init__(self, trainer: BoardTrainer, plan: RunPlan) -> None:
-        super().__init__(cast("DeviceTrainer", trainer), plan.algorithm, plan.downlink)
+        super().__init__(trainer, plan.algorithm, plan.downlink)
         self._board = trainer
 
     def has_initial_model(self, expected_hash: str) -> bool:
@@ -82,8 +78,7 @@ class BoardDevice(TrainingDevice):
         self, name: str, config: Config, trainer: BoardTrainer, store: CheckpointStore
     ) -> None:
         self.plan = make_plan(config, trainer.model.layout, 0)
-        super().__init__(name, config, self.plan, cast("DeviceTrainer", trainer), store)
-        self.replica = BoardReplica(trainer, self.plan)
+        super().__init__(name, config, self.plan, BoardReplica(trainer, self.plan), store)
         self._board = trainer
         self._change = b""
 

@@ -18,6 +18,7 @@ from hierfl.codecs.scales import RowColumnMeans, ScalesCodec
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.errors import PayloadError
+from hierfl.numerics.buffers import Vector
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.signs import check_packed_bits, count_packed_bytes
 from hierfl.numerics.zero_signs import PATTERN_COORDINATES, make_cancelling_thresholds
@@ -33,14 +34,12 @@ _ROUND_HEADER = struct.Struct("<IIB")
 
 
 class MirroredModel:
-    """The gateway's copy of a board's weights, with what `ModelReplica` uses of a `FlatModel`."""
+    """The gateway's copy of a board's weights, as a `Model`."""
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
-        self.weights = np.zeros(layout.d, np.float32)
-        self.gradient = np.zeros(0, np.float32)  # it stays on the board
+        self.weights: Vector = np.zeros(layout.d, np.float32)
         self.buffer_layout = Layout((), ())
-        self.personal_layout = Layout((), ())
 
     @property
     def checksum(self) -> bytes:
@@ -85,6 +84,7 @@ class BoardTrainer:
         sizes = list_layer_sizes(config, facts)
         self.model = MirroredModel(make_layout(sizes))
         self.examples = data.facts.examples if data else 0
+        self.has_final_model = False
         self._config = config
         self._request = request
         self._facts = facts

@@ -290,6 +290,8 @@ class _InProcessNodes:
             return None
         if any(trainer.model.device.type != "cpu" for trainer in self.trainers.values()):
             return None
+        for trainer in self.trainers.values():
+            trainer.model = model
         return SharedModel(model)
 
     def _build_child(self, name: str, parent: str) -> RequestResponder:
