@@ -5,6 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+HOUR_S = 3600.0
+DAY_S = 24 * HOUR_S
+
 _BYTE_UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 

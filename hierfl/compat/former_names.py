@@ -1334,8 +1334,8 @@ hierfl.learning.readers.rows hierfl.learning.data.readers.array_samples
 hierfl.learning.readers.rows:Array hierfl.learning.data.readers.array_samples:FileArray
 hierfl.learning.readers.rows:Rows hierfl.learning.data.readers.array_samples:ArrayFileSamples
 hierfl.learning.readers.series hierfl.tables.series
-hierfl.learning.readers.series:DAY hierfl.tables.times:DAY_S
-hierfl.learning.readers.series:HOUR hierfl.tables.times:HOUR_S
+hierfl.learning.readers.series:DAY hierfl.units:DAY_S
+hierfl.learning.readers.series:HOUR hierfl.units:HOUR_S
 hierfl.learning.readers.series:Sample hierfl.tables.time_columns:SampleCells
 hierfl.learning.readers.series:Series hierfl.tables.series:TimeSeriesIndex
 hierfl.learning.readers.series:fill hierfl.tables.series:fill_missing_values
@@ -2368,4 +2368,9 @@ hierfl.runs.step_record:STEP_RECORD_SUFFIX hierfl.compat.adapters.file_names:STE
 hierfl.cloud.status:NOTIFIED_STATES_FILE hierfl.compat.adapters.file_names:NOTIFIED_STATES_FILE
 hierfl.cloud.views.page.endpoint:TOKEN_FILE hierfl.compat.adapters.file_names:TOKEN_FILE
 hierfl.learning.inference.saved_model:FACTS_FILE hierfl.compat.adapters.file_names:FACTS_FILE
+hierfl.learning.tabular.log_names hierfl.log_names
+hierfl.learning.data.readers.column_roles:ROW_NUMBER_REASON hierfl.scaffold.proposals.column_roles:ROW_NUMBER_REASON
+hierfl.learning.data.readers.column_roles:WordsAndRows hierfl.scaffold.proposals.column_roles:WordsAndRows
+hierfl.learning.data.readers.column_roles:find_axis_columns hierfl.scaffold.proposals.column_roles:find_axis_columns
+hierfl.learning.data.readers.column_roles:classify_table_columns hierfl.scaffold.proposals.column_roles:classify_table_columns
 """

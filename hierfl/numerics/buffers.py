@@ -14,6 +14,8 @@ PackedBits: TypeAlias = NDArray[np.uint8]
 BytesLike: TypeAlias = bytes | bytearray | memoryview | NDArray[Any]
 """Any contiguous buffer; it is not copied."""
 
+Array: TypeAlias = NDArray[Any]
+
 Vector: TypeAlias = NDArray[np.float32]
 
 

@@ -9,8 +9,8 @@ import numpy as np
 
 from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN
+from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import is_missing, parse_number_any_decimal
-from hierfl.tables.columns import Array
 from hierfl.tables.dialect import find_column_positions
 
 NORMAL_LABELS = ("0", "false", "no", "none", "normal", "ok", "good", "healthy", "benign")

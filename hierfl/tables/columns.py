@@ -15,11 +15,11 @@ from numbers import Real
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.name_matching import is_missing_value, normalize_class_name
 from hierfl.errors import DataError
+from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import (
     is_missing,
     is_number_or_time,
@@ -27,8 +27,6 @@ from hierfl.tables.cells import (
     parse_class_label,
     parse_number,
 )
-
-Array = npt.NDArray[Any]
 
 MAX_INFERRED_CATEGORIES = 100
 """The maximum number of distinct words in a column that is inferred to be categorical."""

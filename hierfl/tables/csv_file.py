@@ -22,6 +22,7 @@ from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.datastats.name_matching import ABSENT_COLUMN, normalize_nfc
 from hierfl.errors import DataError
 from hierfl.limits import MAX_COLUMNS, report_memory_error
+from hierfl.numerics.buffers import Array
 from hierfl.quoting import escape_unprintable
 from hierfl.tables.cells import (
     NA_WORDS,
@@ -33,7 +34,7 @@ from hierfl.tables.cells import (
     parse_number_any_decimal,
     parse_numbers,
 )
-from hierfl.tables.columns import Array, TableColumns
+from hierfl.tables.columns import TableColumns
 from hierfl.tables.dialect import (
     INVISIBLE_CHARS,
     AmbiguousDecimalError,

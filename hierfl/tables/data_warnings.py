@@ -9,10 +9,11 @@ from pathlib import Path
 import numpy as np
 
 from hierfl.datastats.name_matching import format_spelling_warning, group_similar_names
+from hierfl.datastats.wild_values import split_off_isolated_values
+from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import parse_number
-from hierfl.tables.columns import Array, TableColumns
+from hierfl.tables.columns import TableColumns
 from hierfl.tables.csv_file import CSV_KEY, warn_once_per_folder
-from hierfl.tables.wild_values import split_off_isolated_values
 from hierfl.units import format_count
 
 _CALENDAR_PERIODS = ((7, 7), (12, 12), (24, 24), (28, 31), (60, 60), (96, 96), (365, 366))

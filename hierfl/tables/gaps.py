@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 from hierfl.tables.made_up import OUTAGE_FACTOR
 
 USUAL_MAX_GAP = OUTAGE_FACTOR - 1

@@ -11,10 +11,10 @@ from typing import Any, TextIO
 
 from hierfl.config.data_section import Csv
 from hierfl.limits import MAX_JSON_DEPTH, MAX_SPARSE_COLUMNS
+from hierfl.log_names import get_format_suffix
 from hierfl.tables.csv_file import warn_once_per_folder
 from hierfl.tables.dialect import INVISIBLE_CHARS
 from hierfl.tables.lines import LineReader
-from hierfl.tables.log_names import get_format_suffix
 from hierfl.tables.table_source import (
     TableSource,
     TextSource,

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from hierfl.datastats.data_notes import LOST_CLASS_PREFIX, DataNote
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 from hierfl.units import format_count, join_names
 
 MAX_QUIET_SHARE = 0.1

@@ -23,7 +23,8 @@ from hierfl.limits import (
     MAX_TABLE_CELLS,
     MIN_LIMITED_GRID_ROWS,
 )
-from hierfl.tables.columns import Array, CategoryEncoder, TableColumns
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import CategoryEncoder, TableColumns
 from hierfl.tables.csv_file import (
     CSV_KEY,
     ColumnGroups,

@@ -10,7 +10,7 @@ from enum import IntEnum
 
 import numpy as np
 
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 
 MIN_READINGS = 20
 """Fewer readings do not show how often a sensor usually reports."""

@@ -9,7 +9,8 @@ from __future__ import annotations
 import numpy as np
 
 from hierfl.datastats.name_matching import INDICATOR_SUFFIX
-from hierfl.tables.columns import Array, TableColumns
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import TableColumns
 
 
 def find_incomplete_columns(columns: TableColumns, *tables: Array) -> list[str]:

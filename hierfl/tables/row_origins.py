@@ -10,7 +10,8 @@ import numpy as np
 
 from hierfl.config.data_section import Csv
 from hierfl.errors import DataError
-from hierfl.tables.columns import Array, CategoryEncoder
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import CategoryEncoder
 from hierfl.tables.times import parse_timestamps
 
 _SEPARATOR = "\0"

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -21,17 +21,19 @@ from hierfl.datastats.name_matching import (
     group_similar_names,
 )
 from hierfl.datastats.profile import measure_time_step
+from hierfl.datastats.recording import Recording
 from hierfl.errors import DataError
+from hierfl.log_names import get_original_path
+from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import is_word_column
-from hierfl.tables.columns import Array, CategoryEncoder
+from hierfl.tables.columns import CategoryEncoder
 from hierfl.tables.csv_file import CSV_KEY, ColumnGroups, CsvFile, warn_once_per_folder
 from hierfl.tables.dialect import find_column_positions
 from hierfl.tables.elapsed_time import measure_elapsed_step
-from hierfl.tables.log_names import get_original_path
 from hierfl.tables.time_columns import SampleCells, find_time_columns, parse_time_columns
 from hierfl.tables.time_cycles import convert_to_clock
-from hierfl.tables.times import DAY_S, HOUR_S, parse_timestamps
-from hierfl.units import format_count
+from hierfl.tables.times import parse_timestamps
+from hierfl.units import DAY_S, HOUR_S, format_count
 
 MAX_CONTINUED_FILES = 50
 """The number of followed files whose last rows are kept for the windows of rows to come."""
@@ -42,26 +44,6 @@ MAX_QUIET_STEP_RATIO = 5
 _DUPLICATE_TIMES_WARNING = (
     f"many rows have the same time, such as {{1}}: for several series, set {CSV_KEY}.series"
 )
-
-
-class Recording(NamedTuple):
-    """Consecutive rows of a series, without a gap in time.
-
-    Attributes:
-        name: the cells in the columns `csv.series`; "" without such columns.
-        rows: the number of rows.
-        start: the earliest time, in seconds since 1970; NaN if the rows have no times.
-        end: the latest time, likewise.
-        file: the file of the first row.
-        step: the usual seconds between two rows of its series; None: unknown or irregular.
-    """
-
-    name: str
-    rows: int
-    start: float = np.nan
-    end: float = np.nan
-    file: Path = Path()
-    step: float | None = None
 
 
 class TimeSeriesIndex:

@@ -13,6 +13,7 @@ import numpy as np
 from hierfl.config.data_section import Csv
 from hierfl.errors import DataError
 from hierfl.limits import report_memory_error
+from hierfl.log_names import get_original_path, rank_by_rotation
 from hierfl.tables.binary_tables import (
     ParquetSource,
     WorkbookSource,
@@ -26,7 +27,6 @@ from hierfl.tables.json_lines import (
     JsonLinesSource,
     is_json_lines,
 )
-from hierfl.tables.log_names import get_original_path, rank_by_rotation
 from hierfl.tables.long_table import (
     ReadingGrid,
     WideTableSource,

@@ -11,13 +11,8 @@ import numpy as np
 
 from hierfl.config.data_section import Csv
 from hierfl.tables.time_cells import is_date_or_time, is_time_of_day
-from hierfl.tables.times import (
-    DAY_S,
-    HOUR_S,
-    SecondsArray,
-    parse_timestamps,
-    parse_unix_times,
-)
+from hierfl.tables.times import SecondsArray, parse_timestamps, parse_unix_times
+from hierfl.units import DAY_S, HOUR_S
 
 SampleCells = Sequence[Sequence[str]]
 """The cells of each column in the first rows of a table."""

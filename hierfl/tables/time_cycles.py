@@ -7,9 +7,11 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from hierfl.datastats.name_matching import CYCLE_PREFIX
-from hierfl.tables.columns import Array, TableColumns
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import TableColumns
 from hierfl.tables.time_cells import find_zone
-from hierfl.tables.times import DAY_S, parse_unix_times
+from hierfl.tables.times import parse_unix_times
+from hierfl.units import DAY_S
 
 CYCLE_SECONDS = {"day": DAY_S, "week": 7 * DAY_S, "year": 365.2425 * DAY_S}
 

@@ -18,11 +18,10 @@ from hierfl.tables.time_cells import (
     count_days_since_epoch,
     split_time_fields,
 )
+from hierfl.units import DAY_S
 
 SecondsArray = npt.NDArray[np.float64]
 
-HOUR_S = 3600.0
-DAY_S = 24 * HOUR_S
 
 _UNIX_RANGE_S = (3.2e8, 4e9)
 """From 1980 to 2096. The range is narrow enough for a number's size to show its unit."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hierfl.tables.columns import Array, TableColumns
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import TableColumns
 from hierfl.tables.csv_file import warn_once_per_folder
 from hierfl.units import format_count
 

@@ -19,9 +19,9 @@ from hierfl.learning.data.samples import (
     as_tensor,
 )
 from hierfl.learning.data.types import Data
+from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import is_number_or_time, normalize_class_name
 from hierfl.tables.columns import (
-    Array,
     CategoryEncoder,
     TableColumns,
     TextIndexer,

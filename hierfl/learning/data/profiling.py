@@ -11,7 +11,7 @@ from hierfl.datastats.mismatches import format_time_step, name_numeric_inputs, n
 from hierfl.datastats.node_comparison import RESAMPLING_REMEDY
 from hierfl.datastats.profile import DataProfile, count_time_steps, measure_ranges
 from hierfl.learning.data.samples import SampleSet, TableSamples, TensorSamples, WindowSamples
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 
 
 def measure_profile(config: Config, facts: Facts, samples: SampleSet) -> DataProfile | None:

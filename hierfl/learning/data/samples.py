@@ -14,13 +14,13 @@ from torch.utils import _pytree as pytree
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
 from hierfl.datastats.facts import EncoderInfo
+from hierfl.datastats.recording import Recording
 from hierfl.errors import DataError
 from hierfl.learning.data.image_tensors import convert_pil_images
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.protocol.group_kinds import GroupKind
 from hierfl.tables.columns import one_hot_encode
-from hierfl.tables.series import Recording
 
 Batch = Any
 """A tree (tuples, lists, dicts) of tensors whose first dimension is the sample."""

@@ -14,9 +14,9 @@ import torch
 from torch import nn
 
 from hierfl.config.data_section import Sound
+from hierfl.datastats.recording import Recording
 from hierfl.learning.data.log_mel import count_piece_frames, list_band_corners
 from hierfl.learning.data.samples import Batch, TableSamples, WindowSamples
-from hierfl.tables.series import Recording
 
 BACKGROUND_MARGIN_DB = 3.0
 """How far a frame of the background may be above the quietest tenth of a piece's frames."""

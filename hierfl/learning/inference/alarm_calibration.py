@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from hierfl.datastats.wild_values import find_wild_samples
 from hierfl.errors import ConfigError
 from hierfl.learning.data.samples import Batch, SampleSet
 from hierfl.learning.inference.alarms import choose_threshold, count_needed_samples
@@ -26,8 +27,7 @@ from hierfl.learning.training.evaluation import compute_anomaly_threshold
 from hierfl.learning.training.sample_log import SampleLog
 from hierfl.learning.training.tasks import Reconstruction, Task
 from hierfl.learning.training.trainer import DeviceTrainer
-from hierfl.tables.columns import Array
-from hierfl.tables.wild_values import find_wild_samples
+from hierfl.numerics.buffers import Array
 from hierfl.units import join_names
 
 ScoreFunction = Callable[[nn.Module, Batch], dict[str, torch.Tensor]]

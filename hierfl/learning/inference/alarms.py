@@ -8,7 +8,7 @@ import numpy as np
 
 from hierfl.learning.inference.base_predictor import SampleScores
 from hierfl.learning.inference.recent_past import RANGE_COLUMN
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 
 RECONSTRUCTION_WEIGHT = 0.25
 """The error's share of the score. More helps with curved relations, and hides other faults."""

@@ -20,13 +20,8 @@ from hierfl.errors import DataError
 from hierfl.learning.inference.forecast_times import FORECAST_TIME_COLUMN, list_forecast_times
 from hierfl.learning.inference.input_checker import IN_MEMORY_SOURCE, InputChecker
 from hierfl.learning.inference.recent_past import RecentPast, link_usable_rows, select_links
-from hierfl.tables.columns import (
-    Array,
-    TableColumns,
-    convert_durations,
-    get_column_names,
-    one_hot_encode,
-)
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import TableColumns, convert_durations, get_column_names, one_hot_encode
 from hierfl.tables.csv_file import (
     DIALECT_SAMPLE_LINES,
     join_text_columns,

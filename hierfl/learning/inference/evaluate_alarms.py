@@ -15,8 +15,8 @@ from hierfl.learning.inference.predict_files import get_table_settings, score_pa
 from hierfl.learning.inference.predict_tables import CsvScorer
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.training.tasks import Reconstruction
+from hierfl.numerics.buffers import Array
 from hierfl.tables.anomaly_labels import parse_anomaly_labels
-from hierfl.tables.columns import Array
 
 log = logging.getLogger(__name__)
 

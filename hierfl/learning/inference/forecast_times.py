@@ -10,10 +10,11 @@ from decimal import Decimal
 import numpy as np
 
 from hierfl.datastats.profile import measure_time_step
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 from hierfl.tables.time_cells import find_zone, format_time_cell
 from hierfl.tables.time_cycles import count_months
-from hierfl.tables.times import DAY_S, parse_unix_times
+from hierfl.tables.times import parse_unix_times
+from hierfl.units import DAY_S
 
 FORECAST_TIME_COLUMN = "forecast_time"
 

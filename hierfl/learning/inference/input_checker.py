@@ -29,7 +29,7 @@ from hierfl.datastats.profile import (
     measure_ranges,
     select_ranges,
 )
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 from hierfl.units import join_names
 
 log = logging.getLogger(__name__)

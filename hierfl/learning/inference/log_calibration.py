@@ -7,14 +7,14 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
+from hierfl.datastats.wild_values import find_wild_samples
 from hierfl.learning.inference.alarms import choose_threshold
 from hierfl.learning.inference.anomaly_scorer import MAX_CORRELATED_FEATURES, AnomalyScorer
 from hierfl.learning.inference.recent_past import RecentPast, find_wandering_columns
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.training.sample_log import SampleLog, find_latest
 from hierfl.learning.training.tasks import Task
-from hierfl.tables.columns import Array
-from hierfl.tables.wild_values import find_wild_samples
+from hierfl.numerics.buffers import Array
 
 MIN_LOG_SAMPLES = 120
 """In a shorter log, chance can look like wandering or drift."""

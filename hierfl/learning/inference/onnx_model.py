@@ -16,9 +16,9 @@ import numpy as np
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.recent_past import RecentPast
+from hierfl.numerics.buffers import Array
 from hierfl.runs.device_scaling import warn_of_missing_scaling
 from hierfl.runs.model_folder import read_model_folder, read_run_info
-from hierfl.tables.columns import Array
 
 log = logging.getLogger(__name__)
 

@@ -20,16 +20,17 @@ from hierfl.learning.inference.alarms import add_alarms
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.inference.table_input import TableInput
 from hierfl.learning.inference.unanswered_rows import UnansweredRows
+from hierfl.log_names import get_format_suffix
+from hierfl.numerics.buffers import Array
 from hierfl.quoting import escape_unprintable
 from hierfl.tables.anomaly_labels import locate_anomaly_label, parse_anomaly_labels
-from hierfl.tables.columns import Array, TableColumns
+from hierfl.tables.columns import TableColumns
 from hierfl.tables.csv_file import (
     ColumnGroups,
     CsvFile,
     CsvRowBlock,
     warn_once_per_folder,
 )
-from hierfl.tables.log_names import get_format_suffix
 from hierfl.tables.long_table import WideTableSource
 from hierfl.tables.series import TimeSeriesIndex
 from hierfl.tables.table_files import TABLE_SUFFIXES, TEXT_SUFFIXES, is_csv_text

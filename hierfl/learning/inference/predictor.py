@@ -34,7 +34,8 @@ from hierfl.learning.training.node_data import (
     prepare_samples,
 )
 from hierfl.learning.training.tasks import Task, add_placeholder_targets, choose_sample_form
-from hierfl.tables.columns import Array, TableColumns
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import TableColumns
 
 PREDICTION_BATCH_SIZE = 64
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from hierfl.errors import ConfigError
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 
 RECENT_PAST_KEY = "recent_past"
 """Its key within `anomaly_scorer` of `model.json`: neither is of use without the other."""

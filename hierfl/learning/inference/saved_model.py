@@ -44,6 +44,7 @@ from hierfl.learning.training.tasks import (
     Task,
     make_task,
 )
+from hierfl.numerics.buffers import Array
 from hierfl.process.replace_file import replace_file
 from hierfl.quoting import quote_shell_path
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY
@@ -51,7 +52,6 @@ from hierfl.runs.device_models import choose_device_model
 from hierfl.runs.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
 from hierfl.runs.model_choice import ModelChoice, choose_model
 from hierfl.runs.model_folder import read_model_folder, read_run_info
-from hierfl.tables.columns import Array
 
 log = logging.getLogger(__name__)
 

@@ -22,10 +22,10 @@ from hierfl.learning.data.readers.files import (
     report_unreadable_files,
     warn_about_unused_files,
 )
+from hierfl.log_names import get_original_path, rank_by_rotation
 from hierfl.tables.columns import TableColumns
 from hierfl.tables.csv_file import ColumnGroups, CsvFile, CsvRowBlock
 from hierfl.tables.growing_json import GrowingTableReader
-from hierfl.tables.log_names import get_original_path, rank_by_rotation
 from hierfl.tables.long_table import (
     ReadingGrid,
     get_reading_settings,

@@ -6,7 +6,8 @@ from collections import Counter
 
 import numpy as np
 
-from hierfl.tables.columns import Array, TableColumns
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import TableColumns
 from hierfl.tables.gaps import IN_LONG_GAP
 from hierfl.units import format_count, join_names
 

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from hierfl.datastats.recording import Recording
 from hierfl.learning.data.identities import (
     PROBE_SAMPLES,
     Hashes,
@@ -20,7 +21,6 @@ from hierfl.learning.data.identities import (
 from hierfl.learning.data.samples import SampleSet, TextSamples, WindowSamples
 from hierfl.learning.data.statistics import split_inputs_and_targets
 from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.tables.series import Recording
 
 Mask = npt.NDArray[np.bool_]
 Integers = npt.NDArray[np.int64]

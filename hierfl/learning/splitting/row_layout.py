@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from hierfl.datastats.recording import Recording
 from hierfl.learning.splitting.layout import (
     Integers,
     SeriesLayout,
@@ -11,10 +12,9 @@ from hierfl.learning.splitting.layout import (
     join_into_timelines,
     rank_series,
 )
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 from hierfl.tables.row_origins import RowOrigins
-from hierfl.tables.series import Recording
-from hierfl.tables.times import DAY_S
+from hierfl.units import DAY_S
 
 
 def locate_rows(origins: RowOrigins | None, count: int) -> tuple[Integers, SeriesLayout, bool]:

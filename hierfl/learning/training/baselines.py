@@ -12,7 +12,7 @@ from hierfl.learning.training.tasks import NextToken, Regression, Segmentation, 
 from hierfl.protocol.baseline_sums import MAX_CONFUSION_CLASSES, MAX_COUNTED_CLASSES, BaselineSums
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.runs.baseline_file import Baseline, BaselineRecord, ClassCounts
-from hierfl.tables.times import DAY_S
+from hierfl.units import DAY_S
 
 _RELATIVE_ROUNDING_ERROR = 1e-13
 """A variance below this fraction of the sum of squares is a rounding error, and counts as 0."""

@@ -7,8 +7,8 @@ import torch
 
 from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.splitting.layout import group_indices
-from hierfl.tables.columns import Array
-from hierfl.tables.times import DAY_S
+from hierfl.numerics.buffers import Array
+from hierfl.units import DAY_S
 
 
 def sum_naive_errors(windows: WindowSamples) -> dict[str, torch.Tensor]:

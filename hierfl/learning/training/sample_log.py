@@ -15,7 +15,7 @@ from hierfl.learning.data.preprocessing import InputStandardizer
 from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.splitting.row_layout import locate_rows
 from hierfl.learning.training.node_data import NodeData, prepare_samples
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 
 MAX_LOG_VALUES = 2_000_000
 """Of a longer log, the end of each series is kept; this bounds the memory."""

@@ -12,7 +12,8 @@ from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.base import FoundFiles, ReaderProposal
-from hierfl.learning.data.readers.column_roles import LABEL_COLUMN_NAMES, find_axis_columns
+from hierfl.learning.data.readers.column_roles import LABEL_COLUMN_NAMES
+from hierfl.scaffold.proposals.column_roles import find_axis_columns
 from hierfl.tables.anomaly_labels import ANOMALY_NAME_PATTERN, parse_anomaly_labels
 from hierfl.tables.cells import is_missing, parse_class_label
 from hierfl.tables.csv_file import CSV_KEY, CsvFile

@@ -15,18 +15,17 @@ from hierfl.datastats.mismatches import format_time_step
 from hierfl.errors import ConfigError
 from hierfl.learning.data.readers.base import ReaderProposal
 from hierfl.learning.data.readers.column_roles import ColumnRoles
+from hierfl.numerics.buffers import Array
 from hierfl.scaffold.proposals.log_timing import (
     LogTiming,
     find_series_columns,
     measure_log_timing,
 )
-from hierfl.tables.columns import Array
 from hierfl.tables.csv_file import CsvFile
 from hierfl.tables.gaps import USUAL_MAX_GAP
 from hierfl.tables.time_columns import find_time_columns, parse_time_columns
 from hierfl.tables.time_cycles import CYCLE_SECONDS, count_months
-from hierfl.tables.times import DAY_S, HOUR_S
-from hierfl.units import format_count, join_names
+from hierfl.units import DAY_S, HOUR_S, format_count, join_names
 
 USUAL_WINDOW = 32
 """The rows of a window: more than a day of hours, four weeks of days, or two years of months."""

@@ -13,14 +13,11 @@ import numpy as np
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.base import ReaderProposal
-from hierfl.learning.data.readers.column_roles import (
-    REGRESSION_TARGET_NAMES,
-    ROW_NUMBER_REASON,
-    ColumnRoles,
-)
+from hierfl.learning.data.readers.column_roles import REGRESSION_TARGET_NAMES, ColumnRoles
+from hierfl.numerics.buffers import Array
+from hierfl.scaffold.proposals.column_roles import ROW_NUMBER_REASON
 from hierfl.scaffold.proposals.row_order import MIN_PROBED_ROWS
 from hierfl.tables.cells import is_missing, parse_number_any_decimal
-from hierfl.tables.columns import Array
 from hierfl.tables.csv_file import CsvFile, collect_sample_cells
 
 IDENTIFIER_REASON = "it is an identifier"

@@ -13,11 +13,13 @@ import numpy as np
 from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.datastats.profile import count_time_steps
+from hierfl.datastats.recording import Recording
 from hierfl.errors import DataError
+from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import is_word_column, parse_number_any_decimal
-from hierfl.tables.columns import Array, TableColumns, TextIndexer
+from hierfl.tables.columns import TableColumns, TextIndexer
 from hierfl.tables.csv_file import CsvFile
-from hierfl.tables.series import Recording, TimeSeriesIndex
+from hierfl.tables.series import TimeSeriesIndex
 from hierfl.tables.time_columns import find_time_columns
 from hierfl.tables.time_cycles import are_in_utc
 from hierfl.tables.times import parse_timestamps

@@ -12,8 +12,9 @@ import numpy as np
 
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.column_roles import LABEL_COLUMN_NAMES, UNNAMED_COLUMN_PATTERN
+from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import is_word_column
-from hierfl.tables.columns import Array, is_text_column
+from hierfl.tables.columns import is_text_column
 from hierfl.tables.csv_file import CsvFile, join_text_columns
 from hierfl.tables.time_cells import is_date_or_time
 from hierfl.tables.time_columns import find_time_columns

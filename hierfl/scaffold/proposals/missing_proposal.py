@@ -11,7 +11,7 @@ from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.datastats.profile import measure_time_step
 from hierfl.learning.data.readers.base import FoundFiles, ReaderProposal
-from hierfl.learning.data.readers.column_roles import classify_table_columns
+from hierfl.scaffold.proposals.column_roles import classify_table_columns
 from hierfl.scaffold.proposals.identifier_columns import exclude_identifiers
 from hierfl.scaffold.proposals.misleading_columns import find_label_copies
 from hierfl.tables.csv_file import CsvFile, is_word_column_in_files

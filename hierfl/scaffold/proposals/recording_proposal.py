@@ -20,7 +20,6 @@ import numpy as np
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.base import FoundFiles, ReaderProposal
-from hierfl.learning.data.readers.column_roles import ROW_NUMBER_REASON
 from hierfl.learning.data.readers.file_classes import (
     are_numbered_names,
     describe_class_rule,
@@ -29,6 +28,8 @@ from hierfl.learning.data.readers.file_classes import (
     list_classes,
     parse_file_class,
 )
+from hierfl.numerics.buffers import Array
+from hierfl.scaffold.proposals.column_roles import ROW_NUMBER_REASON
 from hierfl.scaffold.proposals.row_order import (
     are_labelled_signals,
     is_clock,
@@ -38,7 +39,6 @@ from hierfl.scaffold.proposals.row_order import (
 )
 from hierfl.scaffold.proposals.series_proposal import propose_trend_windows
 from hierfl.tables.cells import is_missing, parse_number_any_decimal
-from hierfl.tables.columns import Array
 from hierfl.tables.csv_file import CsvFile, collect_sample_cells
 from hierfl.tables.gaps import USUAL_MAX_GAP
 from hierfl.tables.time_columns import find_time_columns, parse_time_columns

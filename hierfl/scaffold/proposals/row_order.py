@@ -9,7 +9,8 @@ from itertools import pairwise
 import numpy as np
 
 from hierfl.errors import DataError
-from hierfl.tables.columns import Array, CategoryEncoder, TableColumns
+from hierfl.numerics.buffers import Array
+from hierfl.tables.columns import CategoryEncoder, TableColumns
 from hierfl.tables.csv_file import CsvFile
 
 MIN_PROBED_ROWS = 20

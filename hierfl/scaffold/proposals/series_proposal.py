@@ -13,14 +13,14 @@ import numpy as np
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.base import ReaderProposal
-from hierfl.learning.data.readers.column_roles import ROW_NUMBER_REASON
+from hierfl.numerics.buffers import Array
+from hierfl.scaffold.proposals.column_roles import ROW_NUMBER_REASON
 from hierfl.scaffold.proposals.row_order import (
     ColumnValues,
     counts_down,
     is_smooth,
     probe_columns,
 )
-from hierfl.tables.columns import Array
 from hierfl.tables.csv_file import CsvFile
 
 MIN_NUMBERED_SERIES = 3

@@ -22,10 +22,10 @@ from hierfl.learning.data.readers.column_roles import (
     LABEL_COLUMN_NAMES,
     REGRESSION_TARGET_NAMES,
     ColumnRoles,
-    classify_table_columns,
-    find_axis_columns,
 )
+from hierfl.log_names import get_format_suffix, get_original_path
 from hierfl.scaffold.proposals.anomaly_proposal import propose_table_alarms
+from hierfl.scaffold.proposals.column_roles import classify_table_columns, find_axis_columns
 from hierfl.scaffold.proposals.forecast_proposal import offer_forecast, propose_forecast
 from hierfl.scaffold.proposals.identifier_columns import (
     exclude_row_identifiers,
@@ -55,7 +55,6 @@ from hierfl.tables.csv_file import (
 )
 from hierfl.tables.dialect import find_column_positions, is_data_cell
 from hierfl.tables.json_lines import PROBE_BYTES, is_json_lines
-from hierfl.tables.log_names import get_format_suffix, get_original_path
 from hierfl.tables.table_files import (
     TABLE_SUFFIXES,
     TEXT_SUFFIXES,

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from hierfl.learning.inference.forecast_times import list_forecast_times
-from hierfl.tables.times import DAY_S, parse_timestamps
+from hierfl.tables.times import parse_timestamps
+from hierfl.units import DAY_S
 
 
 @pytest.mark.parametrize(

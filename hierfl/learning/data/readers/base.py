@@ -24,8 +24,8 @@ from hierfl.learning.data.readers.files import (
     report_unreadable_files,
 )
 from hierfl.learning.data.types import Data, TargetKind
+from hierfl.log_names import get_original_path
 from hierfl.quoting import escape_unprintable
-from hierfl.tables.log_names import get_original_path
 from hierfl.units import format_count
 
 log = logging.getLogger(__name__)

@@ -13,6 +13,7 @@ from hierfl.config.data_section import Csv
 from hierfl.datastats.data_notes import DataNote
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.name_matching import ABSENT_COLUMN, normalize_nfc
+from hierfl.datastats.recording import Recording
 from hierfl.errors import DataError
 from hierfl.learning.data.dataframes import make_table_samples
 from hierfl.learning.data.readers.base import (
@@ -39,6 +40,7 @@ from hierfl.learning.data.samples import (
     WindowSamples,
 )
 from hierfl.learning.data.types import Data, TargetKind
+from hierfl.numerics.buffers import Array
 from hierfl.tables import data_warnings
 from hierfl.tables.anomaly_labels import locate_anomaly_label, parse_anomaly_labels
 from hierfl.tables.cells import (
@@ -49,7 +51,6 @@ from hierfl.tables.cells import (
     parse_class_label,
 )
 from hierfl.tables.columns import (
-    Array,
     CategoryEncoder,
     TableColumns,
     TextIndexer,
@@ -75,11 +76,7 @@ from hierfl.tables.long_table import WideTableSource
 from hierfl.tables.made_up import CellOrigin, classify_filled_cells
 from hierfl.tables.missing_indicators import append_indicators, find_incomplete_columns
 from hierfl.tables.row_origins import RowOrigins
-from hierfl.tables.series import (
-    Recording,
-    TimeSeriesIndex,
-    fill_series,
-)
+from hierfl.tables.series import TimeSeriesIndex, fill_series
 from hierfl.tables.table_files import TABLE_SUFFIXES, open_tables
 from hierfl.tables.table_source import UnreadableTableError
 from hierfl.tables.time_cells import is_part_of_time

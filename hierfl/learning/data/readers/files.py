@@ -13,8 +13,8 @@ from typing import NoReturn
 
 from hierfl.errors import DataError
 from hierfl.file_names import RunFiles
+from hierfl.log_names import get_original_path, get_unpacked_path
 from hierfl.quoting import escape_unprintable
-from hierfl.tables.log_names import get_original_path, get_unpacked_path
 from hierfl.units import format_count, join_names
 
 log = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from hierfl.datastats.data_notes import LOST_CLASS_PREFIX, DataNote
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.file_classes import parse_file_class
 from hierfl.learning.data.samples import SampleSet, TableSamples, WindowSamples
+from hierfl.numerics.buffers import Array
 from hierfl.quoting import escape_unprintable
-from hierfl.tables.columns import Array
 from hierfl.tables.csv_file import CSV_KEY, warn_once_per_folder
 from hierfl.tables.left_out import LeftOutRows
 from hierfl.tables.made_up import MIN_READINGS, CellOrigin, find_total_outages

@@ -17,6 +17,7 @@ import torch
 
 from hierfl.config.data_section import SOUND_FRAMES_PER_SECOND, Sound
 from hierfl.datastats.data_notes import DataNote
+from hierfl.datastats.recording import Recording
 from hierfl.errors import DataError
 from hierfl.learning.data.log_mel import Features, compute_log_mel, count_piece_frames
 from hierfl.learning.data.readers.base import (
@@ -37,7 +38,6 @@ from hierfl.learning.data.sound_pieces import SoundPieces
 from hierfl.learning.data.types import Data
 from hierfl.learning.runtime.dataset_sources import find_writable_cache
 from hierfl.process.replace_file import replace_file
-from hierfl.tables.series import Recording
 from hierfl.units import format_count
 
 log = logging.getLogger(__name__)

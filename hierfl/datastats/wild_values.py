@@ -6,7 +6,7 @@ from itertools import product
 
 import numpy as np
 
-from hierfl.tables.columns import Array
+from hierfl.numerics.buffers import Array
 
 TAIL_SHARE = 0.02
 """A column's usual range leaves out this share of its values at each end."""
