@@ -2373,4 +2373,5 @@ hierfl.learning.data.readers.column_roles:ROW_NUMBER_REASON hierfl.scaffold.prop
 hierfl.learning.data.readers.column_roles:WordsAndRows hierfl.scaffold.proposals.column_roles:WordsAndRows
 hierfl.learning.data.readers.column_roles:find_axis_columns hierfl.scaffold.proposals.column_roles:find_axis_columns
 hierfl.learning.data.readers.column_roles:classify_table_columns hierfl.scaffold.proposals.column_roles:classify_table_columns
+hierfl.learning.tabular.times:HOUR_S hierfl.units:HOUR_S
 """

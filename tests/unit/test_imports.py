@@ -41,3 +41,16 @@ def test_a_launcher_imports_nothing_slow() -> None:
         [sys.executable, "-c", program], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True
     )
     assert done.stdout.split() == []
+
+
+@pytest.mark.medium
+def test_a_run_on_a_built_in_data_set_imports_no_code_for_tables_or_sound(tmp_path: Path) -> None:
+    program = """
+import re, sys
+import hierfl, hierfl.cli.roles, hierfl.clients.main, hierfl.cloud.main, hierfl.edge.main
+settings = ["data.dataset=digits", "model=linear", "algorithm.rounds=1", "algorithm.edge_steps=1"]
+hierfl.run(hierfl.load_config(None, settings), runtime="memory")
+unused = re.compile("hierfl.*(tables|scaffold|sound|log_mel|csv)")
+sys.exit(" ".join(filter(unused.match, sys.modules)) or None)
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)

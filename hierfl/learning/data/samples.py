@@ -20,7 +20,6 @@ from hierfl.learning.data.image_tensors import convert_pil_images
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.protocol.group_kinds import GroupKind
-from hierfl.tables.columns import one_hot_encode
 
 Batch = Any
 """A tree (tuples, lists, dicts) of tensors whose first dimension is the sample."""
@@ -153,6 +152,8 @@ class TableSamples(TensorSamples):
         self.category_counts = category_counts
 
     def get_batch(self, where: torch.Tensor | slice) -> Batch:
+        from hierfl.tables.columns import one_hot_encode
+
         inputs, *targets = (tensor[where] for tensor in self.tensors)
         inputs = torch.from_numpy(one_hot_encode(inputs.numpy(), self.category_counts))
         return (inputs, *targets) if targets else inputs

@@ -18,7 +18,6 @@ from hierfl.learning.data.preprocessing import to_feature_matrix
 from hierfl.learning.data.samples import CHUNK_SAMPLES, Batch, SampleSet, get_stored_targets
 from hierfl.learning.data.types import TRAIN_TEST_PAIR_HINT, Data, TargetKind
 from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.tables.columns import check_target_precision
 
 log = logging.getLogger(__name__)
 
@@ -252,6 +251,8 @@ class _FactsAccumulator:
         names = self.data.labels
         _check_names(self.data, self.shape)
         if self.target_kind == "values" and self.target_ranges:
+            from hierfl.tables.columns import check_target_precision
+
             low, high = (torch.stack(part) for part in zip(*self.target_ranges, strict=True))
             for ends in zip(low.amin(0).tolist(), high.amax(0).tolist(), strict=True):
                 check_target_precision("the targets", *ends)

@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from hierfl.config import Role
 from hierfl.datastats.data_notes import DataNote
 from hierfl.datastats.name_matching import normalize_nfc
 from hierfl.learning.data.preprocessing import InputStandardizer
-from hierfl.tables.row_origins import RowOrigins
+
+if TYPE_CHECKING:  # the code for tables is imported only where tables are read
+    from hierfl.tables.row_origins import RowOrigins
+
 
 TargetKind = Literal["auto", "classes", "values", "none"]
 """The targets that a task needs. With "auto", floats are values and integers are classes."""

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hierfl.learning.inference.base_predictor import SampleScores
 from hierfl.learning.inference.recent_past import RANGE_COLUMN
 from hierfl.numerics.buffers import Array
+
+if TYPE_CHECKING:  # the code for tables is imported only where tables are read
+    from hierfl.learning.inference.base_predictor import SampleScores
+
 
 RECONSTRUCTION_WEIGHT = 0.25
 """The error's share of the score. More helps with curved relations, and hides other faults."""

@@ -13,7 +13,6 @@ from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
 from hierfl.learning.inference.alarm_calibration import calibrate_device
-from hierfl.learning.inference.predict_tables import add_device_dialect
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.learning.training.setup import build_flat_model, load_task_and_facts
@@ -54,8 +53,11 @@ def save_device_model(
             facts = replace(
                 facts, inputs=standard.moments(trainer.examples), profile=trainer.profile
             )
-    # The files that this model will score are written like those that it was trained on.
-    config = add_device_dialect(config, name or folder.stem, facts)
+    if config.data.dataset.csv is not None:
+        from hierfl.learning.inference.predict_tables import add_device_dialect
+
+        # The files that this model will score are written like those that it was trained on.
+        config = add_device_dialect(config, name or folder.stem, facts)
     details: dict[str, object] = {POOLED_SCALING_KEY: False} if config.scales_per_device else {}
     alarms = calibrate_device(trainer, config.evaluate.false_alarms)
     details |= alarms.to_run_info()

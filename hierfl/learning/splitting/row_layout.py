@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 
 from hierfl.datastats.recording import Recording
@@ -13,8 +15,10 @@ from hierfl.learning.splitting.layout import (
     rank_series,
 )
 from hierfl.numerics.buffers import Array
-from hierfl.tables.row_origins import RowOrigins
 from hierfl.units import DAY_S
+
+if TYPE_CHECKING:  # the code for tables is imported only where tables are read
+    from hierfl.tables.row_origins import RowOrigins
 
 
 def locate_rows(origins: RowOrigins | None, count: int) -> tuple[Integers, SeriesLayout, bool]:

@@ -10,7 +10,6 @@ from hierfl.datastats.facts import Facts
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.learning.data.preprocessing import InputStandardizer
 from hierfl.learning.data.types import ForecastLayout
-from hierfl.tables.dialect import find_column_positions
 
 
 def find_forecast_layout(
@@ -29,6 +28,8 @@ def find_forecast_layout(
     shape = facts.shape or ()
     if not horizon or data.dataset.csv is None or len(shape) != 2 or shape[0] < 2:
         return None
+    from hierfl.tables.dialect import find_column_positions
+
     targets = find_column_positions(data.dataset.csv.target or (), facts.columns)
     # Targets have the federation's scaling, so inputs with a device's do not show their level.
     if ABSENT_COLUMN in targets or (data.standardize == "device" and not _has_forecaster(config)):
@@ -61,6 +62,8 @@ def share_target_scaling(config: Config, facts: Facts, own: InputStandardizer) -
     if facts.inputs is None or facts.shape is None:
         return own
     common = InputStandardizer.of(facts.inputs, facts.shape, facts.dtype)
+    from hierfl.tables.dialect import find_column_positions
+
     targets = find_column_positions(csv.target or (), facts.columns)
     is_target = torch.tensor([place in targets for place in range(own.mean.numel())])
     is_target = is_target.reshape_as(own.mean)
@@ -78,6 +81,8 @@ def describe_missing_past(config: Config, facts: Facts) -> list[str]:
     csv = config.data.dataset.csv
     if csv is None or facts.labels or facts.target_shape is None:
         return []
+    from hierfl.tables.dialect import find_column_positions
+
     names = (csv.target or ()) if config.data.get_horizon(has_classes=False) else ()
     return [
         f"{name} is forecast without its own past: add it to data.dataset.csv.features, or set "

@@ -31,7 +31,6 @@ from hierfl.learning.data.constant_features import (
     remove_merged_rounding_variance,
     remove_rounding_variance,
 )
-from hierfl.learning.data.dataframes import convert_dataframes
 from hierfl.learning.data.fingerprints import hash_samples
 from hierfl.learning.data.identities import is_augmented
 from hierfl.learning.data.image_tensors import is_channels_last
@@ -440,9 +439,19 @@ def _has_data_folder(config: Config, node: Node) -> bool:
     return config.data.root is not None and node.root.is_dir()
 
 
+def _convert_tables(data: Data, has_text_encoder: bool) -> Data:
+    """Return `convert_dataframes` of the data; for tensors, without importing that code."""
+    splits = [split for split in (data.train, data.test) if split is not None]
+    if all(isinstance(split, tuple) and all(map(torch.is_tensor, split)) for split in splits):
+        return replace(data, columns=data.columns or ())
+    from hierfl.learning.data.dataframes import convert_dataframes
+
+    return convert_dataframes(data, has_text_encoder)
+
+
 def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> NodeData:
     """Convert the data to samples, compute the facts, and hold out samples for evaluation."""
-    source = convert_dataframes(data, has_text_encoder=config.data.encoder is not None)
+    source = _convert_tables(data, has_text_encoder=config.data.encoder is not None)
     data = convert_to_samples(config, source)
     train = data.train
     test = data.test
@@ -498,7 +507,7 @@ def convert_to_samples(config: Config, data: Data, model_facts: Facts | None = N
             training.
     """
     encodes = config.data.encoder is not None
-    data = convert_dataframes(data, has_text_encoder=encodes)
+    data = _convert_tables(data, has_text_encoder=encodes)
     if encodes and data.columns and not isinstance(data.train, TextSamples):
         raise DataError(
             f"data.encoder needs a column of texts, and there are only {', '.join(data.columns)}",

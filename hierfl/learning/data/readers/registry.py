@@ -5,17 +5,17 @@ This is not in `__init__.py` because readers import torch, and ONNX models use t
 
 from __future__ import annotations
 
+from collections import UserDict
+from collections.abc import MutableMapping
+from pkgutil import resolve_name
+from typing import Any
+
 from pydantic import ValidationError
 
 from hierfl.config.data_section import Dataset
 from hierfl.config.types import ConfigSection
 from hierfl.errors import ConfigError
 from hierfl.learning.data.readers.base import Reader
-from hierfl.learning.data.readers.csv_table import CsvReader
-from hierfl.learning.data.readers.images import ImageReader
-from hierfl.learning.data.readers.npz import NpzReader
-from hierfl.learning.data.readers.sound import SoundReader
-from hierfl.learning.data.readers.text import TextReader
 from hierfl.learning.runtime.user_code import (
     guard_user_code,
     import_user_object,
@@ -23,13 +23,22 @@ from hierfl.learning.runtime.user_code import (
     make_unknown_name_error,
 )
 
-BUILT_IN_READERS: dict[str, type[Reader]] = {
-    "csv": CsvReader,
-    "npz": NpzReader,
-    "images": ImageReader,
-    "text": TextReader,
-    "sound": SoundReader,
-}
+
+class _LazyReaders(UserDict[str, Any]):
+    """Holds reader classes or "module:Class" in this package, which is imported when it is read."""
+
+    def __getitem__(self, name: str) -> Any:
+        entry = self.data[name]
+        return resolve_name(f"{__package__}.{entry}") if isinstance(entry, str) else entry
+
+
+BUILT_IN_READERS: MutableMapping[str, type[Reader]] = _LazyReaders(
+    csv="csv_table:CsvReader",
+    npz="npz:NpzReader",
+    images="images:ImageReader",
+    text="text:TextReader",
+    sound="sound:SoundReader",
+)
 """The reader of each built-in format, by its name in `data.dataset`."""
 
 _FORMAT_KEY = "data.dataset.format"
