@@ -59,6 +59,7 @@ def _rebuild_predictor(predictor: Any) -> None:
         vars(predictor).clear()
         predictor.__init__(former["_module"], former["_task"], former["_config"], former["facts"])
         predictor.threshold = former.get("threshold")
+    _add_attributes(predictor, recent_past=None)
 
 
 def _upgrade_waveform_model(model: Any) -> None:
