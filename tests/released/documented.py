@@ -1,4 +1,4 @@
-"""Prints the lines of names.py, and those of everything in the reference of docs/api.md.
+"""Prints the public names with their arguments: those of earlier releases, and of unreleased.txt.
 
 For a release: `python tests/released/documented.py > tests/released/COMMIT/names.txt`. The first
 two releases have the lines that this program adds in a file of their own, documented.txt.
@@ -31,8 +31,9 @@ def list_reference_names() -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    offered = list(chain(names.named(), list_reference_names()))
+    offered = list(chain(names.named(), list_reference_names(), names.read_names("unreleased.txt")))
     names.named = lambda: iter(offered)
     # The test passes every argument by name, too, and this method takes its own by position only.
     lines = {re.sub(r"(Outbox\.put_nowait) .*", r"\1", line) for line in names.lines()}
-    print(*sorted(lines), sep="\n")
+    public = names.read_public_names()
+    print(*sorted(line for line in lines if line.split()[0] in public), sep="\n")

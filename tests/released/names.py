@@ -1,4 +1,4 @@
-"""Prints the public names, a line each: `python tests/released/names.py > COMMIT/names.txt`.
+"""Finds the names that users can reach, of which documented.py prints the public ones.
 
 They are those of `__all__`, those that the manual and the examples use, and the classes that these
 take and return. A line has a name and its arguments; `=` marks those that have a default.
@@ -60,16 +60,31 @@ def classes_of(value: object) -> Iterator[str]:
                     yield f"{kind.__module__}.{kind.__name__}"
 
 
-def named() -> Iterator[str]:
+def list_exported_names() -> Iterator[str]:
     packages = [one.name for one in pkgutil.walk_packages(hierfl.__path__, "hierfl.") if one.ispkg]
     for package in ["hierfl", *packages]:
         yield from (f"{package}.{n}" for n in getattr(pkgutil.resolve_name(package), "__all__", ()))
+
+
+def named() -> Iterator[str]:
+    yield from list_exported_names()
     root = Path(hierfl.__file__).parents[1]
     pages = [*root.glob("*.md"), *root.glob("docs/*.md"), *root.glob("examples/**/*.py")]
     text = "".join(file.read_text(encoding="utf-8") for file in sorted(pages))
     for module, names in re.findall(r"from (hierfl[\w.]*) import \(?([\w, ]+)", text):
         yield from (f"{module}.{name.strip()}" for name in names.split(","))
     yield from re.findall(r"\bhierfl(?:\.\w+)+", text)
+
+
+def read_names(pattern: str) -> set[str]:
+    """Return the names in the lists that match a pattern in this folder."""
+    files = Path(__file__).parent.glob(pattern)
+    return {line.split()[0] for file in files for line in file.read_text().splitlines()}
+
+
+def read_public_names() -> set[str]:
+    """Return the names that a release has offered, and those that the next one is to add."""
+    return set().union(*map(read_names, ["*/names.txt", "*/documented.txt", "unreleased.txt"]))
 
 
 def lines() -> Iterator[str]:
@@ -85,7 +100,3 @@ def lines() -> Iterator[str]:
             names += classes_of(value)
             for member in attributes(value) if inspect.isclass(value) else ():
                 yield " ".join([f"{name}.{member}", *arguments(getattr(value, member, None))])
-
-
-if __name__ == "__main__":
-    print(*sorted({*lines()}), sep="\n")
