@@ -18,7 +18,7 @@ from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.checkpoint.stored_vector import InMemoryVector, OnDiskVector, StoredVector
 from hierfl.clients.masked_sums import MaskedSumResponder
-from hierfl.clients.replica import ModelReplica, Replica
+from hierfl.clients.replica import BaseReplica, ModelReplica
 from hierfl.clients.shared_replica import SharedModel, SharedReplica
 from hierfl.clients.trainer import GradientTrainer
 from hierfl.config import Config
@@ -119,7 +119,7 @@ class TrainingDevice(RoundFollower):
         name: str,
         config: Config,
         plan: RunPlan,
-        trainer: GradientTrainer | Replica,
+        trainer: GradientTrainer | BaseReplica,
         store: CheckpointStore | None = None,
         ledger: PrivacyLedger | None = None,
         shared_model: SharedModel | None = None,
@@ -138,7 +138,7 @@ class TrainingDevice(RoundFollower):
         self.config = config
         self.algorithm = plan.algorithm
         buffer_patterns = () if config.personal_buffers == "shared" else config.personal
-        if isinstance(trainer, Replica):
+        if isinstance(trainer, BaseReplica):
             self.replica = trainer
         elif shared_model is None:
             self.replica = ModelReplica(trainer, plan.algorithm, plan.downlink, buffer_patterns)

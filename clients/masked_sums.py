@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hierfl.algorithms.base import Step
-from hierfl.clients.replica import Replica
+from hierfl.clients.replica import BaseReplica
 from hierfl.clients.round_keys import MaskingKeys
 from hierfl.clients.sum_history import MaskedSumHistory
 from hierfl.config import Config
@@ -39,7 +39,7 @@ class SummedDevice(Protocol):
     start: Step
     edge: str
     run_id: str
-    replica: Replica
+    replica: BaseReplica
 
     @property
     def notes_path(self) -> Path | None:

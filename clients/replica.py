@@ -33,7 +33,7 @@ _TRAINER_ARRAY_NAME = "payload.trainer"
 """The name of the trainer's state in a checkpoint."""
 
 
-class Replica(ABC):
+class BaseReplica(ABC):
     """A device's copy of the model: applies its edge's updates. A subclass makes the ballots.
 
     Args:
@@ -212,7 +212,7 @@ class Replica(ABC):
         return state
 
 
-class ModelReplica(Replica):
+class ModelReplica(BaseReplica):
     """A replica that makes its ballots from gradients which are computed in this process.
 
     Args:

@@ -12,7 +12,7 @@ from hierfl.clients.device import DeviceRoundState, TrainingDevice
 from hierfl.clients.micro.connection import BoardLost
 from hierfl.clients.micro.frames import BaseSource
 from hierfl.clients.micro.trainer import BoardTrainer
-from hierfl.clients.replica import Replica
+from hierfl.clients.replica import BaseReplica
 from hierfl.config import Config
 from hierfl.errors import PayloadError
 from hierfl.link import link_pb2 as pb
@@ -29,7 +29,7 @@ def treat_bad_reply_as_loss() -> Iterator[None]:
         raise BoardLost(f"it sent {error}") from None
 
 
-class BoardReplica(Replica):
+class BoardReplica(BaseReplica):
     """The gateway's copy of a board's model; the algorithm's state is on the board."""
 
     def __init__(self, trainer: BoardTrainer, plan: RunPlan) -> None:
