@@ -63,6 +63,9 @@ def adjust_training_to_noise(values: Mapping[str, Any]) -> dict[str, Any]:
         "algorithm": algorithm | {"rounds": MIN_ROUNDS},
         "evaluate": {**values["evaluate"], "every": MIN_ROUNDS // EVALUATIONS},
     }
+    # A forecaster's options come from raw rows, and an export would hold them.
+    if isinstance(values["model"], dict) and "forecaster" in values["model"]:
+        return changes | {"model": "forecaster"}
     # The noise grows with the number of parameters.
     if values["model"] == "wide-deep" and "window" not in values["data"]:
         return changes | {"model": {"mlp": {"hidden": [32]}}}
