@@ -156,12 +156,12 @@ test-containers: $(STAMP)
 	$(BIN)/python -m pytest -ra -m containers tests/system/test_containers.py \
 		tests/system/test_arm64.py tests/system/test_deployed_app.py
 
-# Jobs on a Slurm that is there for tests; CONTRIBUTING.md says what it needs.
+# Jobs on a Slurm that is there for tests; tests/README.md says what it needs.
 test-slurm: $(STAMP)
 	$(BIN)/hierfl data get fashion-mnist
 	HIERFL_TEST_SLURM=1 $(BIN)/python -m pytest tests/system/test_slurm.py
 
-# Nodes and runs on Windows; CONTRIBUTING.md says what WINDOWS_PYTHON is.
+# Nodes and runs on Windows; tests/README.md says what WINDOWS_PYTHON is.
 test-windows: $(STAMP)
 	$(BIN)/python -m pytest -ra tests/system/test_windows.py
 

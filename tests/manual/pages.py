@@ -1,4 +1,4 @@
-"""The pages of the manual, and their code blocks with the marks that CONTRIBUTING.md describes."""
+"""The pages of the manual, and their code blocks with the marks that tests/README.md describes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-MANUAL = [README, ROOT / "CONTRIBUTING.md", *PAGES]
+MANUAL = [README, ROOT / "CONTRIBUTING.md", ROOT / "EXTENDING.md", *PAGES]
 
 MARKS = {"given", "slow", "long", "not run", "varies"}
 

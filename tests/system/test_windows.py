@@ -1,6 +1,6 @@
 """hierfl on Windows: natively, or elsewhere with the command that WINDOWS_PYTHON names.
 
-CONTRIBUTING.md says how to have Python for Windows under Wine.
+tests/README.md says how to have Python for Windows under Wine.
 """
 
 from __future__ import annotations

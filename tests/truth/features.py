@@ -1,6 +1,6 @@
 """The features that the suite combines, and the pairs of them that hierfl refuses.
 
-A new feature gets an entry in `FEATURES`; CONTRIBUTING.md describes this.
+A new feature gets an entry in `FEATURES`; tests/README.md describes this.
 """
 
 from __future__ import annotations

@@ -25,9 +25,14 @@ from hierfl.link.traffic import FaultCounts
 from hierfl.planning.plan import resolve_config
 from tests.commands import leaves
 from tests.manual import pages
-from tests.manual.pages import PAGES, README, ROOT, blocks, without_blocks
+from tests.manual.pages import PAGES, ROOT, blocks, without_blocks
 
-DOCUMENTS = [*sorted(ROOT.glob("*.md")), *PAGES, *sorted((ROOT / "examples").rglob("*.md"))]
+DOCUMENTS = [
+    *sorted(ROOT.glob("*.md")),
+    *PAGES,
+    *sorted(ROOT.glob("[bt]*/README.md")),
+    *sorted((ROOT / "examples").rglob("*.md")),
+]
 COMMANDS = typer.main.get_command(app)
 
 each_document = pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
@@ -36,7 +41,7 @@ each_document = pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: 
 # -- links ----------------------------------------------------------------------------------------
 
 
-def test_the_site_the_index_and_the_readme_have_every_page_in_the_same_part() -> None:
+def test_the_site_and_the_index_have_every_page_in_the_same_part() -> None:
     _, *navigation = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
     parts = {
         part: [file for entry in entries for file in entry.values()]
@@ -48,8 +53,6 @@ def test_the_site_the_index_and_the_readme_have_every_page_in_the_same_part() ->
     for part, files in parts.items():
         in_index = (ROOT / "docs/index.md").read_text().partition(f"### {part}\n")[2]
         assert re.findall(r"\]\((.+?)\)", in_index.partition("\n#")[0]) == files
-        in_readme = README.read_text().partition(f"\n| {part} |")[2]
-        assert re.findall(r"\]\(docs/(.+?)\)", in_readme.partition("\n")[0]) == files
 
 
 @each_document
@@ -218,9 +221,8 @@ def test_the_topology_for_an_apps_votes_is_that_of_the_example() -> None:
     assert topology in (ROOT / "docs" / "flower-apps.md").read_text()
 
 
-@pytest.mark.parametrize("file", ["flower-apps.md", "tutorial-flower.md"])
-def test_the_two_lines_of_one_bit_are_all_that_the_examples_differ_in(file: str) -> None:
-    page = (ROOT / "docs" / file).read_text()
+def test_the_two_lines_of_one_bit_are_all_that_the_examples_differ_in() -> None:
+    page = (ROOT / "docs" / "flower-apps.md").read_text()
     shown = re.findall(r"^(.*hierfl\.flower\..*)  # in (\S+)$", page, re.MULTILINE)
     assert len(shown) == 2
     for line, name in shown:
