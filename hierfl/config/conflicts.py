@@ -201,7 +201,7 @@ CONFLICTS: dict[str, list[Conflict]] = {
             "data.dataset.csv.filling",
         ),
         _not_built(f.LEAST_BESIDE_GATEWAY, f.BOARDS, "`min_devices` lets boards be absent"),
-        _not_built(mode(RunMode.REPLAY), f.BOARDS, "PyTorch rounds gradients otherwise"),
+        _not_built(mode(RunMode.REPLAY), f.BOARDS, "a board's rounding differs from PyTorch's"),
         *(
             _not_built(f.BOARDS, mode(way), "it starts no gateway")
             for way in (RunMode.TESTBED, RunMode.SLURM, RunMode.LOCAL_ENGINE)

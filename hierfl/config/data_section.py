@@ -205,7 +205,7 @@ class Csv(FormerCsvKeys):
     `encoding` only if a file can be read in two ways.
 
     Attributes:
-        delimiter: the character between the columns.
+        delimiter: the separator that detection prefers if several fit a file equally well.
         decimal: the decimal sign.
         encoding: the encoding of files that are neither UTF-8 nor UTF-16, such as cp1252.
         names: the names of the columns in their order, for files whose first line has none.
@@ -243,8 +243,8 @@ class Csv(FormerCsvKeys):
             Other keys then use the sensors' names as columns.
         class_from: replaces `target` if each file is a recording of one class. The class is the
             name of the file's `folder`, the file's `name`, or a part of it, such as `name:2`.
-        anomaly_label: the column that marks anomalies, which files may lack. It is no input, marked
-            rows are left out of training, and `hierfl evaluate` compares the alarms with it.
+        anomaly_label: the column that marks anomalies, which files may lack. It is not an input,
+            marked rows are left out of training, and `hierfl evaluate` compares the alarms with it.
         normal_labels: the values of `anomaly_label` in normal rows; null: 0, false, no, none,
             normal, ok, good, healthy and benign, in upper or lower case.
     """
