@@ -12,7 +12,7 @@ FAST := hierfl/algorithms hierfl/codecs hierfl/config hierfl/flower hierfl/numer
 	hierfl/planning tests/unit/cli tests/unit/codecs tests/unit/config tests/unit/numerics \
 	tests/unit/planning tests/unit/preflight tests/unit/protocol tests/link/test_golden.py
 PRODUCT := hierfl clients cloud deploy edge examples
-# The short benchmarks; docs/results.md describes the others.
+# The short benchmarks; benchmarks/README.md describes the others.
 BENCHMARKS := step vote demo engine
 
 export FLWR_TELEMETRY_ENABLED := 0

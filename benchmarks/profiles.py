@@ -1,4 +1,4 @@
-"""Profiles the cloud, an edge and a device of a running federation (docs/results.md).
+"""Profiles the cloud, an edge and a device of a running federation (benchmarks/README.md).
 
 py-spy (`pip install py-spy`) samples all threads of the three processes. Samples of waiting threads
 are left out. Each other sample counts for the innermost function of hierfl on its stack.

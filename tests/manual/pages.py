@@ -9,7 +9,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-MANUAL = [README, ROOT / "CONTRIBUTING.md", ROOT / "EXTENDING.md", *PAGES]
+BENCHMARKS = ROOT / "benchmarks" / "README.md"
+MANUAL = [README, BENCHMARKS, ROOT / "CONTRIBUTING.md", ROOT / "EXTENDING.md", *PAGES]
 
 MARKS = {"given", "slow", "long", "not run", "varies"}
 

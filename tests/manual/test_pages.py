@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.manual.pages import MANUAL
+from tests.manual.pages import BENCHMARKS, MANUAL
 from tests.manual.reader import Reader, is_shown
 from tests.unit.conftest import Run, hierfl, quiet  # noqa: F401
 
@@ -17,11 +17,15 @@ SHORTENED = [page for page in MANUAL if not page.stem.startswith("tutorial-")]
 """A tutorial's output is that of whole runs, so it is only followed as it is typed."""
 
 
+def name_page(page: Path) -> str:
+    return "benchmarks" if page == BENCHMARKS else page.stem
+
+
 @pytest.mark.some(2)
 @pytest.mark.parametrize(
     ("page", "in_a_hurry"),
-    [pytest.param(page, True, id=f"short-{page.stem}") for page in SHORTENED]
-    + [pytest.param(page, False, id=f"typed-{page.stem}", marks=AS_TYPED) for page in MANUAL],
+    [pytest.param(page, True, id=f"short-{name_page(page)}") for page in SHORTENED]
+    + [pytest.param(page, False, id=f"typed-{name_page(page)}", marks=AS_TYPED) for page in MANUAL],
 )
 def test_the_commands_of_a_manual_page_run(page: Path, in_a_hurry: bool, hierfl: Run) -> None:  # noqa: F811
     sys.path.insert(0, str(Path.cwd()))  # as in an interpreter that is started here
