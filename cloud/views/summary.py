@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from hierfl.cloud.metrics import Figures, Summary, Worst, figures_text, worst_text
 from hierfl.config import Config
 from hierfl.config.paths import prefers_best_model
+from hierfl.file_names import RunFiles
 from hierfl.planning.forecast import TrafficForecast, format_compression_ratio
 from hierfl.protocol.group_kinds import describe_split
-from hierfl.quoting import escape_unprintable
-from hierfl.runs.adaptation_record import format_adaptation_lines
+from hierfl.quoting import escape_unprintable, quote_shell_path
+from hierfl.report.headline import MIN_SAVING_RATIO
+from hierfl.runs.adaptation_record import (
+    AdaptationRecord,
+    parse_adaptation_record,
+)
 from hierfl.runs.baseline_file import format_baseline_lines
-from hierfl.runs.coverage import Coverage
+from hierfl.runs.coverage import COVERAGE_KEY, Coverage
 from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.model_choice import ModelChoice, read_best_evaluation
 from hierfl.runs.privacy_records import format_privacy_budget
-from hierfl.units import format_bytes, format_count, format_duration, join_names
+from hierfl.units import format_bytes, format_count, format_duration, format_metric, join_names
 
 
 def format_title(config: Config, forecast: TrafficForecast | None) -> str:
@@ -35,32 +40,99 @@ def format_metrics(metrics: Figures, worst: Worst | None = None) -> str:
 def format_summary_lines(
     summary: Summary, folder: Path, config: Config | None = None
 ) -> Iterator[str]:
-    """Yield the lines of a run's summary."""
-    if summary.stopped:
-        yield f"stopped early: {summary.stopped}"
-    metrics = format_metrics(summary.figures, summary.worst)
-    yield (
-        f"{metrics and f'{metrics} after '}{format_count(summary.rounds, 'round')}, "
-        f"{format_count(summary.steps, 'step')}, {format_duration(summary.wall_s)}"
-        f"{' simulated' if summary.simulated else ''} ({summary.steps_per_s:.1f} steps/s)"
-    )
-    yield from _describe_private_metrics(summary)
-    if summary.absences:
-        yield summary.absences
+    """Yield a run's summary: four questions with their answers, the model's hash and the folder.
+
+    Scripts read the last two lines.
+    """
+    record = parse_adaptation_record(summary.adaptation)
+    answers = {
+        "How good is the model?": _describe_quality(summary, folder, record),
+        "Did federating help?": _describe_benefit(summary, record),
+        "What did it cost?": _describe_cost(summary, config),
+        "What next?": _suggest_commands(summary, folder, config, record),
+    }
+    yield ""
+    for question, lines in answers.items():
+        yield question
+        yield from (f"  {line}" for line in lines)
+    yield ""
+    yield f"model {summary.model_sha256}"
+    yield f"results: {folder}"
+
+
+def _describe_quality(
+    summary: Summary, folder: Path, record: AdaptationRecord | None
+) -> Iterator[str]:
     best = read_best_evaluation(folder) if summary.best else None
     if best is None or best[0] == summary.rounds:
+        yield _describe_metrics(summary.figures)
+        yield from _describe_samples(summary, summary.evaluated_on)
         yield from format_baseline_lines(folder, summary.rounds, summary.figures)
     else:
         use = "" if summary.worse_than_former else ", which `predict` uses"
-        yield f"the best model{use}: {format_metrics(best[1])} after round {best[0]}"
+        yield _describe_metrics(best[1], f" in its best round ({best[0]}){use}")
+        counts = (summary.best or {}).get(COVERAGE_KEY, summary.evaluated_on)
+        yield from _describe_samples(summary, counts)
         yield from format_baseline_lines(folder, *best, kind="best")
-    if counts := summary.evaluated_on:
-        coverage = Coverage(counts["devices"], counts["samples"])
-        yield f"evaluated on {coverage.describe(summary.devices)}"
-    if summary.split:
-        yield f"held out: {describe_split(summary.split)}"
-    yield from format_adaptation_lines(summary.adaptation)
-    yield from format_traffic_lines(summary)
+    yield from _describe_private_metrics(summary)
+    if record and record.false_alarms:
+        yield from record.format_lines()
+    if summary.absences:
+        yield summary.absences
+    if summary.unchanged:
+        names = join_names([escape_unprintable(name) for name in summary.unchanged])
+        yield f"warning: these parameters have not changed, as if they had no gradient: {names}"
+    better = ModelChoice(folder).describe_better_model("`predict` uses it, and --best")
+    # A worse run has its own warning.
+    if better and not (summary.worse_than_former or prefers_best_model(folder)):
+        yield f"note: {better}"
+
+
+def _describe_metrics(metrics: Figures, when: str = "") -> str:
+    if not metrics:
+        return "It was not evaluated."
+    if "mse" in metrics and len({format_metric("", metrics.get(n)) for n in ("mse", "loss")}) == 1:
+        repeated = ("loss", f"loss{NOISE_SUFFIX}")
+        metrics = {name: value for name, value in metrics.items() if name not in repeated}
+    return f"It reaches {format_metrics(metrics)}{when}."
+
+
+def _describe_samples(summary: Summary, counts: Mapping[str, int] | None) -> Iterator[str]:
+    if counts:
+        samples = Coverage(counts["devices"], counts["samples"]).describe(summary.devices)
+        split = f" (held out: {describe_split(summary.split)})" if summary.split else ""
+        yield f"It was evaluated on {samples}{split}."
+
+
+def _describe_benefit(summary: Summary, record: AdaptationRecord | None) -> Iterator[str]:
+    if summary.devices == 1:
+        yield "Only one device took part, so it had no others to learn from."
+        if record and record.own_model_count:
+            yield f"The {record.describe_metric(['common', 'used'])}."
+    elif record is None:
+        yield "This run did not compare with training alone; `adapt: {alone: true}` does."
+    elif record.false_alarms:
+        yield "That is not measured for anomaly detection, which trains on normal data only."
+    else:
+        yield from record.format_lines()
+
+
+def _describe_cost(summary: Summary, config: Config | None) -> Iterator[str]:
+    yield (
+        f"Training took {format_duration(summary.wall_s)}"
+        f"{' of simulated time' if summary.simulated else ''} for "
+        f"{format_count(summary.rounds, 'round')} ({format_count(summary.steps, 'step')})."
+    )
+    if summary.stopped:
+        yield f"It stopped early: {summary.stopped}."
+    if summary.network_bytes:
+        verb = "would carry about" if summary.network_estimated else "carried"
+        yield f"The network {verb} {_format_network_bytes(summary.network_bytes, summary.devices)}."
+    if sent := sum(summary.bytes.values()):
+        full = sum(summary.float32.values())
+        ratio = format_compression_ratio(full, sent)
+        saving = f", {ratio} less than the same messages in float32 ({format_bytes(full)})"
+        yield f"The payload was {format_bytes(sent)}{saving * (full >= MIN_SAVING_RATIO * sent)}."
     if summary.wire is not None:  # on a testbed
         yield f"{'':<12}{'payload':>9}{'messages':>11}{'wire':>11}"
         for link, wire in summary.wire.items():
@@ -69,17 +141,19 @@ def format_summary_lines(
             yield f"{link.replace('_', ' '):<12}{payload:>9}{messages:>11}{format_bytes(wire):>11}"
     if faults := [f"{count} {kind}" for kind, count in summary.faults.items() if count]:
         yield f"faults: {', '.join(faults)}"
-    if summary.unchanged:
-        names = join_names([escape_unprintable(name) for name in summary.unchanged])
-        yield f"warning: these parameters have not changed, as if they had no gradient: {names}"
-    better = ModelChoice(folder).describe_better_model("`predict` uses it, and --best")
-    # A worse run has its own warning.
-    if better and not (summary.worse_than_former or prefers_best_model(folder)):
-        yield better
     if summary.privacy:
         yield f"privacy: {format_privacy_budget(summary.privacy, config)}"
-    yield f"model {summary.model_sha256}"
-    yield f"results: {folder}"
+
+
+def _suggest_commands(
+    summary: Summary, folder: Path, config: Config | None, record: AdaptationRecord | None
+) -> Iterator[str]:
+    has_own_models = (record and record.own_model_count) or (config and config.has_device_models)
+    # The folder of repeated runs selects the model that was kept.
+    run = quote_shell_path(folder.parent if summary.worse_than_former else folder)
+    option = " --name DEVICE" if has_own_models else ""
+    yield f"Apply it to new data: hierfl predict {run} FILE{option}"
+    yield f"See charts and details: {folder / RunFiles.REPORT}"
 
 
 def _describe_private_metrics(summary: Summary) -> Iterator[str]:
@@ -90,7 +164,7 @@ def _describe_private_metrics(summary: Summary) -> Iterator[str]:
 
 
 def format_traffic_lines(summary: Summary) -> list[str]:
-    """Return the IP bytes, and a line per link with its payload, compared with float32."""
+    """Return a Flower app's IP bytes, and the payload of each link compared with float32."""
     sent = summary.bytes
     full = summary.float32
     rows = [(link.replace("_", " "), sent[link], full[link]) for link in sent if sent[link]]
@@ -110,7 +184,11 @@ def format_traffic_lines(summary: Summary) -> list[str]:
 
 def _describe_network_bytes(summary: Summary) -> Iterator[str]:
     if network := summary.network_bytes:
-        total = format_bytes(sum(network.values()))
-        device = (network["device_up"] + network["device_down"]) // max(summary.devices, 1)
         label = "network (estimated)" if summary.network_estimated else "network"
-        yield f"{label}: {total} with all headers, {format_bytes(device)} for each device"
+        yield f"{label}: {_format_network_bytes(network, summary.devices)}"
+
+
+def _format_network_bytes(network: Mapping[str, int], devices: int) -> str:
+    total = format_bytes(sum(network.values()))
+    device = (network["device_up"] + network["device_down"]) // max(devices, 1)
+    return f"{total} with all headers, {format_bytes(device)} for each device"

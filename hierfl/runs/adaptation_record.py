@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -18,17 +18,13 @@ MODEL_PHRASES = {
     "alone": "the model trained alone",
 }
 
-_FIGURE_LABELS = {
-    "alone": "alone",
-    "common": "common model",
-    "adapted": "adapted",
-    "used": "in use",
+_METRIC_PHRASES = {
+    "alone": "when training alone",
+    "common": "with the common model",
+    "adapted": "after adapting it",
+    "used": "with the models in use",
 }
-_VERDICT_PHRASES = {
-    "better": ("better off", "than"),
-    "level": ("level", "with"),
-    "worse": ("worse off", "than"),
-}
+_VERDICT_PHRASES = {"better": "clearly better", "level": "about the same", "worse": "clearly worse"}
 
 
 class FalseAlarms(BaseModel):
@@ -51,16 +47,17 @@ class FalseAlarms(BaseModel):
     def format_lines(self, devices: int) -> list[str]:
         """Return the lines for the summary of a run with so many devices."""
         if self.share is None or self.worst is None:
-            return ["no device has reported its false alarms (privacy, or few rows): see its log"]
+            return ["No device reported its false alarms (privacy, or few rows): see their logs."]
         lines = [
-            f"false alarms on the latest rows of {self.devices} of "
-            f"{format_count(devices, 'device')}: {self.share:.1%}, worst device {self.worst:.1%} "
-            f"({100 * self.intended:g}% is set); the mse says nothing about alarms"
+            f"It raises false alarms on {self.share:.1%} of the latest rows of "
+            f"{_format_share(self.devices, devices)} ({self.worst:.1%} on the worst one); "
+            f"the target is {100 * self.intended:g}%.",
+            "The mse does not tell how well it detects anomalies.",
         ]
         if self.following:
             lines.append(
-                f"readings wander on {format_count(self.following, 'device')}: `alarm` shows their "
-                "sudden changes, and `out_of_range` slow or lasting ones (evaluate.recent_rows)"
+                f"Readings drift on {format_count(self.following, 'device')}: `alarm` shows sudden "
+                "changes there, and `out_of_range` slow or lasting ones (evaluate.recent_rows)."
             )
         return lines
 
@@ -90,51 +87,86 @@ class AdaptationRecord(BaseModel):
     private: bool = False
     false_alarms: FalseAlarms | None = None
 
-    def describe_figures(self, where: str) -> str:
-        """Return a line such as "accuracy on WHERE: alone 81.00%, common model 76.60%, ..."."""
-        figures = (
-            f"{label} {format_metric(self.metric, self.metrics[name].get(self.metric))}"
-            for name, label in _FIGURE_LABELS.items()
-            if name in self.metrics
-        )
-        return escape_unprintable(f"{self.metric} on {where}: {', '.join(figures)}")
+    @property
+    def own_model_count(self) -> int:
+        """The number of devices that use another model than the common one."""
+        return sum(self.uses.values()) - self.uses.get("common", 0)
+
+    def format_value(self, kind: str) -> str:
+        """Return the metric of a kind of model, such as "81.00%"; "-" if it is unknown."""
+        return format_metric(self.metric, self.metrics.get(kind, {}).get(self.metric))
+
+    def describe_metric(self, kinds: Sequence[str]) -> str:
+        """Return a phrase such as "accuracy is 81.00% when training alone and 76.60% with ..."."""
+        known = (kind for kind in kinds if kind in self.metrics)
+        values = [f"{self.format_value(kind)} {_METRIC_PHRASES[kind]}" for kind in known]
+        return escape_unprintable(f"{self.metric} is {_join_clauses(values)}")
 
     def format_lines(self) -> list[str]:
-        """Return the lines for a run's summary."""
+        """Return the sentences that say whether federating has helped, or those on false alarms."""
         if self.false_alarms:
             return self.false_alarms.format_lines(self.devices)
         if self.private:
-            return ["with privacy, only each device's log says whether adapting has helped it"]
+            return ["With privacy, only each device's own log has this comparison."]
         lines = []
         if self.metrics:
-            counts = filter(None, [self._describe_uses(), self._describe_verdicts()])
-            lines = [self.describe_figures("the devices"), "; ".join(counts)]
+            kinds = ["alone", "common", *["used"] * bool(self.own_model_count)]
+            metric = f"The {self.describe_metric(kinds)}."
+            lines = [self._describe_verdicts(), metric, self._describe_uses()]
         if (missing := self.devices - sum(self.uses.values())) > 0:
             lines.append(
-                f"no comparison from {missing} of {format_count(self.devices, 'device')} "
-                "(late, lost, boards, or without held-out samples): see the devices' logs"
+                f"There is no comparison from {missing} of {format_count(self.devices, 'device')} "
+                "(late, lost, boards, or without held-out samples): see their logs."
             )
         return lines
 
     def _describe_uses(self) -> str:
-        adapted = self.uses.get("adapted", 0)
-        verb = "uses its" if adapted == 1 else "use their"
-        text = f"{adapted} of {format_count(self.devices, 'device')} {verb} adapted model"
-        alone = self.uses.get("alone")
-        return f"{text}, {alone} {MODEL_PHRASES['alone']}" if alone else text
+        return f"{_describe_counts(self.uses, MODEL_PHRASES, 'uses', 'use')}."
 
     def _describe_verdicts(self) -> str:
-        parts: list[str] = []
-        for verdict, (phrase, preposition) in _VERDICT_PHRASES.items():
-            if count := self.versus_alone.get(verdict):
-                ending = "" if parts else f" {preposition} alone"
-                parts.append(f"{count} {'is' if count == 1 else 'are'} {phrase}{ending}")
-        return ", ".join(parts)
+        compared = sum(self.versus_alone.values())
+        better = self.versus_alone.get("better", 0)
+        if not compared:
+            return "This run did not compare with training alone (adapt.alone)."
+        # A device that falls back on the model it trained alone counts as level, but has lost.
+        has_lost = self.versus_alone.get("worse") or self.uses.get("alone")
+        if better:
+            answer = "helped" if 2 * better > compared and not has_lost else "helped some devices"
+        else:
+            answer = "did not help" if has_lost else "made no clear difference"
+        counts = _describe_counts(self.versus_alone, _VERDICT_PHRASES, "does", "do")
+        return f"Federating {answer}: compared with training alone, {counts}."
+
+
+def parse_adaptation_record(record: object) -> AdaptationRecord | None:
+    """Return the value of `ADAPTATION_KEY` in a summary as a record; None if it is none."""
+    try:
+        return AdaptationRecord.model_validate(record)
+    except ValidationError:
+        return None
 
 
 def format_adaptation_lines(record: Mapping[str, Any] | None) -> list[str]:
     """Return the lines for the value of `ADAPTATION_KEY` in a summary; none if it is no record."""
-    try:
-        return AdaptationRecord.model_validate(record).format_lines()
-    except ValidationError:
-        return []
+    parsed = parse_adaptation_record(record)
+    return parsed.format_lines() if parsed else []
+
+
+def _describe_counts(
+    counts: Mapping[str, int], phrases: Mapping[str, str], singular: str, plural: str
+) -> str:
+    """Return a clause such as "3 devices use this and 1 uses that", without counts of zero."""
+    clauses: list[str] = []
+    for key, phrase in phrases.items():
+        if count := counts.get(key):
+            subject = f"{count:,}" if clauses else format_count(count, "device")
+            clauses.append(f"{subject} {singular if count == 1 else plural} {phrase}")
+    return _join_clauses(clauses)
+
+
+def _join_clauses(clauses: Sequence[str]) -> str:
+    return " and ".join(filter(None, [", ".join(clauses[:-1]), *clauses[-1:]]))
+
+
+def _format_share(count: int, devices: int) -> str:
+    return f"{count:,} of " * (count < devices) + format_count(devices, "device")

@@ -32,9 +32,9 @@ class Baseline(BaseModel):
     metrics: dict[str, FiniteFloat]
 
     def describe(self) -> str:
-        """Return the metrics and the rule, such as "mse 2.5000, r2 0.0000 (the mean)"."""
+        """Return a sentence with the rule and its metrics."""
         scores = (f"{name} {format_metric(name, value)}" for name, value in self.metrics.items())
-        return escape_unprintable(f"{', '.join(scores)} ({self.rule})")
+        return escape_unprintable(f"A trivial baseline ({self.rule}) has {', '.join(scores)}.")
 
 
 class ClassCounts(BaseModel):
@@ -135,6 +135,6 @@ def format_baseline_lines(
     if record is None or not metrics:
         return
     for baseline in record.baselines:
-        yield f"baseline: {baseline.describe()}"
+        yield baseline.describe()
     if warning := record.describe_unbeaten_baseline(metrics, kind):
         yield f"warning: {warning}"

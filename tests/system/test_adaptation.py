@@ -80,7 +80,7 @@ def test_nodes_started_by_hand_adapt_and_so_does_one_that_missed_the_run(tmp_pat
         site.start("pis")
         assert site.running["pis"].wait(2 * WAIT_S) == 0, site.read("pis.log")
         wait_until(lambda: "the run is over" in site.read("east.log"), WAIT_S)
-        assert "accuracy on the devices: alone " in site.read("cloud.log")
+        assert "% when training alone" in site.read("cloud.log")
         assert sum(summary(site.run)["adaptation"]["uses"].values()) == 2
         site.start("odd")
         assert site.running["odd"].wait(WAIT_S) == 0, site.read("odd.log")
@@ -107,12 +107,12 @@ def test_the_page_shows_the_comparison_of_the_devices_that_are_no_boards(tmp_pat
     arguments = ["run", str(tmp_path / "tree.yaml"), "--page", "--out", str(out)]
     with chromium() as tab, started(*arguments) as run:
         tab.open(address(run))
-        wait_until(lambda: " on the devices: " in tab.text("body"), 3 * WAIT_S)
+        wait_until(lambda: " with the common model" in tab.text("body"), 3 * WAIT_S)
         record = summary(out)["adaptation"]
         own = [read_description(out, name)["adaptation"]["samples"] for name in names[:2]]
         assert (sum(record["uses"].values()), record["samples"]) == (2, sum(own))
         lines = format_adaptation_lines(record)
-        assert len(lines) == 3 and all(line in tab.text("body") for line in lines)
+        assert len(lines) == 4 and all(line in tab.text("body") for line in lines)
         tab.picture(tmp_path / "page.png")
 
 
@@ -125,7 +125,7 @@ def test_devices_adapt_on_flowers_engine(tmp_path):
         engine(tmp_path / "home", "--set", "edges.0.devices=1") as here,
         here.run(**TINY | keys, topology="adapt: {steps: 20}", out=str(out)) as run,
     ):
-        seen(run, "accuracy on the devices: alone ")
+        seen(run, "% when training alone")
         run.wait(WAIT_S)
     assert sum(summary(out)["adaptation"]["uses"].values()) == 2
     descriptions = tmp_path.glob("home/**/*-0.model/model.json")

@@ -84,7 +84,7 @@ def test_each_link_agrees_with_the_kernel(case, has_tls, tmp_path, monkeypatch) 
     print({link: round(reported["network_bytes"][link] / counted[link], 2) for link in counted})
     assert reported["network_bytes"] == pytest.approx(counted, rel=0.2)
     assert "network_estimated" not in reported
-    assert done.stdout.index("network: ") < done.stdout.index("payload")
+    assert done.stdout.index("The network carried ") < done.stdout.index("payload")
 
     in_memory = run("tree.yaml", runtime="memory", out="memory", progress=False)
     assert in_memory.summary["network_estimated"]

@@ -327,7 +327,7 @@ def test_the_run_reports_the_false_alarms_on_the_latest_rows(privacy, capsys):
     if privacy == "null":
         assert record["false_alarms"]["worst"] == pytest.approx(0.525, abs=0.03)
         assert record["false_alarms"]["share"] == pytest.approx(0.22, abs=0.03)
-        assert "false alarms on the latest rows of 3 of 3 devices" in capsys.readouterr().out
+        assert "% of the latest rows of 3 devices" in capsys.readouterr().out
     else:
         assert record["false_alarms"]["share"] is None
 

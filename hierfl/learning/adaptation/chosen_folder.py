@@ -62,4 +62,5 @@ def describe_choice(name: str, trainer: DeviceTrainer, chosen: ChosenModel) -> l
     elif chosen.guarded_classes:
         labels = [repr(trainer.task.facts.labels[position]) for position in chosen.guarded_classes]
         choice += f"; the common model decides on classes that are rare here: {join_names(labels)}"
-    return [record.describe_figures(f"{record.samples:,} held-out samples of {name}"), choice]
+    metric = record.describe_metric(["alone", "common", "adapted"])
+    return [f"on {record.samples:,} held-out samples of {name}, the {metric}", choice]

@@ -264,7 +264,7 @@ def test_a_run_reports_the_most_frequent_class_and_the_matrix(tmp_path, capsys, 
     stored = json.loads((run.folder / "baseline.json").read_text())
     assert stored["classes"]["confusion"] == sk.confusion_matrix(labels, predicted).tolist()
     rule = f"the most frequent class, {names[np.bincount(labels.astype(int)).argmax()]}"
-    line = f"baseline: accuracy {score_most_frequent(labels):.2%} ({rule})"
+    line = f"baseline ({rule}) has accuracy {score_most_frequent(labels):.2%}."
     assert line in "".join(capsys.readouterr())
     page = (run.folder / "report.html").read_text()
     table = sk.precision_recall_fscore_support(labels, predicted, zero_division=np.nan)

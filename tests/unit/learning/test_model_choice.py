@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -108,7 +109,7 @@ def test_a_preferred_best_model_is_the_result_everywhere(hierfl: Run, trained: P
     _, out, err = hierfl("run", topology, "--out", "run", "--set", "evaluate.prefer_best=true")
     values = predict_by_hand(load_file("run/best.safetensors"))
     mse = f"{np.mean((values + 3 * X) ** 2):.4f}"
-    assert f"the best model, which `predict` uses: mse {mse}" in out + err
+    assert re.search(rf"reaches mse {mse}.* best round \(1\), which `predict` uses", out + err)
     assert "the best model's mse is no better" in out + err
     page = Path("run/report.html").read_text()
     assert "the model after round 1<" in page and f"{mse} with the best model" in page

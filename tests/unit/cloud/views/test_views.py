@@ -158,16 +158,31 @@ def test_plain_lines(clock: Clock) -> None:
         "listening at 127.0.0.1:4711, waiting for east, west",
         "demo: hier-signsgd with cnn (d = 80,000), 2 edges and 6 devices; into runs/one[red]",
         "round  1/10  accuracy 81.23%  loss 0.4568  8.0 steps/s  0:40 left",
-        "accuracy 87.31%, loss 0.3456 after 10 rounds, 40 steps, 1:23 (0.5 steps/s)",
-        "payload, compared with the same messages in float32:",
+        "",
+        "How good is the model?",
+        "  It reaches accuracy 87.31%, loss 0.3456.",
+        "Did federating help?",
+        "  This run did not compare with training alone; `adapt: {alone: true}` does.",
+        "What did it cost?",
+        "  Training took 1:23 for 10 rounds (40 steps).",
+        "  The payload was 6.24 MB, 27x less than the same messages in float32 (167 MB).",
+        "  faults: 2 reconnects, 1 restarts",
+        "What next?",
+        "  Apply it to new data: hierfl predict 'runs/one[red]' FILE",
+        "  See charts and details: runs/one[red]/report.html",
+        "",
+        f"model {'ab' * 32}",
+        "results: runs/one[red]",
+    ]
+
+
+def test_the_traffic_of_a_flower_app_has_a_line_per_link() -> None:
+    assert format_traffic_lines(finished().summary)[1:] == [
         "device up     2.40 MB  (float32: 76.8 MB, 32x)",
         "device down   2.40 MB  (float32: 76.8 MB, 32x)",
         "edge up        600 kB  (float32: 6.40 MB, 11x)",
         "edge down      840 kB  (float32: 7.04 MB, 8.4x)",
         "total         6.24 MB  (float32: 167 MB, 27x)",
-        "faults: 2 reconnects, 1 restarts",
-        f"model {'ab' * 32}",
-        "results: runs/one[red]",
     ]
 
 
@@ -230,7 +245,7 @@ def test_live_from_the_start_to_the_end(clock: Clock) -> None:
     finally:
         view.close()
     shown = Text.from_ansi(written(console)).plain
-    assert "device up     2.40 MB  (float32: 76.8 MB, 32x)" in shown
+    assert "The payload was 6.24 MB, 27x less" in shown
     assert "faults" not in shown
     assert shown.rstrip().endswith("results: runs/one[red]")
     raw = written(console)

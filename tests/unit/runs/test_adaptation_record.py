@@ -1,0 +1,39 @@
+"""The comparison with training alone reaches the user as an answer in plain sentences."""
+
+import pytest
+
+from hierfl.runs.adaptation_record import format_adaptation_lines
+
+ACCURACIES = {"alone": 0.8, "common": 0.4, "adapted": 0.9, "used": 0.95}
+RECORD = {
+    "devices": 4,
+    "metric": "accuracy",
+    "metrics": {kind: {"accuracy": value} for kind, value in ACCURACIES.items()},
+    "uses": {"common": 1, "adapted": 3, "alone": 0},
+    "versus_alone": {"better": 3, "level": 1, "worse": 0},
+}
+
+
+def test_the_sentences_leave_out_counts_of_zero():
+    assert format_adaptation_lines(RECORD) == [
+        "Federating helped: compared with training alone, 3 devices do clearly better and 1 does "
+        "about the same.",
+        "The accuracy is 80.00% when training alone, 40.00% with the common model and 95.00% with "
+        "the models in use.",
+        "1 device uses the common model and 3 use the adapted model.",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("uses", "verdicts", "answer"),
+    [
+        ({"alone": 4}, {"level": 4}, "did not help"),
+        ({"common": 4}, {"level": 3, "worse": 1}, "did not help"),
+        ({"common": 4}, {"level": 4}, "no clear difference"),
+        ({"common": 4}, {"better": 1, "level": 3}, "helped some"),
+        ({"common": 4}, {"better": 3, "worse": 1}, "helped some"),
+        ({"common": 4}, {}, "did not compare"),
+    ],
+)
+def test_the_answer_claims_no_more_than_was_measured(uses, verdicts, answer):
+    assert answer in format_adaptation_lines(RECORD | {"uses": uses, "versus_alone": verdicts})[0]
