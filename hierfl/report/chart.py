@@ -61,6 +61,7 @@ svg .back { stroke-dasharray: 5 3; } svg .move { stroke-dasharray: 1.5 2.5; }
 svg polyline { fill: none; stroke: var(--c); stroke-width: 2; stroke-linejoin: round; }
 svg .d1 polyline { stroke-dasharray: 8 3; } svg .d2 polyline { stroke-dasharray: 2 3; }
 svg circle { fill: var(--c); } svg .tip { opacity: 0; } svg .tip:hover { opacity: 1; }
+svg rect.c0, svg rect.c7 { fill: var(--c); }
 .c0 { --c: #2f6fde; } .c1 { --c: #d9822b; } .c2 { --c: #27966b; } .c3 { --c: #c23030; }
 .c4 { --c: #8f5bd6; } .c5 { --c: #00998c; } .c6 { --c: #b04a8a; } .c7 { --c: #7a7f87; }
 .legend { list-style: none; padding: 0; display: flex; flex-wrap: wrap; gap: .25rem 1rem;

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from html import escape
 
-from hierfl.report.adaptation import render_adaptation_section
+from hierfl.report.adaptation import render_adaptation_section, render_false_alarms_section
 from hierfl.report.baselines import BASELINE_CSS, render_baselines_section
 from hierfl.report.chart import CHART_CSS
 from hierfl.report.costs import render_costs_section
@@ -74,8 +74,9 @@ def render_report(runs: Sequence[RunResult]) -> str:
         runs[0].config.name if len(runs) == 1 else f"{format_count(len(runs), 'run')} side by side"
     )
     sections = {
-        "Figures": render_results_table,
         "Compared with each device alone": render_adaptation_section,
+        "False alarms": render_false_alarms_section,
+        "Results": render_results_table,
         "Compared with a trivial baseline": render_baselines_section,
         "Learning": render_metric_charts,
         "Bytes sent": render_traffic_table,

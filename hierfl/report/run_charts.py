@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
@@ -77,9 +78,13 @@ def render_chart_grid(*charts: str) -> str:
 def render_metric_charts(runs: Sequence[RunResult]) -> str:
     """Render an HTML chart per metric; the main metric is drawn over bytes and time.
 
-    `render_main_chart` draws the main metric over the rounds.
+    `render_main_chart` draws the main metric over the rounds. A metric that repeats another one, as
+    the loss often repeats the mse, gets no chart.
     """
-    names = list_metric_columns(runs)
+    names: list[str] = []
+    for name in list_metric_columns(runs):
+        if not any(all(_is_same_curve(run, name, other) for run in runs) for other in names):
+            names.append(name)
     if not names:
         return ""
     drawn = [
@@ -93,7 +98,10 @@ def render_metric_charts(runs: Sequence[RunResult]) -> str:
         for y in names
         for x in (("bytes", "wall_s") if y == names[0] else ("round",))
     ]
-    if any(map(_get_worst_device_points, runs)):
+    # A single device is its own worst one.
+    if any(
+        _get_worst_device_points(run) and (run.summary or {}).get("devices") != 1 for run in runs
+    ):
         metric = runs[0].config.evaluate.metric
         drawn.append(
             render_runs_chart(
@@ -105,6 +113,17 @@ def render_metric_charts(runs: Sequence[RunResult]) -> str:
             )
         )
     return render_chart_grid(*drawn)
+
+
+def _is_same_curve(run: RunResult, first: str, second: str) -> bool:
+    """Return whether two metrics differ only in their unit, as the mse and a standardized one."""
+    one, other = (dict(_get_metric_points("round", name, run)) for name in (first, second))
+    total = sum(other.values())
+    # Any two single points would be multiples of each other.
+    factor = sum(one.values()) / total if total and len(one) > 1 else 1
+    return one.keys() == other.keys() and all(
+        math.isclose(one[round_], factor * other[round_], rel_tol=1e-4) for round_ in one
+    )
 
 
 def _get_metric_points(x: str, y: str, run: RunResult) -> ChartPoints:

@@ -288,3 +288,25 @@ def test_names_arrive_as_they_are(runs: list[Path], tmp_path: Path) -> None:
     texts = plot_runs(found, "round", "a_b").axes[0].get_legend().get_texts()
     assert [text.get_text() for text in texts] == ["_old", "$5 or $6", r"M\xfcller"]
     assert not any(text.get_parse_math() for text in texts)
+
+
+def test_the_comparison_with_training_alone_has_bars_from_zero(made: Path) -> None:
+    result = load_run_result(made / "signs")
+    values = {"alone": -0.25, "common": 0.5, "adapted": None, "used": 0.75}
+    metrics = {kind: {"r2": value} for kind, value in values.items()}
+    record = {"devices": 2, "metric": "r2", "metrics": metrics, "uses": {"common": 2}}
+    text = render_report([replace(result, summary={**result.summary, "adaptation": record})])
+    bars = re.findall(r'<rect class="c." x="(.*?)" y=".*?" width="(.*?)"', text)
+    (left, quarter), *others = [(float(x), float(width)) for x, width in bars]
+    assert others == [(left + quarter, 2 * quarter), (left + quarter, 3 * quarter)]
+    assert "higher is better" in text and not Page(text).loads
+
+
+@pytest.mark.parametrize(("factor", "power", "charts"), [(1, 1, 1), (40, 1, 1), (1, 2, 2)])
+def test_no_curve_is_drawn_twice(made: Path, factor: int, power: int, charts: int) -> None:
+    result = load_run_result(made / "signs")
+    for line in result.metrics:
+        line["mse"] = line["metrics"]["mse"] = factor * line["loss"] ** power
+    assert (
+        len(re.findall("<figcaption>(mse|loss) against round", render_report([result]))) == charts
+    )
