@@ -50,7 +50,7 @@ def adapt(
 
     choice = choose_model(find_common_model(model), best=True)
     saved = load_chosen_model(choice, needs_scaling=False)
-    print_model_notes(choice, asked_for_best=False)
+    print_model_notes(choice, asked_for_best=False, has_name_option=False)
     config = resolve_config(make_new_device_config(saved.config, data, sets))
     trainer = make_new_device_trainer(saved, config, data)
     gradients = count_run_gradients(config, trainer.model.layout)

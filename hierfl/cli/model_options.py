@@ -49,7 +49,9 @@ def choose_model_by_options(
     return choose_model(folder, not last if best or last or default_is_best else None)
 
 
-def print_model_notes(choice: ModelChoice, asked_for_best: bool) -> None:
+def print_model_notes(
+    choice: ModelChoice, asked_for_best: bool, has_name_option: bool = True
+) -> None:
     """Name the model that a command uses, and a better one if it exists."""
     _print_note(f"using {choice.describe()}")
     if choice.later_runs:
@@ -59,6 +61,8 @@ def print_model_notes(choice: ModelChoice, asked_for_best: bool) -> None:
         _print_note(f"warning: --best has no effect: {reason}")
     if better := choice.describe_better_model():
         _print_note(f"warning: {better}")
+    if has_name_option and (own := choice.describe_device_models()):
+        _print_note(f"warning: {own}")
 
 
 def print_target_names(targets: Mapping[str, str], data: Data) -> None:

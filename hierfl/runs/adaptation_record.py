@@ -24,7 +24,11 @@ _METRIC_PHRASES = {
     "adapted": "after adapting it",
     "used": "with the models in use",
 }
-_VERDICT_PHRASES = {"better": "clearly better", "level": "about the same", "worse": "clearly worse"}
+_VERDICT_PHRASES = {
+    "better": "a significant gain",
+    "level": "no significant change",
+    "worse": "a significant loss",
+}
 
 
 class FalseAlarms(BaseModel):
@@ -134,7 +138,7 @@ class AdaptationRecord(BaseModel):
             answer = "helped" if 2 * better > compared and not has_lost else "helped some devices"
         else:
             answer = "did not help" if has_lost else "made no clear difference"
-        counts = _describe_counts(self.versus_alone, _VERDICT_PHRASES, "does", "do")
+        counts = _describe_counts(self.versus_alone, _VERDICT_PHRASES, "shows", "show")
         return f"Federating {answer}: compared with training alone, {counts}."
 
 

@@ -17,7 +17,7 @@ from typing import Any
 from hierfl.config.paths import prefers_best_model, resolve_model_file
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
-from hierfl.runs.adaptation_record import MODEL_PHRASES
+from hierfl.runs.adaptation_record import ADAPTATION_KEY, MODEL_PHRASES, parse_adaptation_record
 from hierfl.runs.adapted_folder import read_held_kind
 from hierfl.runs.coverage import COVERAGE_KEY
 from hierfl.runs.metric_keys import get_column_name, get_summary_metrics
@@ -27,7 +27,7 @@ from hierfl.runs.repeated import (
     read_summary_or_empty,
 )
 from hierfl.runs.results import make_no_run_error
-from hierfl.units import format_metric
+from hierfl.units import format_count, format_metric
 
 log = logging.getLogger(__name__)
 
@@ -77,13 +77,34 @@ class ModelChoice:
         name = name or str(self.folder)
         kind = "best" if self.is_best else "last"
         text = f"the {kind} model of {name}" if self.is_run else f"the model in {name}"
-        if not self.is_run and (held := read_held_kind(self.folder)) in MODEL_PHRASES:
+        held = None if self.is_run else read_held_kind(self.folder)
+        if held in MODEL_PHRASES:
             text = f"{MODEL_PHRASES[held]} in {name}"
-        if (round_ := self.read_round()) is not None:
+        if held != "alone" and (round_ := self.read_round()) is not None:
             text += f", after round {round_}"
         return escape_unprintable(
             text + (" (the run is not finished)" if self.is_unfinished else "")
         )
+
+    def describe_device_models(self, name_option: str = "--name DEVICE") -> str:
+        """Return a sentence if this is a run's common model but devices use their own; else "".
+
+        Args:
+            name_option: how the reader selects a device's model.
+        """
+        if not self.is_run or self.device is not None:
+            return ""
+        record = parse_adaptation_record(read_summary_or_empty(self.folder).get(ADAPTATION_KEY))
+        if record is None or record.false_alarms or not (record.own_model_count or record.private):
+            return ""
+        others = "devices may use adapted ones"
+        if count := record.own_model_count:
+            others = (
+                f"{count:,} of {format_count(record.devices, 'device')} "
+                f"{'uses its' if count == 1 else 'use their'} own: "
+                f"the {record.describe_metric(['common', 'used'])}"
+            )
+        return f"this is the common model, but {others}. Select a device's model with {name_option}"
 
     def describe_better_model(self, best_option: str = "--best") -> str:
         """Return a sentence about a model that is better than this one; "" if none is known.

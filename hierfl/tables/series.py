@@ -238,7 +238,7 @@ class TimeSeriesIndex:
 
         for rows, text in (
             (goes_back, "its times go back, first after {1}: another series begins there"),
-            (after_gap, "{0} in time, first after {1}, across which no window runs"),
+            (after_gap, "{0} in time, first after {1}; windows do not span gaps"),
             ((steps == 0) & ((steps == 0).mean() > 0.25), _DUPLICATE_TIMES_WARNING),
         ):
             if rows.any() and self._is_strict:

@@ -179,7 +179,8 @@ def _describe_drift(alarms: int, count: int, false_alarms: float) -> str:
     return (
         f"the training rows drift: a threshold from the earlier ones raises the alarm for "
         f"{alarms / count:.0%} of the latest, so expect more false alarms than "
-        f"evaluate.false_alarms {false_alarms:g}. Record until all normal conditions have "
+        f"the {100 * false_alarms:g}% of evaluate.false_alarms. "
+        "Record until all normal conditions have "
         "recurred, or leave drifting columns out of data.dataset.csv.features"
     )
 

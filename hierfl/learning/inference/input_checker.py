@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -47,6 +48,12 @@ STANDARD_GRAVITY = 9.81
 
 MAX_TRACKED_SOURCES = 64
 """The number of files whose last rows are remembered, in case they grow."""
+
+_CALENDAR_NAME_PATTERN = re.compile(
+    r"(year|yr|season|quarter|month|mnth|week|weekday|day|hour)"
+    r"([ _]?of[ _]?(year|month|week|day))?",
+    re.IGNORECASE,
+)
 
 
 @dataclass
@@ -136,6 +143,8 @@ class InputChecker:
             )
             for name in pair:
                 del ranges[name], usual[name]
+        for name in [*filter(_CALENDAR_NAME_PATTERN.fullmatch, ranges)]:
+            self._check_period(source, name, ranges.pop(name))
         findings = [
             f"{name!r} is {found} ({reason}; in training {usual.pop(name)})"
             for name, found in ranges.items()
@@ -147,6 +156,19 @@ class InputChecker:
                 "to the unit of the training data, or train on data like these",
                 source,
                 join_names(findings, MAX_NAMED),
+            )
+
+    def _check_period(self, source: str, name: str, found: ColumnRange) -> None:
+        """Check a column of the calendar, which has no sensor or unit, and may well be constant."""
+        usual = self._unreported[name]
+        if found.high < usual.low or found.low > usual.high:
+            log.warning(
+                "%s: %r is %s, but the training data cover only %s, so the model's answers can be "
+                "less accurate. Train on a longer period, or without this column",
+                source,
+                name,
+                found,
+                self._unreported.pop(name),
             )
 
     def _describe_mismatch(self, found: ColumnRange, usual: ColumnRange, row_count: int) -> str:

@@ -236,6 +236,8 @@ def load_model(folder: Path | str, best: bool | None = None, name: str | None = 
         log.warning("using %s; %s", choice.describe(), better)
     elif best is None and choice.is_unfinished:
         log.warning("using %s", choice.describe())
+    if best is None and (own := choice.describe_device_models("name=")):
+        log.warning("%s: %s", choice.folder, own)
     return model
 
 

@@ -49,6 +49,7 @@ from hierfl.learning.splitting.layout import (
     SeriesLayout,
 )
 from hierfl.protocol.group_kinds import GroupKind
+from hierfl.units import join_names
 
 MAX_NAMED_CLASSES = 5
 
@@ -185,13 +186,12 @@ def _describe_missing_classes(
     """Return a warning for each side that lacks classes."""
     warnings = []
     for side, text in (
-        (is_held_out, "none of its held-out samples has the class {}, so its metrics omit that"),
-        (is_trained, "data.validation leaves it no training sample of the class {}"),
+        (is_held_out, "its metrics do not cover {}, of which it holds out no sample"),
+        (is_trained, "data.validation leaves it no training sample of {}"),
     ):
         missing = np.setdiff1d(classes, classes[side]).tolist()
         names = [str(labels[number] if labels else number) for number in missing]
-        if len(names) > MAX_NAMED_CLASSES:
-            names[MAX_NAMED_CLASSES:] = [f"{len(names) - MAX_NAMED_CLASSES} more"]
         if names:
-            warnings.append(text.format(" or ".join(names)))
+            noun = "the class" if len(names) == 1 else "the classes"
+            warnings.append(text.format(f"{noun} {join_names(names, MAX_NAMED_CLASSES)}"))
     return warnings

@@ -259,3 +259,13 @@ def test_each_use_of_a_model_checks_its_data(
     caplog.clear()
     assert hierfl("predict", "run", "bad.csv").code == 0
     assert "training" not in caplog.text
+
+
+def test_a_new_month_is_no_fault_of_a_sensor(caplog: pytest.LogCaptureFixture) -> None:
+    profile = DataProfile(ranges=measure_ranges([("Month", 8.0 + np.arange(400) % 4)]))
+    checker = InputChecker(replace(summarize(make_log(0)), profile=profile), configure())
+    for month in (9.0, 1.0, 2.0):
+        checker.check_rows("new.csv", {0: "Month"}, np.full((300, 1), month))
+    (message,) = caplog.messages
+    assert "'Month' is 1, but the training data cover only 8 to 11" in message
+    assert "sensor" not in message

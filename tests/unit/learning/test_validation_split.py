@@ -195,7 +195,7 @@ def test_recordings_stay_whole_and_a_learnt_one_is_never_held_out(seed, tmp_path
 def test_a_class_that_cannot_be_evaluated_is_named(tmp_path):
     write_csv(tmp_path / "log.csv", row=range(300), label=["a"] * 99 + ["fall"] + ["b"] * 200)
     remark = load(tmp_path, *CLASSES).remarks[-1]
-    assert "held-out samples has the class fall" in remark
+    assert "metrics do not cover the class fall" in remark
 
 
 def test_a_stored_run_keeps_its_split_and_filling_and_hands_them_on(tmp_path):

@@ -2,7 +2,9 @@
 
 import pytest
 
+from hierfl.cli.model_options import print_model_notes
 from hierfl.runs.adaptation_record import format_adaptation_lines
+from hierfl.runs.model_choice import ModelChoice
 
 ACCURACIES = {"alone": 0.8, "common": 0.4, "adapted": 0.9, "used": 0.95}
 RECORD = {
@@ -16,8 +18,8 @@ RECORD = {
 
 def test_the_sentences_leave_out_counts_of_zero():
     assert format_adaptation_lines(RECORD) == [
-        "Federating helped: compared with training alone, 3 devices do clearly better and 1 does "
-        "about the same.",
+        "Federating helped: compared with training alone, 3 devices show a significant gain and "
+        "1 shows no significant change.",
         "The accuracy is 80.00% when training alone, 40.00% with the common model and 95.00% with "
         "the models in use.",
         "1 device uses the common model and 3 use the adapted model.",
@@ -37,3 +39,14 @@ def test_the_sentences_leave_out_counts_of_zero():
 )
 def test_the_answer_claims_no_more_than_was_measured(uses, verdicts, answer):
     assert answer in format_adaptation_lines(RECORD | {"uses": uses, "versus_alone": verdicts})[0]
+
+
+def test_the_common_model_points_to_those_of_the_devices(tmp_path, monkeypatch, capsys):
+    summary = {"adaptation": RECORD}
+    monkeypatch.setattr("hierfl.runs.model_choice.read_summary_or_empty", lambda _: summary)
+    print_model_notes(ModelChoice(tmp_path), asked_for_best=False)
+    notes = capsys.readouterr().err
+    assert all(part in notes for part in ("3 of 4 devices", "40.00%", "95.00%", "--name DEVICE"))
+    assert not ModelChoice(tmp_path, device="board").describe_device_models()
+    summary["adaptation"] = RECORD | {"uses": {"common": 4}}
+    assert not ModelChoice(tmp_path).describe_device_models()
