@@ -6,6 +6,7 @@ import csv
 import io
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import zip_longest
 from pathlib import Path
 
 import numpy as np
@@ -52,6 +53,8 @@ def convert_to_plain_rows(config: Config, name: str) -> str:
         columns += [*(np.array(data.labels, object)[values] if data.labels else values).T]
     if isinstance(samples, WindowSamples):
         series = [*_find_window_series(samples, config.data.stride or 1)]
+        if settings.class_from:
+            series = _alternate_classes(series, columns[-1])
     else:  # a cell that is still missing has no earlier value in its series
         begins = np.isnan(features).any(1) & settings.fills_from_series
         series = np.split(np.arange(len(features)), np.flatnonzero(begins[1:]) + 1)
@@ -96,7 +99,16 @@ def _read_files(config: Config, name: str) -> Data:
 
 
 def _find_window_series(windows: WindowSamples, stride: int) -> Iterator[np.ndarray]:
-    """Yield the rows of each run of windows that follow each other at the stride."""
+    """Yield the rows of each run of a recording's windows that follow each other at the stride."""
     ends = windows.ends.numpy()
-    for run in np.split(ends, np.flatnonzero(np.diff(ends) != stride) + 1):
+    is_border = (np.diff(ends) != stride) | (np.diff(windows.find_recordings()) != 0)
+    for run in np.split(ends, np.flatnonzero(is_border) + 1):
         yield np.arange(run[0] - windows.length, run[-1])
+
+
+def _alternate_classes(series: list[np.ndarray], classes: np.ndarray) -> list[np.ndarray]:
+    """Return the classes' recordings in turns; side by side, one held-out block could take all."""
+    by_class: dict[str, list[np.ndarray]] = {}
+    for rows in series:
+        by_class.setdefault(classes[rows[0]], []).append(rows)
+    return [rows for turn in zip_longest(*by_class.values()) for rows in turn if rows is not None]

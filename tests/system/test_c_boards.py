@@ -182,8 +182,8 @@ def test_the_program_refuses_a_gateway_with_another_node_s_certificate(site: Fir
 
 
 def perform_gesture(program: Path, hertz: int, **variables: str) -> list[str]:
-    """Start a sketch without its gateway, and return its predictions of 12 simulated seconds."""
-    variables |= {"HERTZ": str(hertz), "SIMULATED_S": "12", "CONNECT_MS": "0"}
+    """Start a sketch without its gateway, and return its predictions in simulated time."""
+    variables = {"HERTZ": str(hertz), "SIMULATED_S": "12", "CONNECT_MS": "0", **variables}
     output = subprocess.check_output(
         program, cwd=program.parent, env=variables, stderr=subprocess.STDOUT, text=True
     )
@@ -215,7 +215,8 @@ def test_recordings_become_sketches_that_train_restart_and_predict(
     spare = programs.pop("spare")
     for program in programs.values():
         # No recording has this class, so it can only come from a log that survives the restart.
-        assert not perform_gesture(program, 15, GESTURE="tremble")
+        # The two logs have about as many windows as the recordings have of each other class.
+        assert not perform_gesture(program, 15, GESTURE="tremble", SIMULATED_S="38")
 
     monkeypatch.setenv("HERTZ", "1")
     nodes = [site.start("cloud", "cloud"), site.start("device", "device-3")]

@@ -43,12 +43,19 @@ def test_no_window_spans_two_recordings(tmp_path: Path, stride: int, is_local: b
     samples, labels = read_samples(config, is_local)
     expected = [
         [*values[start : start + 50].mean(0), [*GESTURES].index(file.parent.name)]
-        for file, values in recordings.items()
+        for file, values in sorted(recordings.items(), key=lambda item: item[0].name)
         for start in range(0, 151, stride)
     ]
     np.testing.assert_allclose(samples[:, ::5], expected, atol=1e-6)
     assert labels == tuple(GESTURES)
     assert measure_period_s(config, "b-1") == measure_period_s(config, "b-2") == 0.02
+
+
+def test_the_held_out_block_leaves_each_class_a_recording(tmp_path: Path) -> None:
+    csv = {"class_from": "name:1", "features": ["ax"]}
+    config = configure(tmp_path, csv, window=100, stride=5, validation=0.1)
+    write_gestures(tmp_path / "b-1", "{name}.{take}.csv", 0)
+    assert {*read_samples(config)[0][:, -1]} == {0, 1, 2}
 
 
 def test_another_dialect_replaces_the_copied_file(tmp_path: Path) -> None:
