@@ -235,7 +235,7 @@ def test_recordings_become_sketches_that_train_restart_and_predict(
         board.kill()
         board.wait()
 
-    weights = read_weights(site.out / "model.safetensors")
+    weights = read_weights(site.out / "best.safetensors")  # `init` sets evaluate.prefer_best
     for program in (*programs.values(), spare):
         assert any(weights in file.read_bytes() for file in program.parent.glob("flash/*-[01].bin"))
         for gesture, hertz in {**GESTURES, "tremble": 15}.items():
