@@ -35,6 +35,7 @@ from hierfl.cli.run_context import discard_output
 from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
 from hierfl.process.file_limits import get_open_file_limit, raise_open_file_limit
+from hierfl.process.held_warnings import hold_warnings
 from hierfl.process.interrupts import INTERRUPTED_EXIT_CODE, install_interrupt_handlers
 from hierfl.process.teardown import run_and_exit
 from hierfl.quoting import format_shell_command
@@ -101,7 +102,7 @@ EXPERIMENTS_PANEL = "Experiments"
 MACHINES_PANEL = "Machines"
 FLOWER_PANEL = "Flower"
 PANEL_BY_COMMAND: dict[Callable[..., None], str] = {
-    project.init: START_PANEL,
+    hold_warnings()(project.init): START_PANEL,
     federation.run: START_PANEL,
     federation.validate: START_PANEL,
     project.list_: START_PANEL,

@@ -8,7 +8,7 @@ from typing import Literal
 GroupKind = Literal["samples", "groups", "series", "recordings", "blocks", "latest"]
 
 GROUP_KIND_PHRASES = {
-    "samples": "single samples, drawn by lot",
+    "samples": "single samples, chosen at random",
     "groups": "whole groups",
     "series": "whole series",
     "recordings": "whole recordings",

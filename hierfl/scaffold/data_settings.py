@@ -9,6 +9,7 @@ from typing import Any
 
 from hierfl.config.data_section import Dataset
 from hierfl.errors import ConfigError, DataError
+from hierfl.quoting import format_shell_command
 from hierfl.scaffold.detect import DetectedData
 from hierfl.scaffold.open_question import QUESTION_MARK
 from hierfl.units import join_names
@@ -125,8 +126,15 @@ def build_reader_settings(
         features += columns.text_columns
         left_out = {name: reason for name, reason in left_out.items() if name not in features}
     if not features or (task == "regression" and target is None):
-        reasons = ", ".join(f"{name}: {reason}" for name, reason in left_out.items())
-        raise DataError(f"{data.root}: no column is a feature", reasons or None)
+        reasons = ", ".join(f"{name} ({reason})" for name, reason in left_out.items())
+        hints = [f"Left out: {reasons}."] if reasons else []
+        if target:
+            option = format_shell_command("--forecast", target)
+            hints.append(f"To predict it from its own past, give {option} instead of --target.")
+        problem = (
+            f"there is no column to predict `{target}` from" if target else "no column is a feature"
+        )
+        raise DataError(f"{data.root}: {problem}", " ".join(hints) or None)
     if target:
         keys["target"] = target
         left_out.pop(target, None)

@@ -9,6 +9,7 @@ from typing import Any
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.files import describe_unused_files, find_unused_files
 from hierfl.learning.runtime.user_code import is_user_reference
+from hierfl.process.held_warnings import print_held_warnings
 from hierfl.quoting import (
     escape_unprintable,
 )
@@ -31,6 +32,7 @@ def print_decisions(data: DetectedData, task: str, errors: Sequence[DataError]) 
         print(escape_unprintable(f"not inputs: {join_names(columns, 3)}"))
     if unused := _find_unused_files(data):
         print(escape_unprintable(describe_unused_files(data.root, unused)))
+    print_held_warnings()
     if data.proposal.question:
         print(escape_unprintable(f"to decide: {data.proposal.question}"))
     for error in errors:

@@ -79,7 +79,7 @@ class LeftOutRows:
         if self._reasons:
             reasons = "; ".join(self._describe_reasons(totals))
             rows = format_count(len(is_left_out), f"{kind}row")
-            details.append(f"without {is_left_out.sum():,} of {rows} of this device: {reasons}")
+            details.append(f"skipped {is_left_out.sum():,} of {rows}: {reasons}")
             share = is_left_out.mean()
             reduced = [name for name in reduced if name not in lost]
             if self._always_warns or reduced or share > MAX_QUIET_SHARE:
@@ -89,7 +89,7 @@ class LeftOutRows:
                 remarks.append(f"it leaves out {join_names(shares)}: rows {reasons}")
         if self._damaged_files:
             files = [f"{name}: {count:,}" for name, count in self._damaged_files.most_common()]
-            details.append(f"without files that have no readable row ({join_names(files)})")
+            details.append(f"skipped files that have no readable row ({join_names(files)})")
         if details:
             yield DataNote("; ".join(details), tuple(remarks))
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import io
+from pathlib import Path
 
 import pytest
 
 import hierfl
+from hierfl.config import load_config
 from hierfl.errors import HierflError
+from hierfl.learning.adaptation.new_device import make_new_device_config
 from hierfl.preflight.describe import print_config_summary
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.runs.repeated import NextRun
@@ -142,3 +145,11 @@ def test_a_lost_comparison_with_training_alone_is_not_repeated(topology, tmp_pat
     for first, second in zip(*nights, strict=True):
         assert "alone" in first["adaptation"]["metrics"]
         assert ("alone" in second["adaptation"]["metrics"]) == (first["holds"] == "alone")
+
+
+def test_the_data_of_a_new_device_are_relative_to_the_current_folder(tmp_path, monkeypatch):
+    for folder in ("shed", "project/shed"):
+        (tmp_path / folder).mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    config = load_config(None, ["folder=project"])
+    assert make_new_device_config(config, Path("shed"), []).data.root == tmp_path / "shed"

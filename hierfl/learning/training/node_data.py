@@ -78,6 +78,7 @@ from hierfl.learning.training.forecast_layout import describe_missing_past, shar
 from hierfl.learning.training.tasks import Task, choose_sample_form, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
 from hierfl.numerics.secret_noise import draw_secret
+from hierfl.process.held_warnings import hold_warnings
 
 log = logging.getLogger(__name__)
 
@@ -396,7 +397,8 @@ def load_cloud_and_device_data(config: Config, devices: Iterable[str]) -> dict[s
     names = [CLOUD, *devices]
     if not config.data.is_own:
         return dict.fromkeys(names, load_node_data(config))
-    return {name: load_node_data(config, name) for name in names}
+    with hold_warnings():
+        return {name: load_node_data(config, name) for name in names}
 
 
 def count_training_samples(config: Config, names: Iterable[str]) -> int:

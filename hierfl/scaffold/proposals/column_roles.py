@@ -35,7 +35,10 @@ from hierfl.tables.csv_file import (
     read_skipping_unreadable,
 )
 from hierfl.tables.dialect import find_column_positions
+from hierfl.tables.time_cells import is_date_or_time
 from hierfl.tables.time_columns import find_date_columns
+
+TIME_REASON = "it is a date or time"
 
 _BOOLEAN_VALUE_SETS = ({"true"}, {"false"}, {"true", "false"})
 
@@ -115,7 +118,7 @@ def classify_table_columns(
         )
         if name in dates and not reason:
             found = ()
-            reason = "it is the date of a row, which new rows do not share"
+            reason = TIME_REASON
         cells = collect_sample_cells(similar_tables, name)
         classes |= {name: found} if found else {}
         left_out |= {name: reason} if reason else {}
@@ -231,7 +234,9 @@ def _inspect_column(
     if not is_text and (
         invalid_cell := next((c for c in filled if parse_number_any_decimal(c) is None), "")
     ):
-        return classes, f"it has neither numbers nor words, but {invalid_cell}"
+        if is_date_or_time(invalid_cell):
+            return classes, TIME_REASON
+        return classes, f"it has values that are not numbers, such as {invalid_cell}"
     if not is_text and are_in_brackets(filled):
         return classes, "all its numbers are in brackets"
     if _ROW_ID_COLUMN_PATTERN.fullmatch(name) and all(

@@ -16,6 +16,7 @@ from hierfl.errors import ConfigError
 from hierfl.learning.data.readers.base import ReaderProposal
 from hierfl.learning.data.readers.column_roles import ColumnRoles
 from hierfl.numerics.buffers import Array
+from hierfl.scaffold.proposals.column_roles import TIME_REASON
 from hierfl.scaffold.proposals.log_timing import (
     LogTiming,
     find_series_columns,
@@ -178,9 +179,9 @@ def _select_inputs(
     if target in times:
         raise ConfigError("--forecast", f"{target!r} is the time of a row", "Name a reading.")
     reasons = {
-        **dict.fromkeys(columns.categorical_columns, "it has words"),
+        **dict.fromkeys(columns.categorical_columns, "it is not numeric"),
         **columns.excluded,
-        **dict.fromkeys(times, "it is the time of a row"),
+        **dict.fromkeys(times, TIME_REASON),
         **dict.fromkeys(series, "it tells the series apart"),
     }
     reasons.pop(target, None)

@@ -104,7 +104,7 @@ def test_dates_without_an_order_do_not_end_a_series(tmp_path):
 def test_values_that_cannot_be_filled_in_are_left_out(tmp_path, caplog):
     put(tmp_path, {0: day(0), 5: day(5, wet="")})
     assert len(rows(tmp_path, missing="linear")[0]) == 24
-    assert "without 24 of 48 rows" in caplog.text
+    assert "skipped 24 of 48 rows" in caplog.text
     data = read_csv(Csv(features="load", target="wet", missing="linear"), tmp_path, "values")
     assert len(data.train[1]) == 24
 

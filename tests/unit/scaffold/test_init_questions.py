@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import logging
 import random
 import re
 import shutil
@@ -282,3 +283,28 @@ def test_an_identifier_is_neither_input_nor_label(init, name, form, rows):
     options = get_options(init({"visits.csv": make_table(**columns)})[1])
     assert options["features"] == ["x", "z"]
     assert (options["target"], options["series"]) == ("result", [name])
+
+
+def test_a_column_of_times_is_called_so(init):
+    output, _ = init({"a.csv": make_table(time=lambda i: f"2026-05-01 00:{i:02}:00")})
+    assert "not inputs: time (it is a date or time)" in output
+
+
+def test_a_single_series_is_pointed_to_a_forecast(init):
+    rows = "".join(f"2026-05-01 00:{i:02}:00,{i * 7 % 11}.5\n" for i in range(60))
+    files = {"a.csv": "time,power\n" + rows}
+    output, _ = init(files, "--target", "power", code=1)
+    assert "--forecast power" in " ".join(output.split())
+    assert "forecast `power`" in init(files, "--forecast", "power")[0]
+
+
+def test_similar_notes_take_one_line_after_what_is_learned(init, monkeypatch):
+    for name in "abc":
+        Path("data", name).mkdir(parents=True)
+        Path("data", name, "a.csv").write_text(make_table(";"))
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.getLogger(), "handlers", [])
+        patch.setattr(sys, "stderr", sys.stdout)
+        output, _ = init({"a.csv": make_table(";")})
+    assert output.count("semicolons") == 1
+    assert output.index("learns:") < output.index("3 similar notes") < output.index("next:")

@@ -264,7 +264,7 @@ def test_the_dialect_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFix
 def test_a_column_for_which_many_rows_are_left_out_is_named(tmp_path, caplog):
     text = "soil,temp\n1,2\n" + ",3\n" * 8 + "4,\n"
     assert read(tmp_path / "rows.csv", text, missing="drop") == ([[1, 2]], [])
-    assert "without 9 of 10 rows of this device" in caplog.text
+    assert "skipped 9 of 10 rows" in caplog.text
     assert "most of them in column soil" in caplog.text
 
 

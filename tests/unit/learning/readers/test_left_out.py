@@ -134,7 +134,7 @@ def test_short_events_and_missing_values_are_counted_by_class(tmp_path, caplog):
     write_table(tmp_path / "a.csv", time=map(format_time, ALL), x=x, y=labels)
     data = read_csv(Csv(target="y", missing="drop"), tmp_path, "classes", 10, stride=5)
     assert get_remarks(data) == "no sample is left of the class fall; see its log"
-    for text in ("without 13 of 600 rows", "walk: 1 of 588)", "4 rows (class fall: 12 of 12)"):
+    for text in ("skipped 13 of 600 rows", "walk: 1 of 588)", "4 rows (class fall: 12 of 12)"):
         assert text in caplog.text
 
 
