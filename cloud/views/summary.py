@@ -47,7 +47,7 @@ def format_summary_lines(
     record = parse_adaptation_record(summary.adaptation)
     answers = {
         "How good is the model?": _describe_quality(summary, folder, record),
-        "Did federating help?": _describe_benefit(summary, record),
+        "Did federating help?": _describe_benefit(summary, config, record),
         "What did it cost?": _describe_cost(summary, config),
         "What next?": _suggest_commands(summary, folder, config, record),
     }
@@ -104,15 +104,17 @@ def _describe_samples(summary: Summary, counts: Mapping[str, int] | None) -> Ite
         yield f"It was evaluated on {samples}{split}."
 
 
-def _describe_benefit(summary: Summary, record: AdaptationRecord | None) -> Iterator[str]:
+def _describe_benefit(
+    summary: Summary, config: Config | None, record: AdaptationRecord | None
+) -> Iterator[str]:
     if summary.devices == 1:
         yield "Only one device took part, so it had no others to learn from."
         if record and record.own_model_count:
             yield f"The {record.describe_metric(['common', 'used'])}."
+    elif record.false_alarms if record else config and config.evaluate.false_alarms:
+        yield "That is not measured for anomaly detection, which trains on normal data only."
     elif record is None:
         yield "This run did not compare with training alone; `adapt: {alone: true}` does."
-    elif record.false_alarms:
-        yield "That is not measured for anomaly detection, which trains on normal data only."
     else:
         yield from record.format_lines()
 
