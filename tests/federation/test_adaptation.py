@@ -41,7 +41,7 @@ def test_the_common_model_is_unchanged_and_the_comparison_is_shown(topology, tmp
     run = hierfl.run(topology, out=tmp_path / "run")
     for key in ("model_sha256", "bytes", "metrics"):
         assert run.summary[key] == plain.summary[key]
-    figure = f", common model {plain.summary['accuracy']:.2%}, adapted "
+    figure = f", {plain.summary['accuracy']:.2%} with the common model and "
     assert figure in capsys.readouterr().out and figure in (run.folder / "report.html").read_text()
     check_odd_device_has_its_own_model(run)
     start = topology.replace(start_from=str(run.folder / "checkpoints" / "odd.model")).config
