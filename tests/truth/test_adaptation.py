@@ -131,7 +131,7 @@ def test_a_new_device_is_as_good_as_alone(scaling, tmp_path, capsys, caplog):
     new = inputs[400:], labels[400:]
     data = write_rows(tmp_path / "shed", rows)
     run_command("adapt", run.folder, "--data", data, "--out", tmp_path / "shed.model")
-    assert ", common model " in capsys.readouterr().out and "standardize" not in caplog.text
+    assert " with the common model" in capsys.readouterr().out and "standardize" not in caplog.text
     score = score_model(hierfl.load_model(tmp_path / "shed.model"), new)
     assert score > LogisticRegression().fit(*rows).score(*new) - MAX_GAP
 
