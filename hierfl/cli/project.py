@@ -117,6 +117,21 @@ def init(
             help="The links cost by the byte: train with local steps and few exchanges.",
         ),
     ] = False,
+    hub: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST",
+            help="The fixed address of the first device's machine, which then also runs the cloud "
+            "and the edges. Implies --machines hosts.",
+        ),
+    ] = None,
+    repeat: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME|PERIOD",
+            help="Train again each day at a time such as 03:00, or after a period such as 6h.",
+        ),
+    ] = None,
 ) -> None:
     """Create a new federation's folder, with a topology that fits your data and a README.
 
@@ -135,6 +150,8 @@ def init(
 
     Example: hierfl init garden --data /data/sensors --metered
 
+    Example: hierfl init garden --data /data/sensors --hub 192.0.2.20 --repeat 03:00
+
     Example: hierfl init garden --data digits --edges 2 --devices 3
 
     Example: hierfl init garden --data /data/sensors --privacy secure-sum --epsilon 4
@@ -142,6 +159,7 @@ def init(
     Example: hierfl init garden --data /data/sensors --boards --machines hosts
     """
     from hierfl.scaffold.detect import DataChoices
+    from hierfl.scaffold.site_settings import parse_hub, parse_repeat
     from hierfl.scaffold.write import ProjectSettings, create_project, find_project_data
 
     _check_privacy_options(privacy, epsilon)
@@ -151,6 +169,12 @@ def init(
             f"takes local steps, but {'--boards' if boards else '--epsilon'} votes at every step",
             "Leave out --metered, and lower algorithm.rounds in the topology for fewer bytes.",
         )
+    if hub is not None:
+        if boards or machines == "one":
+            other = "--boards" if boards else "--machines one"
+            raise ConfigError("--hub", f"cannot be combined with {other}", "Give one of them.")
+        hub, machines, edges = parse_hub(hub), "hosts", edges or 1
+    schedule = None if repeat is None else parse_repeat(repeat)
     name = str(data)
     source = None if name == DATA_CHOICES[0] else data
     choices = _add_forecast_options(DataChoices(reader, task, target), forecast, horizon)
@@ -203,6 +227,8 @@ def init(
         epsilon,
         boards,
         metered,
+        hub,
+        schedule,
     )
     create_project(project)
 

@@ -739,7 +739,7 @@ hierfl.deploy.project.samples:SIDE hierfl.scaffold.samples:IMAGE_SIDE_PIXELS
 hierfl.deploy.project.samples:samples hierfl.scaffold.samples:generate_sample_files
 hierfl.deploy.project.write:FEW hierfl.scaffold.data_settings:MAX_SAMPLES_FOR_ENCODER
 hierfl.deploy.project.write:Project hierfl.scaffold.write:ProjectSettings
-hierfl.deploy.project.write:SECURITY hierfl.scaffold.write:SECURITY_COMMENTS
+hierfl.deploy.project.write:SECURITY hierfl.scaffold.site_settings:SITE_COMMENTS
 hierfl.deploy.project.write:TEMPLATES hierfl.scaffold.write:TEMPLATE_FOLDER
 hierfl.deploy.project.write:VALUES hierfl.learning.data.readers.column_roles:REGRESSION_TARGET_NAMES
 hierfl.deploy.project.write:Values hierfl.scaffold.write:YamlValues

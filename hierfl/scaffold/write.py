@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.resources import files
@@ -13,6 +13,7 @@ from typing import Any
 
 import yaml
 
+from hierfl.config import make_config
 from hierfl.config.yaml_dialect import TopologyDumper, TopologyLoader
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.readers.images import ImageReader
@@ -44,6 +45,12 @@ from hierfl.scaffold.privacy_settings import (
     describe_disclosures,
 )
 from hierfl.scaffold.samples import generate_sample_files
+from hierfl.scaffold.site_settings import (
+    SITE_COMMENTS,
+    choose_site_sections,
+    list_host_entries,
+    make_server_address,
+)
 from hierfl.scaffold.survey import DataSurvey, survey_data
 from hierfl.scaffold.training_settings import (
     EVALUATION_INTERVAL,
@@ -63,11 +70,6 @@ ADAPT_COMMENT = (
     "For alarms on tables, devices report their false alarms instead."
 )
 
-SECURITY_COMMENTS = {
-    "security": ["The certificates of `hierfl certs`. Replace the addresses by your own."],
-    "failover": ["After 10 s without its edge, a device votes at another one."],
-}
-
 YamlValues = Mapping[str, Any]
 
 
@@ -86,6 +88,8 @@ class ProjectSettings:
         epsilon: the budget of differential privacy; None: no noise.
         boards: whether the devices are boards.
         metered: whether the devices exchange rarely, with local steps in between.
+        hub: with `hosts`, the address of the first device's machine, if it runs cloud and edges.
+        repeat: the section `repeat`; None: a single run.
     """
 
     folder: Path
@@ -98,6 +102,8 @@ class ProjectSettings:
     epsilon: float | None = None
     boards: bool = False
     metered: bool = False
+    hub: str | None = None
+    repeat: Mapping[str, str] | None = None
 
     @property
     def name(self) -> str:
@@ -275,7 +281,7 @@ def _render_files(
         values |= {"task": "task:Task", "model": None}
     edges: list[dict[str, Any]] = []
     for number, (edge, devices) in enumerate(tree.items()):
-        address = {"address": f"{_make_example_address(number + 1)}:4701"} if project.hosts else {}
+        address = {"address": make_server_address(number + 1, project.hub)} if project.hosts else {}
         edges.append({"name": edge, **address, "devices": devices})
         if project.boards:
             edges[-1]["gateway"] = make_gateway(edges[-1])
@@ -284,13 +290,10 @@ def _render_files(
     values |= {"data": section, "edges": edges}
     if section["partition"]["kind"] == "own":
         values["adapt"] = {"alone": True}
-    if project.hosts:
-        values |= {
-            "security": {"certs": "certs"},
-            "failover": {"after": 10},
-            "cloud": {"address": f"{_make_example_address(0)}:4700"},
-        }
-    comments = {"data": notes, "adapt": [ADAPT_COMMENT], **SECURITY_COMMENTS}
+        if project.hub:  # or the cloud would take the first device's files for a test set
+            values["evaluate"]["at"] = "devices"
+    values |= choose_site_sections(project.hosts, project.hub, project.repeat)
+    comments = {"data": notes, "adapt": [ADAPT_COMMENT], **SITE_COMMENTS}
     if project.metered:
         values["algorithm"] = make_metered_algorithm(values["algorithm"])
         values["evaluate"]["every"] = EVALUATION_INTERVAL
@@ -306,7 +309,9 @@ def _render_files(
         tree = {edge: [] for edge in tree}
         comments["edges"] = [GATEWAY_COMMENT]
         check_topology_suits_boards(values)
-    hosts = [*_iter_host_entries(tree, isinstance(data, DetectedData))]
+    elif project.hub or project.repeat:  # a conflict with other options is raised before writing
+        make_config({key: value for key, value in values.items() if value is not None})
+    hosts = list_host_entries(tree, isinstance(data, DetectedData), project.hub is not None)
     return {
         "topology.yaml": fill_yaml_template(_read_template("topology.yaml"), values, comments),
         "hosts.yaml": fill_yaml_template(_read_template("hosts.yaml"), {"hosts": hosts}),
@@ -375,6 +380,8 @@ def _render_readme(project: ProjectSettings, data: DetectedData | str) -> str:
     text = _read_template("README.md").removeprefix("# garden")
     text, heading, on_boards = text.partition("\n## On your boards")
     edges = project.assign_devices()
+    if project.repeat:
+        text = text.replace("--out runs/first", "--set repeat=null --out runs/first", 1)
     if project.hosts:
         gateways = "".join(f"--set edges.{i}.gateway=null " for i in range(len(edges)))
         in_memory = f"--set runtime=memory {gateways * project.boards}"
@@ -398,20 +405,3 @@ def _render_readme(project: ProjectSettings, data: DetectedData | str) -> str:
         text += on_boards.replace("device-1", edges["edge-1"][0])
     # The user's names come last, so that nothing is replaced within them.
     return f"# {escape_markdown(project.folder.resolve().name)}{text}"
-
-
-def _iter_host_entries(
-    tree: Mapping[str, Sequence[str]], has_own_data: bool
-) -> Iterator[dict[str, Any]]:
-    """Yield the entries of hosts.yaml, a machine for each node."""
-    yield {"name": "hub", "ssh": f"root@{_make_example_address(0)}", "nodes": ["cloud"]}
-    for number, (edge, devices) in enumerate(tree.items()):
-        yield {"name": edge, "ssh": f"root@{_make_example_address(number + 1)}", "nodes": [edge]}
-        for device in devices:  # only the user pi can read its home
-            data = {"user": "pi", "data": "/home/pi/data"} if has_own_data else {}
-            yield {"name": device, "ssh": f"pi@{device}.local", "nodes": [device], **data}
-
-
-def _make_example_address(number: int) -> str:
-    """Return the address of a machine, from the range for documentation (RFC 5737)."""
-    return f"192.0.2.{number + 1}"

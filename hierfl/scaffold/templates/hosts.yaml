@@ -1,4 +1,4 @@
-# The machines and their nodes. Replace the addresses by your own, here and in topology.yaml.
+# The machines and their nodes. Check that the addresses are yours, here and in topology.yaml.
 # `ssh` is the destination for ssh; the user must be root or may use sudo (--ask-sudo).
 hosts:
 - name: hub

@@ -134,7 +134,7 @@ def test_a_file_or_a_folder_for_each_gesture(pattern, owners, monkeypatch, capsy
 
 
 @pytest.mark.medium
-def test_the_data_of_the_tutorial(monkeypatch, capsys) -> None:
+def test_the_data_of_the_alarms_example(monkeypatch, capsys) -> None:
     subprocess.run([sys.executable, ROOT / "examples/alarms/make_data.py"], check=True)
     made(monkeypatch, "--boards", "--data", "data", "--task", "reconstruction")
     validate(capsys)
