@@ -464,6 +464,17 @@ class Dataset(ConfigSection):
         return self.name or self.reader[0]
 
 
+_ExampleCount = Annotated[Int, Field(ge=1, le=2**31)]
+ExampleLimit = Annotated[
+    _ExampleCount,
+    BeforeValidator(
+        lambda value: 2**31 if value == "unlimited" else value,
+        json_schema_input_type=_ExampleCount | Literal["unlimited"],
+    ),
+]
+"""`unlimited` is stored as the most that a device can report, which earlier releases read too."""
+
+
 class Data(FormerDataKeys):
     """The data set and its partition.
 
@@ -479,8 +490,9 @@ class Data(FormerDataKeys):
             readers and images of bytes, `none` for your own code.
         transforms: torchvision's transforms for all samples.
         augment: further transforms, for training samples only.
-        max_examples: the largest number of samples for which a device counts in a weighted mean;
-            null: 3 times the median of its cluster, and edges are limited likewise.
+        max_examples: the largest number of samples for which a device counts in a weighted mean,
+            or `unlimited`, as in FedAvg; null: 3 times the median of its cluster, and edges are
+            limited likewise.
         homes: the tree by which the data is partitioned, after `hierfl assign` has moved devices.
         max_damaged_share: the share of files that may be damaged or empty. They are left out with a
             warning. A larger share is an error, unless it is a single file.
@@ -501,7 +513,7 @@ class Data(FormerDataKeys):
     standardize: Literal["federation", "device", "none"] | None = None
     transforms: tuple[NameWithOptions, ...] = ()
     augment: tuple[NameWithOptions, ...] = ()
-    max_examples: Annotated[Int, Field(ge=1, le=2**31)] | None = None
+    max_examples: ExampleLimit | None = None
     homes: dict[NodeName, NodeNames] | None = None
     max_damaged_share: Annotated[Float, Field(ge=0, le=1)] = 0.1
     encoder: NonEmptyText | None = None

@@ -17,7 +17,7 @@ def describe_limited_weights(trials: Sequence[ExperimentTrial]) -> list[str]:
     runs = "all runs" if len(limited) == len(trials) else ", ".join(limited)
     return [
         f"Unlike in FedAvg, the weights of the largest nodes were limited in {runs}. To count "
-        "all samples, set data.max_examples to 1000000000."
+        "all samples, set data.max_examples to unlimited."
     ]
 
 

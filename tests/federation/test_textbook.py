@@ -29,7 +29,7 @@ TEXTBOOK = [
     "algorithm.schedule=constant",
     f"algorithm.lr={LR}",
     "downlink.codec=float32",
-    "data.max_examples=1000000000",
+    "data.max_examples=unlimited",
 ]
 
 

@@ -100,3 +100,9 @@ def test_all_nodes_agree_on_it() -> None:
         assert compute_config_digest(one).find_differing_keys(
             compute_config_digest(load_config(None, sets))
         )
+
+
+def test_unlimited_counts_all_samples() -> None:
+    limit = load_config(None, ["data.max_examples=unlimited"]).data.max_examples
+    claimed = {1: 100, 2: 2**31}
+    assert SampleWeights(False, limit, {1: "a", 2: "b"}).cap_examples(claimed) == claimed
