@@ -19,6 +19,7 @@ from hierfl.experiments.figure import PLOT_FILE, write_experiment_plot
 from hierfl.experiments.reference_rows import add_reference_rows, train_missing_references
 from hierfl.experiments.settings import hide_variant_secrets, parse_variant, split_list
 from hierfl.experiments.table import (
+    TOPOLOGY_SPLIT,
     build_comparison_table,
     collect_failures,
     compute_bytes_per_device,
@@ -53,8 +54,6 @@ from hierfl.runs.metric_keys import get_final_columns
 from hierfl.units import format_bytes, format_metric
 
 BUILT_IN_SPLITS = ("iid", "dir", "inter")
-TOPOLOGY_SPLIT = "topology"
-"""The split that keeps the topology's own `data.partition`."""
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from hierfl.experiments.table import (
+    SETTING_COLUMNS,
     ExperimentTable,
     compute_mean_and_std,
     format_mean_and_std,
@@ -56,8 +57,9 @@ def add_reference_rows(
                 record["std" if name == default_metric else f"{name}_std"] = cells[split]["std"]
             records.append(record)
         content[kind] = {get_metric_key(metric): cells}
-        texts = {split: format_mean_and_std(cell, metric) for split, cell in cells.items()}
-        rows.append([label, *(texts.get(column, "-") for column in table.header[1:])])
+        row = [label, *["-"] * (len(SETTING_COLUMNS) - 1)]
+        row += [format_mean_and_std(cell, metric) for cell in cells.values()]
+        rows.append(row + ["-"] * (len(table.header) - len(row)))
     note = f"Alone and pooled: AdamW with early stopping, and as many gradients as {algorithm}."
     return replace(
         table,

@@ -36,6 +36,12 @@ ACCURACY = "accuracy"
 LOSS = "loss"
 SEED = "seed"
 
+SETTING_COLUMNS = ("algorithm", "lr", "rounds")
+"""The columns of a comparison before those of the splits."""
+
+TOPOLOGY_SPLIT = "topology"
+"""The split that keeps the topology's own `data.partition`."""
+
 MEGABYTES_NOTE = "MB: payload of a device in the whole run, up and down."
 SECONDS_NOTE = "Seconds: the simulated time of a run."
 
@@ -185,12 +191,15 @@ def build_comparison_table(
         "algorithms": algorithms,
         "failed": failed,
     }
+    keeps_partition = [*splits] == [TOPOLOGY_SPLIT]
     splits_text = "; ".join(f"{name}: {format_partition(how)}" for name, how in splits.items())
     notes = [
         f"{first['model']} (d = {first['parameters']:,}) on {config.data.dataset}; "
         f"{format_count(first['edges'], 'edge')}, {format_count(first['devices'], 'device')}.",
         _format_metric_note(metric, config, seeds),
-        f"Splits: {splits_text}.",
+        f"Partition: {format_partition(splits[TOPOLOGY_SPLIT])}."
+        if keeps_partition
+        else f"Splits: {splits_text}.",
         "Rounds: number of rounds x steps per round.",
         "Bits up: payload from a device to its edge, per coordinate and step.",
         MEGABYTES_NOTE,
@@ -198,7 +207,8 @@ def build_comparison_table(
         *describe_untuned_rates(trials),
         *describe_limited_weights(trials),
     ]
-    header = ["algorithm", "lr", "rounds", *splits, "bits up", "MB", *["seconds"] * timed]
+    scores = [metric] if keeps_partition else [*splits]
+    header = [*SETTING_COLUMNS, *scores, "bits up", "MB", *["seconds"] * timed]
     if target_columns:
         notes.append(target_columns.note)
         for split in splits:

@@ -107,6 +107,7 @@ def test_data_may_stay_as_the_topology_has_them(hierfl: Run, tree: Path) -> None
     assert (code, err) == (0, "")
     numbers = json.loads(Path("out/table.json").read_text())
     assert numbers["splits"] == {"topology": {"kind": "shards", "classes": 2}}
+    assert "| rounds | accuracy | bits up |" in Path("out/table.md").read_text()
     (trial,) = plan_trials(tree, sets, ["hier-sgd"], ["topology"], ["1"], Path("out"))
     assert align_seed_curves([load_run_result(trial.folder)], "steps", "accuracy")[0].tolist() == [
         6,
