@@ -108,7 +108,6 @@ class MemberState:
     standing: MemberStanding = MemberStanding.AWAITED
     in_round: bool = True
     absence: str = ""
-    failure: str = ""
     since: float = -math.inf
     first_call_at: float = math.inf
     last_heard_at: float = -math.inf
@@ -119,6 +118,7 @@ class MemberState:
     devices: frozenset[str] = frozenset()
     stalled_since: float | None = None
     has_worked: bool = False
+    failure: str = ""
 
     @property
     def is_connected(self) -> bool:
