@@ -1,4 +1,4 @@
-"""Measures a device's IP bytes in a month of nightly runs, with the sensor tutorial's project.
+"""Measures a device's IP bytes in a month of nightly runs, with the pumps of examples/alarms.
 
     python -m benchmarks.month [--pause 1080] [--runs 3]
 
@@ -33,7 +33,7 @@ SETTLING_S = 90
 
 
 def write_project(period_s: int) -> None:
-    """Write the tutorial's data, topology and certificates into the current folder."""
+    """Write the example's data, topology and certificates into the current folder."""
     subprocess.run([sys.executable, MAKE_DATA], check=True)
     init = "init pumps --data data --task reconstruction --edges 1 --machines one --metered"
     subprocess.run([*HIERFL, *init.split()], check=True, capture_output=True)

@@ -25,7 +25,7 @@ from tests.system.harness import ENVIRONMENT, LIMIT_S, ROOT, wait_until
 
 DATA = runpy.run_path(str(ROOT / "examples/alarms/make_data.py"))
 PUMPS = [*DATA["SIZES"]]
-HUB = ["cloud", "hall", "pump-1"]
+HUB = ["cloud", "edge-1", "pump-1"]
 
 NIGHTFALL = """
 import pathlib, sys, time
@@ -102,7 +102,7 @@ class PumpSite:
 
     def switch_on(self, *nodes):
         for node in nodes:
-            role = {"cloud": "cloud", "hall": "edge@"}.get(node, "device@")
+            role = {"cloud": "cloud", "edge-1": "edge@"}.get(node, "device@")
             unit = self.folder / ("pump-1" if node in HUB else node) / f"hierfl-{role}.service"
             lines = re.findall(r"(?m)^(\w+)=(.*)$", unit.read_text().replace("%i", node))
             variables = " ".join(value for key, value in lines if key == "Environment")

@@ -12,12 +12,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import yaml
 
-from tests.manual.pages import blocks, commands
-from tests.manual.reader import write
+from tests.manual.pages import commands
 from tests.system.harness import hierfl, summary
 from tests.system.machines import PORT, PYTHON, Lab, Machine, why_not
 
@@ -273,48 +271,43 @@ def test_a_package_changes_and_crashes(lab: Lab, tmp_path: Path, wheel: Path) ->
 PAGE = (ROOT / "docs/tutorial-sensors.md").read_text()
 
 
-def write_readings(folder: Path, seed: int) -> None:
-    folder.mkdir(parents=True)
-    rows = np.random.default_rng(seed).normal(20.0, size=60)
-    lines = ("temperature,soil", *(f"{heat:.2f},{2 * heat:.2f}" for heat in rows))
-    (folder / "readings.csv").write_text("\n".join(lines))
-
-
 @pytest.mark.skipif(shutil.which("sudo") is None, reason="there is no sudo")
 @pytest.mark.timeout(1800)
 def test_four_pis_with_their_own_data(tmp_path: Path, wheel: Path) -> None:
     """The tutorial on sensors, with its files and commands, from the data to each Pi's model."""
     names = [f"pump-{number}" for number in range(1, 5)]
-    topology, hosts = (block.text for block in blocks(PAGE) if block.kind == "yaml")
-    pumps = tmp_path / "pumps"
+    subprocess.run(
+        [sys.executable, ROOT / "examples/faults/make_data.py"], cwd=tmp_path, check=True
+    )
     with Lab(tmp_path, names) as lab:
         config = lab.ssh_config.read_text()
-        for seed, (name, machine) in enumerate(lab.machines.items()):
-            write_readings(tmp_path / "data" / name, seed)
+        for name, machine in lab.machines.items():
             machine.add_user("pi")
-            write_readings(machine.root / "home/pi/data", seed)
-            config += f"Host {name}.example.org\n  HostName {machine.address}\n  Port {PORT}\n"
+            shutil.copytree(tmp_path / "data" / name, machine.root / "home/pi/data")
+            config += f"Host {name}.local\n  HostName {machine.address}\n  Port {PORT}\n"
             config += f"  IdentityFile {lab.key}\n"
         lab.ssh_config.write_text(config)
 
-        steps = ("hierfl init", "hierfl certs", "hierfl deploy pumps")
+        steps = ("hierfl init site", "hierfl certs", "hierfl deploy site")
         typed = (line for line in commands(PAGE) if line.startswith(steps))
         found, *deployed = (line.removesuffix(" --ask-sudo") for line in typed)
-        assert lab.hierfl(*shlex.split(found)[1:], cwd=tmp_path).returncode == 0
         hub = lab.machines["pump-1"]
-        write(pumps / "topology.yaml", topology.replace("192.0.2.20", hub.address))
-        (pumps / "hosts.yaml").write_text(f"ssh_config: {lab.ssh_config}\n{hosts}")
+        found = found.replace("192.0.2.20", hub.address)
+        assert lab.hierfl(*shlex.split(found)[1:], cwd=tmp_path).returncode == 0
+        hosts = tmp_path / "site/hosts.yaml"
+        hosts.write_text(f"ssh_config: {lab.ssh_config}\n{hosts.read_text()}")
         package = "--wheel", str(wheel), "--constraints", str(ROOT / "constraints.txt")
         for line in deployed:
             more = package if "deploy" in line else ()
             done = lab.hierfl(*shlex.split(line)[1:], *more, cwd=tmp_path)
             assert done.returncode == 0, done.stderr
         hub.wait("sh", "-c", "ls /var/lib/hierfl/runs/*/1/summary.json")
-        files = "pumps/topology.yaml", "--hosts", "pumps/hosts.yaml"
+        files = "site/topology.yaml", "--hosts", "site/hosts.yaml"
         status = lab.hierfl("deploy", "status", *files, cwd=tmp_path)
         assert status.stdout.count("active (running)") == 6, status
         for machine in lab.machines.values():
             model = f"/var/lib/hierfl/nodes/{machine.name}.model"
             machine.wait("test", "-e", f"{model}/model.json")
             score = machine.run("/opt/hierfl/bin/hierfl", "predict", model, "/home/pi/data")
-            assert score.stdout.count("\n") == 61, score
+            readings = (tmp_path / "data" / machine.name / "readings.csv").read_text()
+            assert score.stdout.count("\n") == readings.count("\n"), score

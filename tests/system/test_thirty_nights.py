@@ -1,4 +1,4 @@
-"""The federation of the tutorial on sensors, deployed, through a month of short nights."""
+"""The pumps of examples/alarms, deployed as in the tutorial, through a month of short nights."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hierfl.process.ports import PortReservations
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.model_folder import read_run_info
 from hierfl.runs.repeated import find_last_model, list_runs
-from tests.system.harness import LIMIT_S, ROOT
+from tests.system.harness import LIMIT_S
 from tests.system.pump_site import HUB, PUMPS, PumpSite, measure_disk, measure_memory
 from tests.unit.conftest import hierfl  # noqa: F401
 from tests.unit.deploy.ssh.test_apply import host  # noqa: F401
@@ -48,12 +48,12 @@ def change_topology(keys):
     file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | keys))
 
 
-def read_tutorial_keys(ports):
-    page = (ROOT / "docs/tutorial-sensors.md").read_text()
-    block = page.partition(f"# {TOPOLOGY}\n")[2].partition("```")[0]
+def move_to_free_ports(ports):
+    text = Path(TOPOLOGY).read_text()
     for port in (4700, 4701):
-        block = block.replace(f"192.0.2.20:{port}", ports.reserve_port("", "127.0.0.1:0"))
-    return yaml.safe_load(block)
+        text = text.replace(f"192.0.2.20:{port}", ports.reserve_port("", "127.0.0.1:0"))
+    assert "192.0.2." not in text
+    Path(TOPOLOGY).write_text(text)
 
 
 def pass_night(site, fault):
@@ -95,7 +95,7 @@ def lose_runs(site):
     assert "start_from" in Path("cloud.log").read_text().rpartition("error")[2]
     assert {pump: read_run_info(site.get_model(pump)) for pump in PUMPS} == models
     site.cut_power(*site.nodes)
-    shutil.copytree(site.folder / "pump-1/state/nodes/hall.model", "rescued.model")
+    shutil.copytree(site.folder / "pump-1/state/nodes/edge-1.model", "rescued.model")
     change_topology({"start_from": str(site.folder / "rescued.model")})
 
 
@@ -106,7 +106,7 @@ def are_all_waiting(site):
     held = (read_run_info(find_common_model(site.get_model(pump))) for pump in PUMPS)
     if any(info.get("model_sha256") != wanted for info in held):
         return False
-    logs = (Path(f"{node}.log").read_text() for node in ("hall", *PUMPS))
+    logs = (Path(f"{node}.log").read_text() for node in ("edge-1", *PUMPS))
     return (
         all(log.rfind(WAITING) > log.rfind(" of pumps, ") for log in logs) and not site.has_torch()
     )
@@ -124,7 +124,7 @@ def check_predictions(site):
 
 
 def count_enrolments(pump):
-    return Path("hall.log").read_text().count(f"{pump} has enrolled")
+    return Path("edge-1.log").read_text().count(f"{pump} has enrolled")
 
 
 def measure_site(site):
@@ -140,14 +140,15 @@ def measure_site(site):
 @pytest.mark.usefixtures("host")
 def test_thirty_nights(hierfl, tmp_path, monkeypatch):  # noqa: F811
     with PortReservations() as ports, closing(PumpSite(tmp_path)) as site:
-        options = ("--data=data", "--task=reconstruction", "--edges=1", "--machines=one")
+        options = ("--data=data", "--task=reconstruction", "--hub=192.0.2.20", "--repeat=03:00")
         assert hierfl("init", "pumps", *options).code == 0
         algorithm = yaml.safe_load(Path(TOPOLOGY).read_text())["algorithm"] | {
             "rounds": 5,
             "edge_steps": 4,
         }
         short = {"repeat": {"every": "1s"}, "algorithm": algorithm, "adapt": {"steps": 10}}
-        change_topology(read_tutorial_keys(ports) | short)
+        move_to_free_ports(ports)
+        change_topology(short)
         assert hierfl("certs", TOPOLOGY, "--out=pumps/certs").code == 0
         sizes = {}
         for night in range(1, 31):
