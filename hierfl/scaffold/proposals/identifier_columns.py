@@ -124,7 +124,9 @@ def _groups_rows(name: str, tables: Sequence[CsvFile]) -> bool:
         return False
     for table in tables:
         with suppress(DataError):  # reported when the files are read
-            rows = Counter(filter(None, map(str.strip, table.cells(table.index.place(name)))))
+            column = table.index.place(name)
+            cells = (cell for block in table.read_cell_blocks() for cell in block[column])
+            rows = Counter(filter(None, map(str.strip, cells)))
             if MIN_SERIES <= len(rows) <= 0.9 * rows.total():
                 return True
     return False
