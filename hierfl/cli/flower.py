@@ -157,8 +157,8 @@ def run(
         run_app_locally(config, processes, out, open_page)
 
 
-def _make_pem_option(help_text: str) -> Any:
-    return typer.Option(exists=True, dir_okay=False, metavar="FILE", help=help_text)
+def _make_pem_option(flag: str, help_text: str) -> Any:
+    return typer.Option(flag, exists=True, dir_okay=False, metavar="FILE", help=help_text)
 
 
 @flower.command()
@@ -166,19 +166,25 @@ def edge(
     listen: Annotated[str, _make_address_option("The address at which clients connect.")],
     server: Annotated[str, _make_address_option("The address of the server, or of another edge.")],
     root_certificates: Annotated[
-        Path | None, _make_pem_option("Connect with TLS, and trust these certificates.")
+        Path | None,
+        _make_pem_option("--ssl-ca-certfile", "Connect with TLS, and trust these certificates."),
     ] = None,
     certificate: Annotated[
-        Path | None, _make_pem_option("Serve the clients with TLS and this certificate.")
+        Path | None,
+        _make_pem_option("--ssl-certfile", "Serve the clients with TLS and this certificate."),
     ] = None,
-    key: Annotated[Path | None, _make_pem_option("The private key of --certificate.")] = None,
+    key: Annotated[
+        Path | None, _make_pem_option("--ssl-keyfile", "The private key of --ssl-certfile.")
+    ] = None,
 ) -> None:
     """Run an edge between scripts that call hierfl.flower's start_server and start_client.
 
     Example: hierfl flower edge --listen 0.0.0.0:8081 --server 192.0.2.1:8080
     """
     if (certificate is None) != (key is None):
-        raise ConfigError("--certificate", "it belongs with --key", "Give both, or neither.")
+        raise ConfigError(
+            "--ssl-certfile", "it belongs with --ssl-keyfile", "Give both, or neither."
+        )
     from hierfl.cli.roles import setup_node_logging
     from hierfl.flower.scripts.edge import run_script_edge
 

@@ -92,8 +92,10 @@ def test_tls_works_and_a_failed_client_can_be_replaced(scripts):
     scripts.edit("server.py", "one_bit=True", f"one_bit=True, certificates={files}")
     server = scripts.start(f"server.py {scripts.server}")
     assert "root_certificates: they are needed" in finish(scripts.start_edge(), 2)
-    assert "TLS with" in finish(scripts.start_edge("--root-certificates other.crt"), 1)
-    edge = scripts.start_edge("--root-certificates own.crt --certificate own.crt --key own.key")
+    assert "TLS with" in finish(scripts.start_edge("--ssl-ca-certfile other.crt"), 1)
+    edge = scripts.start_edge(
+        "--ssl-ca-certfile own.crt --ssl-certfile own.crt --ssl-keyfile own.key"
+    )
     scripts.edit("client.py", "client=Client", 'root_certificates="own.crt", client=Client')
     scripts.edit("client.py", "(weights,) =", "assert len(self.y) != 209; (weights,) =")
     direct = scripts.start(f"client.py {scripts.server} 0")

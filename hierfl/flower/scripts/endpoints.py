@@ -47,7 +47,7 @@ def make_server_tls(
     if not is_loopback_address(address):
         log.warning(
             "warning: %s has no TLS, so others in the network can read and change the models. "
-            "Pass `certificates` to start_server, and --certificate and --key to an edge.",
+            "Pass `certificates` to start_server, and --ssl-certfile and --ssl-keyfile to an edge.",
             address,
         )
     return None
