@@ -51,9 +51,9 @@ def test_wrong_hosts_are_refused(hosts: str, said: str) -> None:
         config(hosts)
 
 
-def test_a_flower_app_has_no_hosts() -> None:
-    with pytest.raises(ConfigError, match="a Flower app needs a process for each device"):
-        load_config(None, ["app=apps/mine", "hosts={a: [east-0]}"])
+def test_the_devices_of_a_flower_app_can_share_a_process() -> None:
+    found = load_config(None, ["app=apps/mine", "hosts={a: [east-0, west-0]}"])
+    assert found.hosts == {"a": ("east-0", "west-0")}
 
 
 @pytest.mark.parametrize(

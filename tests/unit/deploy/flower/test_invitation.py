@@ -103,6 +103,11 @@ def test_another_flower_on_a_node_is_one_line_at_the_parent(
             monkeypatch.delitem(sys.modules, name)
     monkeypatch.setattr("flwr.__version__", "1.99.0")
     monkeypatch.delattr("flwr.supercore.exit.add_exit_handler")
+
+    def use_missing_name(node: FlowerNode, invitation: JoinInvitation) -> None:
+        sys.modules["hierfl.link.flower_compat"].register_engine_exit_handler(print)
+
+    monkeypatch.setattr("hierfl.deploy.flower.device.run_device_client_app", use_missing_name)
     said = reply_to(context())
     assert said.startswith("Flower 1.99.0 is installed, which lacks what hierfl needs: ")
     assert "add_exit_handler" in said
