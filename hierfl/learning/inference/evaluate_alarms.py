@@ -49,7 +49,7 @@ def evaluate_alarms(run: SavedModel, path: Path | None, label: str | None) -> di
         raise ConfigError(
             "--label",
             f"no row has an anomaly score and a label in {label!r}",
-            "It needs a reconstruction, and a column of the tables in --data that is no input.",
+            "It needs a reconstruction, and a column of the tables in --data that is not an input.",
         )
     if not counts.all():
         log.warning("%d rows lack a label or an answer; their alarms do not count", (~counts).sum())
