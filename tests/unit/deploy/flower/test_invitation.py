@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -107,7 +108,8 @@ def test_another_flower_on_a_node_is_one_line_at_the_parent(
     def use_missing_name(node: FlowerNode, invitation: JoinInvitation) -> None:
         sys.modules["hierfl.link.flower_compat"].register_engine_exit_handler(print)
 
-    monkeypatch.setattr("hierfl.deploy.flower.device.run_device_client_app", use_missing_name)
+    device = import_module("hierfl.deploy.flower.device")  # anew, without that name
+    monkeypatch.setattr(device, "run_device_client_app", use_missing_name)
     said = reply_to(context())
     assert said.startswith("Flower 1.99.0 is installed, which lacks what hierfl needs: ")
     assert "add_exit_handler" in said
