@@ -13,7 +13,11 @@ import numpy as np
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.base import ReaderProposal
-from hierfl.learning.data.readers.column_roles import REGRESSION_TARGET_NAMES, ColumnRoles
+from hierfl.learning.data.readers.column_roles import (
+    LABEL_COLUMN_NAMES,
+    REGRESSION_TARGET_NAMES,
+    ColumnRoles,
+)
 from hierfl.numerics.buffers import Array
 from hierfl.scaffold.proposals.column_roles import ROW_NUMBER_REASON
 from hierfl.scaffold.proposals.row_order import MIN_PROBED_ROWS
@@ -24,6 +28,10 @@ IDENTIFIER_REASON = "it is an identifier"
 
 MIN_SERIES = 3
 
+MIN_CODES = 20
+"""So many codes with one prefix, such as P001 to P020, identify something, whatever the column is
+called. Fewer are often kinds or zones."""
+
 _PEOPLE = "patient|subject|participant|volunteer"
 _OWNERS = "person|user|customer|client|employee|student|member|account|household"
 _THINGS = "device|sensor|node|machine|engine|unit|vehicle|meter"
@@ -33,10 +41,8 @@ _IDENTIFIER_PATTERN = re.compile(
     rf"(row|line|record|sample|case|serial|seq|sequence|packet|{_PEOPLE}|{_OWNERS}|{_THINGS})"
     r"[\W_]?(code[\W_]?)?(id|no|nr|nbr|num|number|index)\.?)|.*[a-z](Id|ID)"
 )
-_KIND_PATTERN = re.compile(
-    r"(.*[\W_])?(.*type|kind|class|category|label|mode|state|status|activity|gesture|fault)[\W_]?id",
-    re.IGNORECASE,
-)
+_KINDS = ".*type|kind|class|category|label|target|mode|state|status|activity|gesture|fault"
+_KIND_PATTERN = re.compile(rf"(.*[\W_])?({_KINDS})([\W_]?(id|code))?", re.IGNORECASE)
 _CODED_PATTERN = re.compile(rf"({_OWNERS}|{_THINGS})([\W_]?(code|name))?", re.IGNORECASE)
 """Matches names that can also be those of readings or kinds, so that the cells must be codes."""
 
@@ -97,18 +103,21 @@ def set_identifiers_aside(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
 
 
 def is_identifier(name: str, tables: Sequence[CsvFile]) -> bool:
-    """Return whether a column has an identifier's name, and words or whole numbers."""
-    needs_codes = _CODED_PATTERN.fullmatch(name)
-    if _KIND_PATTERN.fullmatch(name) or not (needs_codes or _IDENTIFIER_PATTERN.fullmatch(name)):
+    """Return whether a column has many codes, or an identifier's name and words or integers."""
+    if _KIND_PATTERN.fullmatch(name) or name.casefold() in LABEL_COLUMN_NAMES:
         return False
     tables = [table for table in tables if table.index.place(name) != ABSENT_COLUMN]
     cells = {cell.strip().casefold() for cell in collect_sample_cells(tables, name)}
     cells = {cell for cell in cells if not is_missing(cell, in_numbers=True)}
     if cells <= {"yes", "no", "true", "false"}:
         return False
-    if needs_codes:
-        return all(re.fullmatch(r"[a-z][\w -]*\d\d", cell) for cell in cells)
-    return not any((_parse_first_numbers(table, name) % 1).any() for table in tables)
+    are_codes = all(re.fullmatch(r"[a-z][\w -]*\d\d", cell) for cell in cells)
+    if _CODED_PATTERN.fullmatch(name):
+        return are_codes
+    if _IDENTIFIER_PATTERN.fullmatch(name):
+        return not any((_parse_first_numbers(table, name) % 1).any() for table in tables)
+    prefixes = Counter(cell.rstrip("0123456789") for cell in cells)
+    return are_codes and max(prefixes.values()) >= MIN_CODES
 
 
 def _exclude_by_name(

@@ -285,6 +285,18 @@ def test_an_identifier_is_neither_input_nor_label(init, name, form, rows):
     assert (options["target"], options["series"]) == ("result", [name])
 
 
+@pytest.mark.parametrize(
+    ("name", "codes", "is_input"), [("Proband", 20, False), ("zone", 6, True), ("type", 20, True)]
+)
+def test_many_codes_are_an_identifier_under_any_name_but_that_of_a_kind(
+    init, name, codes, is_input
+):
+    columns = {"label": lambda i: "pq"[i // 30], name: lambda i: f"P{i % codes:03}"}
+    options = get_options(init({"visits.csv": make_table(**columns)})[1])
+    assert (name in options.get("features", [name])) == is_input
+    assert (options.get("series") == [name]) != is_input
+
+
 def test_a_column_of_times_is_called_so(init):
     output, _ = init({"a.csv": make_table(time=lambda i: f"2026-05-01 00:{i:02}:00")})
     assert "not inputs: time (it is a date or time)" in output
