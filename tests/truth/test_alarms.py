@@ -278,7 +278,7 @@ def test_a_reading_that_wanders_is_judged_against_its_recent_past(caplog):
     assert {*scores["out_of_range"][:20]} == {""}
     assert {*scores["out_of_range"][900:]} == {plant.names[1]}
     assert model.predict(rows) == pytest.approx(scores["mse"], rel=1e-3)
-    assert plant.score(model, rows[-1])["alarm"].all() and "pass the last 26 rows" in caplog.text
+    assert plant.score(model, rows[-1])["alarm"].all() and "pass the last 24 rows" in caplog.text
 
 
 @pytest.mark.medium
