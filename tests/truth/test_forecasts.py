@@ -203,8 +203,5 @@ def test_a_load_that_rests_at_weekends_is_forecast_for_mondays_and_never_negativ
     train(init_forecast([log], "--horizon", "6h") | {"adapt": None}, rounds=40)
     forecasts = hierfl.load_model("run").predict(log)[ROWS - 6 : -6]
     is_monday_morning = [time.weekday() == 0 and 8 <= time.hour < 14 for time in times[ROWS:]]
+    assert forecasts[is_monday_morning].mean() > 20
     assert 0 <= forecasts.min() < 1e-4
-    monday = forecasts[is_monday_morning].mean()
-    assert monday > 1
-    if monday <= 20:
-        pytest.xfail(f"after nine weeks of one device, the forecast is only {monday:.0f} of 40")

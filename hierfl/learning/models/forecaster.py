@@ -20,6 +20,10 @@ PENALTY_SAMPLES = 20.0
 """A weight of 1 must save the loss of so many samples. Without that, a random walk is forecast
 much worse than by its last value."""
 
+RESTING_PENALTY_SAMPLES = 5.0
+"""Takes its place with `min_step`. A target starts again rarely, as on Monday mornings, and the
+full penalty outweighs these few samples. With less, a random walk that pauses is forecast worse."""
+
 _MIN_STEP = 1e-7
 """Keeps the scale of a constant window above 0."""
 
@@ -149,7 +153,8 @@ class Forecaster(nn.Module):
         """Return the L1 penalty as a share of the loss, given the number of training samples."""
         layers = (self.head.linear, self.head.hidden, self.head.output)
         total = torch.stack([layer.weight.abs().sum() for layer in layers]).sum()
-        return total * (PENALTY_SAMPLES / max(examples, 1))
+        samples = RESTING_PENALTY_SAMPLES if self._min_step else PENALTY_SAMPLES
+        return total * (samples / max(examples, 1))
 
 
 def _select_columns(windows: torch.Tensor, positions: tuple[int, ...]) -> torch.Tensor:
