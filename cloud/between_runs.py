@@ -15,6 +15,7 @@ from hierfl.membership.policy import ExpectedNodes, MembershipPolicy, StartPolic
 from hierfl.planning.privacy import check_new_run_budget
 from hierfl.process.periodic import PeriodicThread
 from hierfl.rounds import between_runs
+from hierfl.runs.old_runs import delete_old_runs
 from hierfl.runs.repeated import POLL_S, NextRun, find_last_model
 from hierfl.telemetry.progress import DevicesAttached
 
@@ -34,6 +35,7 @@ def wait_for_next_run(next_run: NextRun) -> ExpectedNodes:
     last = next_run.last_folder
     if last is None:
         return None
+    delete_old_runs(config, last.parent)
     state = RunState(config)
     state.pause(next_run.description)
     with (

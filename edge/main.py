@@ -52,6 +52,7 @@ from hierfl.rounds.model_holders import (
 from hierfl.rounds.model_source import ModelSource, choose_model_source, list_fetching_edges
 from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome, decide_outcome
 from hierfl.runs.model_folder import read_run_info
+from hierfl.runs.old_runs import delete_old_records
 from hierfl.runs.step_record import StepRecordWriter
 from hierfl.tls.policy import load_identity, wait_for_valid_certificate
 
@@ -278,6 +279,7 @@ def wait_with_children(config: Config, name: str, state: Path) -> ExpectedNodes:
         HierflError: if the node's address cannot be bound, or its parent refuses the node.
     """
     wait_for_valid_certificate(config, name)
+    delete_old_records(config, state, name)
     previous_model = NodeFiles(state, name).model
     keeper = ModelKeeper(config, previous_model)
     parent = make_idle_options(

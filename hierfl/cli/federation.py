@@ -168,11 +168,13 @@ def _wait_for_next_run(
     """Wait for the next run with `repeat`; all devices and their data are on this machine."""
     from hierfl.planning.privacy import check_new_run_budget
     from hierfl.runs.new_rows import NewRowCounter, load_sample_count
+    from hierfl.runs.old_runs import delete_old_runs
     from hierfl.runs.repeated import NextRun, read_run_facts
 
     next_run = NextRun.from_config(config, out)
     check_new_run_budget(next_run.config, next_run.folder)
     if next_run.last_folder is not None:
+        delete_old_runs(config, next_run.folder.parent)
         devices = config.tree.devices
         previous = load_sample_count(next_run.last_folder / RunFiles.CHECKPOINTS, devices)
         if not previous and (facts := read_run_facts(next_run.last_folder)):  # it did not count

@@ -477,12 +477,15 @@ class Repeat(ConfigSection):
         at: a time of day by the cloud's clock, such as "03:00".
         accept_worse: whether the model of a run replaces the last one even if its `evaluate.metric`
             is worse on the held-out data.
+        keep: before each run, all but this many earlier runs are deleted, except the one whose
+            model is in use; null: none is.
     """
 
     every: PeriodText | None = None
     at: TimeOfDay | None = None
     when: When | None = None
     accept_worse: Bool = False
+    keep: Annotated[Int, Field(ge=1)] | None = None
 
     @model_validator(mode="after")
     def _check_single_trigger(self) -> Repeat:

@@ -15,11 +15,16 @@ CLOUD_PORT = 4700
 
 UNATTENDED_QUORUM = {"devices": 0.6, "step_timeout": 10}
 
+KEPT_RUNS = 30
+
 SITE_COMMENTS = {
     "security": ["The certificates of `hierfl certs`, which encrypt the links."],
     "failover": ["After 10 s without its edge, a device votes at another one."],
     "cloud": ["The other machines must be able to reach this address, and those of the edges."],
-    "repeat": ["The first run starts at once. Each later one continues from the last model."],
+    "repeat": [
+        "The first run starts at once. Each later one continues from the last model.",
+        "The folders of all but the last `keep` runs are deleted.",
+    ],
     "quorum": ["A step needs 60% of an edge's devices, and waits at most 10 s for stragglers."],
 }
 
@@ -70,7 +75,7 @@ def choose_site_sections(
             sections["failover"] = {"after": 10}
         sections["cloud"] = {"address": make_server_address(0, hub)}
     if repeat:
-        sections |= {"repeat": {**repeat}, "quorum": {**UNATTENDED_QUORUM}}
+        sections |= {"repeat": {**repeat, "keep": KEPT_RUNS}, "quorum": {**UNATTENDED_QUORUM}}
     return sections
 
 

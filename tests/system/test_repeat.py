@@ -55,6 +55,21 @@ def test_the_next_run_has_new_data_and_the_last_model(tmp_path):
     assert done.stdout.count("run ") >= 3 and "mse" in done.stdout
 
 
+def test_a_run_stays_usable_when_those_before_it_are_deleted(tmp_path):
+    write(tmp_path, 20)
+    file, out = tmp_path / "t.yaml", tmp_path / "runs"
+    file.write_text(f"{TOPOLOGY}runtime: memory\nedges: [{{name: house, devices: [pi-1, pi-2]}}]\n")
+    keys = ("--set=repeat.keep=1", "--set=repeat.accept_worse=true")
+    with started("run", str(file), "--out", str(out), *keys) as run:
+        wait_until(lambda: any(out.glob("[3-9]/summary.json")) and not any(out.glob("[12]")))
+        run.send_signal(signal.SIGINT)
+        run.communicate(timeout=LIMIT_S)
+    assert load_model(out).facts.examples == 34
+    for command in (("status",), ("export", "--out", str(tmp_path / "model"))):
+        done = hierfl(*command, str(out))
+        assert done.returncode == 0, done.stderr
+
+
 @contextmanager
 def nodes(folder: Path, repeat: str, *devices: str) -> Iterator[list[str]]:
     """Start each node of a federation once, and interrupt all at the end; yield their logs then."""

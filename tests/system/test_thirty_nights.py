@@ -56,9 +56,14 @@ def move_to_free_ports(ports):
     Path(TOPOLOGY).write_text(text)
 
 
+def find_last_number(runs):
+    return int(runs[-1].name) if runs else 0
+
+
 def pass_night(site, fault):
     """Let one run happen; all faults are repaired in the morning."""
-    finished, begun = len(site.list_finished_runs()), len(list_runs(site.runs))
+    finished = find_last_number(site.list_finished_runs())
+    begun = find_last_number(list_runs(site.runs))
     if fault == "a torn line":
         site.append_to_log("pump-3", "2026-05-01 07:00:00,51." + "\0" * 300)
         site.log_readings(1)
@@ -69,11 +74,11 @@ def pass_night(site, fault):
         site.limit_file_size("pump-4", 0)
     site.dark.touch()
     if fault == "a power cut in the run":
-        site.wait(lambda: len(list_runs(site.runs)) > begun)
+        site.wait(lambda: find_last_number(list_runs(site.runs)) > begun)
         site.wait(lambda: any(list_runs(site.runs)[-1].glob("checkpoints/*/*.state")))
         site.cut_power(*HUB)
         site.switch_on(*HUB)
-    site.wait(lambda: len(site.list_finished_runs()) > finished)
+    site.wait(lambda: find_last_number(site.list_finished_runs()) > finished)
     site.dark.unlink()
     if fault == "a Pi is off":
         site.switch_on("pump-2")
@@ -133,7 +138,7 @@ def measure_site(site):
         "nodes": measure_memory(*site.nodes.values()),
         "predict": measure_memory(*site.followers.values()),
         "cards": sum(measure_disk(site.get_model(pump).parent) for pump in PUMPS),
-        "last run": measure_disk(site.list_finished_runs()[-1]),
+        "runs": measure_disk(site.runs) / len(list_runs(site.runs)),
     }
 
 
@@ -146,7 +151,8 @@ def test_thirty_nights(hierfl, tmp_path, monkeypatch):  # noqa: F811
             "rounds": 5,
             "edge_steps": 4,
         }
-        short = {"repeat": {"every": "1s"}, "algorithm": algorithm, "adapt": {"steps": 10}}
+        short = {"repeat": {"every": "1s", "keep": 3}, "algorithm": algorithm}
+        short["adapt"] = {"steps": 10}
         move_to_free_ports(ports)
         change_topology(short)
         assert hierfl("certs", TOPOLOGY, "--out=pumps/certs").code == 0
@@ -167,6 +173,7 @@ def test_thirty_nights(hierfl, tmp_path, monkeypatch):  # noqa: F811
             for pump in PUMPS:
                 threshold = read_run_info(site.get_model(pump))["threshold"]
                 assert site.read_predictions(pump)[-1]["threshold"] == threshold
+            site.wait(lambda: len(list_runs(site.runs)) <= 4)  # those kept, and that of the model
             sizes[night] = measure_site(site)
             print(night, fault, json.dumps(sizes[night]), file=sys.__stderr__, flush=True)
             if night > 1 and fault in (None, "a torn line"):

@@ -26,7 +26,7 @@ def test_the_first_device_runs_the_servers(hierfl: Run, more: str) -> None:
     config = load_config(TOPOLOGY)
     addresses = [node.address for node in (config.cloud, *config.edges)]
     assert addresses == ["192.0.2.20:4700", "192.0.2.20:4701", "192.0.2.20:4702"]
-    assert (config.repeat.at, config.quorum.devices) == ("13:00", 0.6)
+    assert (config.repeat.at, config.repeat.keep, config.quorum.devices) == ("13:00", 30, 0.6)
     assert config.evaluate.at == "devices"
     hub, *others = yaml.safe_load(Path("site/hosts.yaml").read_text())["hosts"]
     assert hub["nodes"] == ["cloud", "edge-1", "edge-2", "device-1"]

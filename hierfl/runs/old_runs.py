@@ -1,0 +1,57 @@
+"""Deletes what the runs beyond `repeat.keep` have left at the cloud, the regions and the edges.
+
+Failures are only logged: the next run does not depend on the deletion, and tries it again.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from hierfl.config import Config
+from hierfl.errors import HierflError
+from hierfl.file_names import NodeFiles, RunFiles
+from hierfl.runs.privacy_records import read_model_records, read_records
+from hierfl.runs.repeated import find_last_model, list_runs
+
+log = logging.getLogger(__name__)
+
+
+def delete_old_runs(config: Config, folder: Path) -> None:
+    """Delete the numbered run folders in `folder`, except the last `repeat.keep`.
+
+    The run whose model is in use stays too, and so does one with spent privacy that the others
+    have not recorded: without it, the total epsilon would be understated.
+    """
+    if config.repeat is None or config.repeat.keep is None:
+        return
+    runs = list_runs(folder)
+    kept = runs[-config.repeat.keep :]
+    if (model := find_last_model(folder)) is not None:
+        kept.append(model.parent)
+    try:
+        recorded = {key for run in kept for key in read_records(run / RunFiles.PRIVACY)[0]}
+        for run in runs:
+            is_old = run not in kept and (run / RunFiles.CONFIG).exists()
+            if is_old and read_model_records(run).keys() <= recorded:
+                shutil.rmtree(run)
+    except (HierflError, OSError) as error:
+        log.warning("cannot delete the old runs in %s: %s", folder, error)
+
+
+def delete_old_records(config: Config, state: Path, name: str) -> None:
+    """Delete an edge's or a region's records for `replay`, except those of `repeat.keep` runs."""
+    if config.repeat is None or config.repeat.keep is None or not state.is_dir():
+        return
+    try:
+        runs = [NodeFiles(folder, name) for folder in state.iterdir()]
+        for records in ([run.step_record for run in runs], [run.placement_record for run in runs]):
+            found = sorted(filter(Path.is_file, records), key=lambda file: file.stat().st_mtime)
+            for file in found[: -config.repeat.keep]:
+                file.unlink()
+                with suppress(OSError):  # not empty: other nodes use the folder too
+                    file.parent.rmdir()
+    except OSError as error:
+        log.warning("cannot delete the old records in %s: %s", state, error.strerror)

@@ -1,0 +1,75 @@
+"""`repeat.keep` deletes old runs, but neither the model in use nor a record of spent privacy."""
+
+from __future__ import annotations
+
+import json
+import os
+
+import pytest
+
+from hierfl.config import load_config
+from hierfl.runs.old_runs import delete_old_records, delete_old_runs
+from hierfl.runs.privacy_records import PrivacyRecord, collect_run_records, write_records
+from hierfl.runs.repeated import NextRun, list_runs
+from hierfl.runs.strict_json import REQUIRED_LINKS
+from tests.unit.runs.test_repeated import a_run
+
+CONFIG = load_config(None, ["repeat={every: 1h, keep: 2}"])
+
+
+@pytest.fixture
+def runs(tmp_path):
+    for name in "12345":
+        a_run(tmp_path, name, done=True)
+    return tmp_path
+
+
+def list_names(folder):
+    return "".join(run.name for run in list_runs(folder))
+
+
+def test_the_last_runs_stay_and_the_numbers_go_on(runs):
+    delete_old_runs(load_config(None, ["repeat={every: 1h}"]), runs)
+    assert list_names(runs) == "12345"
+    (runs / "0").mkdir()  # not a run
+    delete_old_runs(CONFIG, runs)
+    assert list_names(runs) == "045"
+    assert NextRun.from_config(CONFIG, runs).folder.name == "6"
+
+
+def test_the_model_in_use_stays(runs):
+    worse = {"metric": "mse", "former": 0.25, "new": 0.5}
+    summary = {"bytes": dict.fromkeys(REQUIRED_LINKS, 0), "worse_than_former": worse}
+    for name in "345":
+        (runs / name / "summary.json").write_text(json.dumps(summary))
+    delete_old_runs(CONFIG, runs)
+    assert list_names(runs) == "245"
+
+
+@pytest.mark.parametrize(("noisy", "left"), [("12345", "45"), ("12", "1245")])
+def test_the_total_of_spent_privacy_stays(runs, noisy, left):
+    records = {}
+    for name in noisy:
+        records[name] = PrivacyRecord(0.1, 1.0, 10)
+        write_records(runs / name / "privacy.json", records)
+    delete_old_runs(CONFIG, runs)
+    assert list_names(runs) == left
+    assert collect_run_records(CONFIG, runs / "6") == records
+
+
+def test_an_unreadable_record_of_privacy_is_not_deleted(runs, caplog):
+    (runs / "1/privacy.json").write_text("{")
+    delete_old_runs(CONFIG, runs)
+    assert list_names(runs) == "12345" and "cannot delete the old runs" in caplog.text
+
+
+def test_an_edge_deletes_only_its_own_old_records(tmp_path):
+    files = ["d/east.steps.jsonl", "c/east.steps.jsonl", "c/west.steps.jsonl"]
+    files += ["b/east.steps.jsonl", "a/east.steps.jsonl"]
+    for age, name in enumerate(files):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (age, age))
+    delete_old_records(CONFIG, tmp_path, "east")
+    assert {file.relative_to(tmp_path).as_posix() for file in tmp_path.glob("*/*")} == {*files[2:]}
+    assert not (tmp_path / "d").exists()
