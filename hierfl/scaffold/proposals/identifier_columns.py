@@ -36,7 +36,7 @@ _PEOPLE = "patient|subject|participant|volunteer"
 _OWNERS = "person|user|customer|client|employee|student|member|account|household"
 _THINGS = "device|sensor|node|machine|engine|unit|vehicle|meter"
 _IDENTIFIER_PATTERN = re.compile(
-    rf"(?i:(.*[\W_])?([gu]?u)?id|id[\W_].*|idx|serial|mrn|ssn|{_PEOPLE}|"
+    rf"(?i:(.*[\W_])?([gu]?u)?id|[cenps]id|id[\W_].*|idx|serial|mrn|ssn|{_PEOPLE}|"
     rf"({_PEOPLE}|{_OWNERS})[\W_]?(code|name|key)|"
     rf"(row|line|record|sample|case|serial|seq|sequence|packet|{_PEOPLE}|{_OWNERS}|{_THINGS})"
     r"[\W_]?(code[\W_]?)?(id|no|nr|nbr|num|number|index)\.?)|.*[a-z](Id|ID)"

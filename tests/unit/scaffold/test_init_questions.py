@@ -276,7 +276,13 @@ def test_the_number_of_a_machine_with_many_rows_names_the_series(init, rows_per_
 @pytest.mark.parametrize("rows", [2, 10])
 @pytest.mark.parametrize(
     ("name", "form"),
-    [("patient_id", "{}"), ("patient_id", "P{:03}"), ("Subject", "s{}"), ("machine", "M-{:02}")],
+    [
+        ("patient_id", "{}"),
+        ("patient_id", "P{:03}"),
+        ("PID", "{}"),
+        ("Subject", "s{}"),
+        ("machine", "M-{:02}"),
+    ],
 )
 def test_an_identifier_is_neither_input_nor_label(init, name, form, rows):
     columns = {"result": lambda i: "pq"[i % 2], name: lambda i: form.format(1000 + i // rows)}
