@@ -30,6 +30,7 @@ from hierfl.flower.wire import (
     EARLY_ROUNDS_CODEC,
     EXACT_VECTORS_KEY,
     HIGH_PRECISION_CODEC,
+    IS_CHANGE_KEY,
     ONEBIT_RECORD_KEY,
     CodecSpec,
     DownlinkRecord,
@@ -83,6 +84,7 @@ class ReferenceModel:
         uncompressed_arrays: the arrays that are not compressed.
         exact_names: the compressed vectors that are also sent as they are in x.
         version: the version of y, from 1.
+        takes_changes: see `DownlinkRecord`.
         session: identifies this model within the process. The value is the same if the ServerApp is
             run again from the beginning.
 
@@ -107,6 +109,7 @@ class ReferenceModel:
         self.node_model = self.strategy_model.astype(np.float32)
         self.exact_names = find_exact_vectors(tensors, self.strategy_model)
         self.version = 1
+        self.takes_changes = False
         self.session = str(next(_SESSION_COUNTER))
         self._uplink = uplink
         self._downlink = downlink
@@ -241,6 +244,7 @@ class ReferenceModel:
             exact=self._encode_exact_vectors() if self.version > 1 else b"",
             snapshot=snapshot,
             schema=self.tensors.to_json(),
+            takes_changes=self.takes_changes,
         )
         arrays = self.uncompressed_arrays
         if is_whole:
@@ -416,19 +420,24 @@ class ModelCompressor:
                 "Add the mod to client_app.py: ClientApp(mods=[hierfl.flower.onebit()]).",
             )
         key, payload, spec = update
+        is_change = record.get(IS_CHANGE_KEY) is True
         try:
             change = make_codec_from_spec(spec, reference.tensors).decode(payload)
             rest = content.array_records[key]
             model = insert_exact_vectors(
                 reference.tensors.layout,
                 reference.exact_names,
-                reference.strategy_model + change,
+                change
+                if is_change and reference.takes_changes
+                else reference.strategy_model + change,
                 record.get(EXACT_VECTORS_KEY, b""),
             )
             content[key] = reference.tensors.build_record(model, rest)
         except (PayloadError, KeyError, ValueError) as error:
             log.warning("the reply of node %d is left out: %s", node, error)
             return False
+        if is_change and self._reference is not None:
+            self._reference.takes_changes = True
         return True
 
 

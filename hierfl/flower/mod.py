@@ -25,6 +25,7 @@ from hierfl.flower.wire import (
     EARLY_ROUNDS_CODEC,
     EXACT_VECTORS_KEY,
     HIGH_PRECISION_CODEC,
+    IS_CHANGE_KEY,
     LACKS_MODEL_ERROR_CODE,
     ONEBIT_RECORD_KEY,
     CodecSpec,
@@ -61,6 +62,9 @@ def onebit() -> ClientAppMod:
     the residual until the residual holds 1/p - 1 updates. To skip this phase, the first update is
     divided by p. In the first rounds, and whenever the codec's error would be large relative to the
     weights, a finer codec is used, and the residual is left unchanged.
+
+    Some apps return a change or a gradient, as in SCAFFOLD. Arrays that are nearer to zero than to
+    the received model count as one, and are u themselves.
 
     The codec is that of `OneBit`. `context.state` stores the reference (the received model) and the
     residual, float32[d] each, and the reference's last change, int8[d]. Messages of a ServerApp
@@ -189,11 +193,15 @@ def _compress_reply(
             )
         (key,) = content.array_records
     arrays = content.array_records[key]
-    update = node.tensors.flatten(arrays)
-    exact = encode_exact_vectors(node.tensors.layout, downlink.exact_names, update)
-    update -= given
+    returned = node.tensors.flatten(arrays)
+    exact = encode_exact_vectors(node.tensors.layout, downlink.exact_names, returned)
+    update = returned - given
     if not np.isfinite(update).all():
         raise ValueError("the app replied with a model that is not finite")
+    is_change = returned @ returned < update @ update
+    if is_change and downlink.takes_changes:
+        update = returned
+    del returned  # as large as two models
     uplink, _ = downlink.parse_codec_specs()
     spec = _choose_uplink_codec(update.astype(np.float32), node, downlink)
     codec = make_codec_from_spec(spec, node.tensors)
@@ -217,6 +225,8 @@ def _compress_reply(
     content[ONEBIT_RECORD_KEY] = make_uplink_record(key, payload, spec, update.size)
     if exact:
         content.config_records[ONEBIT_RECORD_KEY][EXACT_VECTORS_KEY] = exact
+    if is_change:
+        content.config_records[ONEBIT_RECORD_KEY][IS_CHANGE_KEY] = True
 
 
 def _choose_uplink_codec(

@@ -23,6 +23,9 @@ ONEBIT_RECORD_KEY = "hierfl.onebit"
 EXACT_VECTORS_KEY = "exact"
 """The key of the uncompressed vectors in that record, in both directions."""
 
+IS_CHANGE_KEY = "is_change"
+"""The flag of a reply whose arrays are a change or a gradient, and not a model."""
+
 LACKS_MODEL_ERROR_CODE = 100
 """The error code of a node that needs the whole model. Flower's own codes are below 10."""
 
@@ -118,6 +121,9 @@ class DownlinkRecord:
         snapshot: the model to which `changes` apply, see `SnapshotCodec`; b"": the node's own.
         schema: with a snapshot, `ArrayRecordSchema.to_json`. Nodes up to 0.4.0 ignore both keys,
             and ask for the whole model.
+        takes_changes: whether a reply with `IS_CHANGE_KEY` encodes its arrays themselves, and not
+            their difference from the model. Set after the first such reply, so never by servers up
+            to 0.4.0.
     """
 
     session: str
@@ -134,11 +140,13 @@ class DownlinkRecord:
     exact: bytes = b""
     snapshot: bytes = b""
     schema: str = ""
+    takes_changes: bool = False
 
     def to_config_record(self) -> ConfigRecord:
         """Return the record; unused keys that 0.4.0 lacks are left out, so its runs can resume."""
         unused = [] if self.exact_names else ["exact_names", EXACT_VECTORS_KEY]
         unused += [] if self.snapshot else ["snapshot", "schema"]
+        unused += [] if self.takes_changes else ["takes_changes"]
         return ConfigRecord({key: value for key, value in vars(self).items() if key not in unused})
 
     def parse_codec_specs(self) -> tuple[CodecSpec, CodecSpec]:
