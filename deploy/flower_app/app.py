@@ -11,6 +11,7 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.metadata import PackageNotFoundError, version
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -225,7 +226,8 @@ def check_dependencies_installed(file: str, dependencies: Sequence[str]) -> tupl
         try:
             installed = version(wanted.name)
         except PackageNotFoundError:
-            problems.append((text, f"{wanted.name} is not installed"))
+            if not _has_module(wanted.name):
+                problems.append((text, f"{wanted.name} is not installed"))
             continue
         if not wanted.specifier.contains(installed, prereleases=True):
             warning = f"the app asks for {text}, and runs with {wanted.name} {installed}"
@@ -238,6 +240,12 @@ def check_dependencies_installed(file: str, dependencies: Sequence[str]) -> tupl
             format_pip_command(*(requirement for requirement, _ in problems)),
         )
     return tuple(version_warnings)
+
+
+def _has_module(package: str) -> bool:
+    """Return whether a package's module comes from elsewhere, as from `tensorflow-cpu`."""
+    spec = find_spec(package.lower().replace("-", "_").replace(".", "_"))
+    return spec is not None and spec.origin is not None  # a folder of data has no origin
 
 
 def fingerprint_app(config: Config, app: FlowerApp) -> EnvironmentFingerprint:

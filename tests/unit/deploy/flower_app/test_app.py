@@ -151,3 +151,16 @@ def test_parts_are_looked_for_in_the_folder_first(
     with pytest.raises(ConfigError, match="no module named 'nowhere'") as caught:
         load_app_component("nowhere:app", "serverapp", ClientApp, tmp_path)
     assert str(tmp_path) in format_error(caught.value)
+
+
+def test_a_dependency_may_come_from_a_package_of_another_name(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As `tensorflow` comes from `tensorflow-cpu`."""
+    (folder / "pyproject.toml").write_text(APP.replace('"numpy"', '"Some-Engine>=2"'))
+    (folder / "site" / "some_engine").mkdir(parents=True)
+    monkeypatch.syspath_prepend(folder / "site")
+    with pytest.raises(ConfigError, match="Some-Engine is not installed"):
+        read_flower_app(folder, [])
+    (folder / "site" / "some_engine" / "__init__.py").touch()
+    assert read_flower_app(folder, []).warnings == ()
