@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import wraps
-from inspect import ismethod
+from inspect import ismethod, signature
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
@@ -117,8 +117,15 @@ class OneBit(Strategy):
         """
         self.forget_model()
         compressed = CompressedGrid(grid, self._compression)
-        arrays = () if initial_arrays is None else (initial_arrays,)
-        result = self.strategy.start(compressed, *arrays, *arguments, **options)
+        start: Callable[..., Result] = self.strategy.start
+        named: dict[str, Any] = {"grid": compressed, "initial_arrays": initial_arrays}
+        if arguments:
+            result = start(compressed, initial_arrays, *arguments, **options)
+        elif isinstance(initial_arrays, ArrayRecord) and {*named} <= {*signature(start).parameters}:
+            result = start(**named, **options)  # it may have them in another order
+        else:
+            arrays = () if initial_arrays is None else (initial_arrays,)
+            result = start(compressed, *arrays, **options)
         has_trained = isinstance(result, Result) and bool(result.train_metrics_clientapp)
         if has_trained and not self._compression.has_compressed:
             name = type(self.strategy).__name__

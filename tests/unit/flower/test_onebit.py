@@ -511,3 +511,13 @@ def test_further_arguments_reach_the_wrapped_strategy() -> None:
 
     assert OneBit(Own()).start(Nodes().grid, rounds=3) == 3
     assert OneBit(Own()).aggregate_train(1, [], 2, offset=5) == (2, 5)
+
+
+def test_start_may_have_its_arguments_in_another_order() -> None:
+    class Own(FedAvg):
+        def start(self, grid, num_rounds, initial_arrays):
+            return num_rounds, initial_arrays
+
+    strategy, grid, arrays = OneBit(Own()), Nodes().grid, model()
+    assert strategy.start(grid=grid, initial_arrays=arrays, num_rounds=3) == (3, arrays)
+    assert strategy.start(grid, None, arrays) == (None, arrays)
