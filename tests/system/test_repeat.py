@@ -55,6 +55,7 @@ def test_the_next_run_has_new_data_and_the_last_model(tmp_path):
     assert done.stdout.count("run ") >= 3 and "mse" in done.stdout
 
 
+@pytest.mark.slow
 def test_a_run_stays_usable_when_those_before_it_are_deleted(tmp_path):
     write(tmp_path, 20)
     file, out = tmp_path / "t.yaml", tmp_path / "runs"
