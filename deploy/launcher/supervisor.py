@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -146,7 +147,10 @@ class ProcessSupervisor:
         ):
             # The node has only followed its parent. Wait for the parent's exit, which either ends
             # the run normally or reports the real cause.
-            self._timers.enter(EXIT_GRACE_S, 0, self._fail_run, (process,))
+            grace_s = EXIT_GRACE_S
+            if code == 0:
+                grace_s = compute_exit_grace_s(len(self._processes.running), os.cpu_count() or 1)
+            self._timers.enter(grace_s, 0, self._fail_run, (process,))
         elif not self._restart or _is_permanent_failure(process):
             self._fail_run(process)
         else:
@@ -179,6 +183,14 @@ class ProcessSupervisor:
     def _fail_run(self, process: ManagedProcess) -> NoReturn:
         self._check()
         raise make_exit_error(process)
+
+
+def compute_exit_grace_s(processes: int, cores: int) -> float:
+    """Return how long the cloud may outlive a node that has finished.
+
+    All processes unload their libraries at once, so the cloud has only its share of a core.
+    """
+    return EXIT_GRACE_S * max(1.0, processes / (2 * cores))
 
 
 def _is_permanent_failure(process: ManagedProcess) -> bool:

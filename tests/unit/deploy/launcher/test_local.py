@@ -14,7 +14,7 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.deploy.launcher.local import build_node_command, run_local
-from hierfl.deploy.launcher.supervisor import ProcessSupervisor
+from hierfl.deploy.launcher.supervisor import EXIT_GRACE_S, ProcessSupervisor, compute_exit_grace_s
 from hierfl.errors import ConfigError
 from hierfl.process.manager import ProcessSpec, describe_exit_code, quote_log_lines
 from hierfl.process.ports import PortReservations
@@ -286,3 +286,8 @@ def test_nothing_but_what_is_installed_is_on_the_path_of_a_node(
         assert not {"", str(run.out), str(Path(__file__).parent)} & {*node.path}
     run.launcher.terminate()
     assert run.end()[0] == 130
+
+
+def test_the_cloud_gets_longer_to_exit_beside_many_processes() -> None:
+    assert compute_exit_grace_s(3, cores=2) == EXIT_GRACE_S
+    assert compute_exit_grace_s(12, cores=2) == 3 * EXIT_GRACE_S
