@@ -31,7 +31,8 @@ from tests.manual.pages import ROOT
 KEYS_WITH_BOARDS = """
     name seed restart folder start_from start_matching evaluate adapt device weights quorum failover
     allowed_edges security cloud edges notify report_loss allow_differences metrics loss.balance
-    repeat.every repeat.at repeat.accept_worse data.root data.validation data.max_examples
+    repeat.every repeat.at repeat.accept_worse repeat.keep
+    data.root data.validation data.max_examples
     data.dataset.csv.features data.dataset.csv.missing data.dataset.csv.optional algorithm.lr
     algorithm.adapt_lr algorithm.schedule algorithm.momentum algorithm.batch_size algorithm.rounds
     algorithm.edge_steps algorithm.round_time algorithm.participation algorithm.weight_decay
