@@ -76,6 +76,7 @@ class CostReporter(PeriodicThread):
         self._has_logged_missing = False
         self._seconds = 0.0
         self._ballots = Counter[str]()
+        self._gradient_s: float | None = None  # kept, since a step can outlast several reports
 
     def add_compute_time(self, seconds: float, voter: str | None = None) -> None:
         """Add seconds spent computing in steps; `voter` names a device that computed its vote."""
@@ -101,7 +102,9 @@ class CostReporter(PeriodicThread):
             self._seconds = 0.0
             self._ballots = Counter()
             # Devices of one process compute in turn, so divide by the steps, not by all ballots.
-            metrics["gradient_s"] = seconds / max([*ballots.values()])
+            self._gradient_s = seconds / max([*ballots.values()])
+        if self._gradient_s is not None:
+            metrics["gradient_s"] = self._gradient_s
         metered: dict[str, float | None] = {}
         for name in self._names:
             node_metrics = self._add_watts(name, metrics, cores / count, metered)
@@ -168,6 +171,7 @@ class DeviceCostTracker:
     def __init__(self) -> None:
         self._latest: dict[str, tuple[float, NodeCostMetrics]] = {}
         self._counted: dict[str, tuple[int, float]] = {}
+        self._answer_s: dict[str, float] = {}
 
     def record_report(self, message: CostsMessage) -> None:
         """Store a device's metrics, except the response time `answer_s`, measured by the edge."""
@@ -176,20 +180,33 @@ class DeviceCostTracker:
             self._latest[name] = time.monotonic(), own
 
     def collect_costs(self, devices: Iterable[ChildRecord]) -> dict[str, NodeCostMetrics]:
-        """Return the devices' metrics by name; `answer_s` is the mean since the last call."""
+        """Return the devices' metrics by name.
+
+        `answer_s` is the mean of the answers that are new since the last call. A device that
+        reports has it whenever it has `gradient_s`, until newer answers replace it: the two times
+        together tell why the device is slow. Other devices, such as boards, have only new means.
+        """
         costs = dict[str, NodeCostMetrics]()
         now = time.monotonic()
         for device in devices:
             at, cost = self._latest.get(device.name, (-math.inf, {}))
             # Drop the metrics of a device that has stopped reporting or is disconnected.
             cost = cost if now - at < COSTS_STALE_AFTER_S and device.outbox is not None else {}
-            before = self._counted.get(device.name, (0, 0.0))
-            answers, seconds = self._counted[device.name] = device.answers, device.answer_s
-            if answers > before[0]:
-                cost = {**cost, "answer_s": (seconds - before[1]) / (answers - before[0])}
+            has_new_answers = self._update_answer_time(device)
+            is_timed = "gradient_s" in cost if cost else has_new_answers
+            if is_timed and device.name in self._answer_s:
+                cost = {**cost, "answer_s": self._answer_s[device.name]}
             if cost:
                 costs[device.name] = cost
         return costs
+
+    def _update_answer_time(self, device: ChildRecord) -> bool:
+        """Average a device's answers since the last call; return whether there were any."""
+        answers_before, seconds_before = self._counted.get(device.name, (0, 0.0))
+        answers, seconds = self._counted[device.name] = device.answers, device.answer_s
+        if answers > answers_before:
+            self._answer_s[device.name] = (seconds - seconds_before) / (answers - answers_before)
+        return answers > answers_before
 
 
 def _log_missing_sensors(metrics: NodeCostMetrics) -> None:

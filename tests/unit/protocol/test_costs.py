@@ -90,6 +90,7 @@ def test_watts_are_metered_or_estimated_or_left_out(
         assert sent["pi-2"] == each | {"watts": 1.0, "source": "estimate"}
         assert sent["nano"] == each
         one.report()
+    assert sent["nano"] == each  # a slow device does not vote between every two reports
     (line,) = (line for line in caplog.messages if "no readable sensor for: " in line)
     assert all(word in line for word in ("temperature", "throttling", "energy"))
 
@@ -137,16 +138,19 @@ def test_with_privacy_nothing_of_a_device_is_reported(tmp_path: Path) -> None:
 def test_an_edge_adds_how_long_devices_take_also_those_that_report_nothing() -> None:
     passed: list[ForwardedProgress] = []
     edge, stream = ProgressForwarder(config().tree, passed.append), Any
-    edge.receive(
-        "pi-1", encode_progress_json(CostsMessage({"pi-1": {"cpu": 0.5, "answer_s": 0.0}}))
-    )
+    edge.receive("pi-1", encode_progress_json(CostsMessage({"pi-1": {"cpu": 0.5}})))
     edge.receive("pi-1", encode_progress_json(CostsMessage({"pi-2": {"cpu": 1.0}})))
     devices = [
         ChildRecord(name, outbox=stream, answers=4, answer_s=1.0) for name in ("pi-1", "pi-2")
     ]  # type: ignore[arg-type]
     found = edge.device_costs.collect_costs(devices)
-    assert found == {"pi-1": {"cpu": 0.5, "answer_s": 0.25}, "pi-2": {"answer_s": 0.25}}
-    assert edge.device_costs.collect_costs(devices) == {"pi-1": {"cpu": 0.5}}
+    assert found == {"pi-1": {"cpu": 0.5}, "pi-2": {"answer_s": 0.25}}  # pi-1's report is older
+    times = {"gradient_s": 0.2, "answer_s": 0.0}
+    edge.receive("pi-1", encode_progress_json(CostsMessage({"pi-1": times})))
+    for _ in range(2):
+        assert edge.device_costs.collect_costs(devices) == {"pi-1": times | {"answer_s": 0.25}}
+    devices[0].answers, devices[0].answer_s = 5, 4.0
+    assert edge.device_costs.collect_costs(devices) == {"pi-1": times | {"answer_s": 3.0}}
     devices[0].outbox = None
     assert not edge.device_costs.collect_costs(devices) and not passed
 
