@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from copy import copy
 from pathlib import Path
 
@@ -33,12 +33,14 @@ from hierfl.protocol.messages import AdaptRequest, AdaptStatus
 from hierfl.protocol.vectors import hash_model
 from hierfl.runs.adapted_folder import HOLDS_KEY
 from hierfl.runs.alone_record import plan_alone_comparison, save_alone_record
-from hierfl.runs.model_folder import read_run_info
+from hierfl.runs.model_folder import is_model_intact, read_run_info
 from hierfl.runs.stored_model import parse_model_json
 
 log = logging.getLogger(__name__)
 
 LOG_INTERVAL_S = 10.0
+
+_HOLDS_COMMON = {HOLDS_KEY: "common"}
 
 
 class AdaptationWorker:
@@ -115,13 +117,11 @@ class _DeviceAdapter:
                 return None
             trainer = self._copy_trainer(checkpoint)
             rounds = checkpoint.round - 1
-            try:  # first, so that the device has the common model even if it is killed
-                details = {HOLDS_KEY: "common"}
-                save_device_model(self._folder, self._config, trainer, rounds, details)
+            try:
+                _save_first_model(self._config, self._name, self._folder, trainer, rounds)
             except HierflError as error:
                 log.warning("%s", error.message)
                 return None
-            log.info("the model after round %d: %s", rounds, self._folder)
             job = self._worker.executor.submit(self._adapt, trainer, rounds)
             self._jobs[device.start.round] = job
         return self._jobs.get(device.start.round)
@@ -138,10 +138,15 @@ class _DeviceAdapter:
         return trainer
 
     def _adapt(self, trainer: DeviceTrainer, rounds: int) -> AdaptationSums:
+        config = self._config
         gradients = self._count_gradients()
-        return _adapt_and_save(
-            self._config, self._name, self._folder, trainer, rounds, gradients, self._note_progress
-        )
+        try:
+            return _adapt_and_save(
+                config, self._name, self._folder, trainer, rounds, gradients, self._note_progress
+            )
+        except HierflError as error:  # the run has its model nevertheless
+            log.warning("%s", error.message)
+            return AdaptationSums()
 
     def _count_gradients(self) -> int:
         """Return the run's gradients; from the settings, so that a restart changes nothing."""
@@ -154,7 +159,7 @@ class _DeviceAdapter:
 
     def _note_progress(self, share: float) -> None:
         if self._worker.is_closed.is_set():
-            raise HierflError("it was stopped")
+            raise CancelledError
         self._progress = share
 
 
@@ -176,11 +181,23 @@ def complete_fetched_model(config: Config, name: str, folder: Path, fetched: Pat
     trainer = make_trainer(config, name, data, facts)
     load_weights(trainer.model, fetched / RunFiles.WEIGHTS, "--state")
     rounds = read_run_info(fetched).get("round", 0)
-    details = {} if config.adapt is None else {HOLDS_KEY: "common"}
-    save_device_model(folder, config, trainer, rounds, details, name)
-    if config.adapt is not None:
-        gradients = count_run_gradients(config, trainer.model.layout)
-        _adapt_and_save(config, name, folder, trainer, rounds, gradients)
+    if config.adapt is None:
+        save_device_model(folder, config, trainer, rounds, {}, name)
+        return
+    _save_first_model(config, name, folder, trainer, rounds)
+    gradients = count_run_gradients(config, trainer.model.layout)
+    _adapt_and_save(config, name, folder, trainer, rounds, gradients)
+
+
+def _save_first_model(
+    config: Config, name: str, folder: Path, trainer: DeviceTrainer, rounds: int
+) -> None:
+    """Give a device without a model the common one, in case it is killed while it adapts.
+
+    Any other device goes on with the model that it has, which may suit its data far better.
+    """
+    if not is_model_intact(folder / RunFiles.WEIGHTS):
+        save_device_model(folder, config, trainer, rounds, _HOLDS_COMMON, name)
 
 
 def _adapt_and_save(
@@ -192,7 +209,14 @@ def _adapt_and_save(
     gradients: int,
     on_progress: Callable[[float], None] = lambda share: None,
 ) -> AdaptationSums:
-    """Choose a device's model and write its folder; return the comparison, empty if that fails."""
+    """Choose a device's model and write its folder; return the comparison.
+
+    If the choice fails, the comparison is empty and the folder gets the common model. If it is
+    cancelled, the folder stays as it is.
+
+    Raises:
+        HierflError: if not even the common model can be written.
+    """
     logged_at = time.monotonic()
 
     def log_progress(share: float) -> None:
@@ -210,14 +234,19 @@ def _adapt_and_save(
     try:
         chosen = CandidateTrainer(config, name, trainer, gradients, log_progress).choose_model()
         save_chosen_model(folder, config, trainer, rounds, chosen, name)
+    except CancelledError:
+        log.warning("%s was stopped before it had adapted the model", name)
+        return AdaptationSums()
     except HierflError as error:
         log.warning("%s keeps the common model: %s", name, format_error(error))
     except Exception:  # such as a lack of memory; the run has its model nevertheless
         log.exception("%s keeps the common model", name)
     else:
+        log.info("the model after round %d: %s", rounds, folder)
         if config.repeat and config.adapt and config.adapt.alone:
             save_alone_record(folder, None if chosen.kind == "alone" else record)
         for line in describe_choice(name, trainer, chosen):
             log.info("%s", line)
         return chosen.sums
+    save_device_model(folder, config, trainer, rounds, _HOLDS_COMMON, name)
     return AdaptationSums()

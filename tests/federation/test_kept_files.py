@@ -1,11 +1,14 @@
 """The files that a run leaves at the cloud and on devices."""
 
+import json
 import os
+from concurrent.futures import CancelledError
 
 import pytest
 
 import hierfl
 from hierfl.clients.adaptation import complete_fetched_model
+from hierfl.learning.adaptation.candidates import CandidateTrainer
 from tests.truth.sites import draw_rows, make_site_topology
 
 pytestmark = pytest.mark.medium
@@ -42,3 +45,31 @@ def test_a_fetched_model_becomes_the_one_that_the_device_would_have_saved(topolo
     assert fetched.facts.inputs == saved.facts.inputs
     inputs = draw_rows(9, 50, [1, 1])[0]
     assert (fetched.scores(inputs)["probability"] == saved.scores(inputs)["probability"]).all()
+
+
+@pytest.mark.parametrize("failure", [None, CancelledError, MemoryError])
+def test_a_device_goes_on_with_its_model_until_the_next_is_adapted(
+    topology, tmp_path, monkeypatch, failure
+):
+    topology = topology.replace("adapt={steps: 5}")
+    first = hierfl.run(topology, out=tmp_path / "first", progress=False)
+    second = hierfl.run(
+        topology.replace("algorithm.rounds=3"), out=tmp_path / "second", progress=False
+    )
+    description = next(first.folder.rglob("a.model")) / "model.json"
+    before = description.read_text()
+    choose_model = CandidateTrainer.choose_model
+    meanwhile = []
+
+    def watch_and_choose(candidates):
+        meanwhile.append(description.read_text())
+        if failure:
+            raise failure
+        return choose_model(candidates)
+
+    monkeypatch.setattr(CandidateTrainer, "choose_model", watch_and_choose)
+    complete_fetched_model(second.config, "a", description.parent, second.folder)
+    after = json.loads(description.read_text())
+    assert meanwhile == [before]
+    assert after["round"] == (2 if failure is CancelledError else 3)
+    assert ("adaptation" in after) == (failure is not MemoryError)
