@@ -121,6 +121,12 @@ class Referee:
                 status = (self._cloud.folder / "status.json").read_text()
                 self._require("cannot write" in status, f"status: silent about the disk of {name}")
 
+    def check_before_write(self, path: str) -> None:
+        """Check the models between two writes, where no kill falls since they take no time."""
+        writer = getattr(self._scheduler.process, "name", "")
+        if writer in self._tree.devices and ".model" in path:
+            self._recovery.check_usable_models()
+
     def _check_process_end(self, machine: Machine) -> None:
         self._recovery.note_process_end(machine)
         if machine is self._cloud and "cannot write" in machine.error:

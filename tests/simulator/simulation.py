@@ -53,7 +53,7 @@ class Simulator(logging.Handler):
         self._observe("rounds.runner.RoundRunner.collect_reports", self._end_round)
         self._observe("clients.device.TrainingDevice.vote", self._end_vote)
         self._observe_summed_statistics()
-        install_disk_faults(self._find_disk_fault)
+        install_disk_faults(self._prepare_write)
 
     def run(self, name: str) -> Outcome:
         """Run the schedule with a name or a seed."""
@@ -124,8 +124,13 @@ class Simulator(logging.Handler):
 
         replace_attribute(function, observed)
 
-    def _find_disk_fault(self, path: str) -> str:
-        return self._referees[-1].federation.find_disk_fault(path) if self._referees else ""
+    def _prepare_write(self, path: str) -> str:
+        """Check what a power cut before this write would leave; return the disk's fault, or ""."""
+        if not self._referees:
+            return ""
+        referee = self._referees[-1]
+        referee.check_before_write(path)
+        return referee.federation.find_disk_fault(path)
 
     def _end_vote(self, device: object, ballot: object) -> None:
         self._crash_if_looping()
