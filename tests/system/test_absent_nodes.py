@@ -164,6 +164,7 @@ def test_a_single_run_waits_for_a_device_and_ends_all_when_it_is_finished(nodes:
     nodes.configure("quorum: {heartbeat: 3}")
     nodes.start("cloud", "west", "b", "c")
     nodes.start("a", fault="sleep")
+    nodes.wait_for("cloud.log", "listening at")  # or the edge, which starts faster, gives up
     nodes.start("east", options=("--set=quorum.round_timeout=15", "--set=quorum.step_timeout=20"))
     nodes.wait_for("east.log", "still waiting for a")
     assert all(node.poll() is None for node in nodes.running.values())
