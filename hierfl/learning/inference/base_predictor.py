@@ -152,7 +152,8 @@ class BasePredictor(ABC):
         if is_row:
             columns = {name: [cell] for name, cell in columns.items()}
         series = self._index_series(columns, len(rows))
-        is_silent = self.find_silent_rows(np.isnan(rows), self.columns.names, series)
+        source = Path("the table")
+        is_silent = self.find_silent_rows(np.isnan(rows), self.columns.names, series, source)
         self.fill_missing_cells(rows, series)
         previous_rows = self.link_rows(rows, series, is_silent)
         self.checker.check_time_steps(series.iter_time_steps())
@@ -223,7 +224,7 @@ class BasePredictor(ABC):
         return settings.fills_from_series and settings.filling != "two-sided"
 
     def find_silent_rows(
-        self, is_missing: Array, names: Sequence[str], series: TimeSeriesIndex
+        self, is_missing: Array, names: Sequence[str], series: TimeSeriesIndex, source: Path
     ) -> Array:
         """Return the empty rows that `csv.max_gap` does not bridge; warn of each silent sensor.
 
@@ -231,6 +232,7 @@ class BasePredictor(ABC):
             is_missing: the cells without a value before any is filled in, bool [n, f].
             names: the names of its columns.
             series: the index of the rows.
+            source: what the warnings name.
         """
         max_gap = self.csv_settings.max_gap
         limit = max_gap or USUAL_MAX_GAP
@@ -246,7 +248,6 @@ class BasePredictor(ABC):
             if name not in (self.csv_settings.optional or ())
             and (find_long_silences(cells, indices, limit) & ~is_silent).any()
         ]
-        source = Path("the table")
         if is_silent.any():
             warn_once_per_folder(source, f"after {limit} empty rows, further ones get no answer")
         if stale and self._fills_missing:

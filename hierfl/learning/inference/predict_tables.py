@@ -214,7 +214,11 @@ class CsvScorer:
             for block in blocks:
                 self._series.add_rows(block.path, *block.texts[:-1])
             is_missing = np.vstack([self._was_missing, *(np.isnan(one.rows) for one in blocks)])
-            is_silent = self._model.find_silent_rows(is_missing, self._columns.names, self._series)
+            is_one_file = all(block.path == blocks[0].path for block in blocks)
+            source = blocks[0].path if is_one_file else Path("the files")
+            is_silent = self._model.find_silent_rows(
+                is_missing, self._columns.names, self._series, source
+            )
             self._model.fill_missing_cells(rows, self._series)
             previous_rows = self._model.link_rows(rows, self._series, is_silent)
             self._cycle_times = self._series.compute_cycle_times()

@@ -70,10 +70,15 @@ def test_dead_sensors_get_no_answer_however_rows_arrive(window, missing, tmp_pat
 
 
 @pytest.mark.parametrize("max_gap", [4, None])
-def test_one_dead_sensor_is_named(max_gap, caplog):
-    model = make_model(Csv(missing="previous", max_gap=max_gap), 1, ["load", "heat"])
-    model.scores(make_log(range(9)) | {"heat": [20] + [np.nan] * 8})
-    assert "no value of heat for more than 4 rows" in caplog.text
+def test_one_dead_sensor_is_named(max_gap, caplog, tmp_path):
+    settings = Csv(missing="previous", max_gap=max_gap)
+    model = make_model(settings, 1, ["load", "heat"])
+    log = make_log(range(9)) | {"heat": [20] + [np.nan] * 8}
+    model.scores(log)
+    assert "the table: no value of heat for more than 4 rows" in caplog.text
+    write_log(tmp_path, log)
+    next(CsvScorer(model, settings).score_files([tmp_path / "log.csv"], follow=False))
+    assert "log.csv: no value of heat for more than 4 rows" in caplog.text
 
 
 @pytest.mark.parametrize("transitions", [True, None])
