@@ -214,7 +214,7 @@ def test_devices_evaluate_and_the_run_stops_at_its_target(data: Path, tmp_path: 
         assert "worst device accuracy" in done.stdout and "stopped early" in done.stdout
         lines[runtime] = metrics(out)
         for line in lines[runtime]:
-            del line["wall_s"]
+            del line["wall_s"], line["network_bytes"]  # without links, the bytes are an estimate
             line.pop("node_costs", None)
     assert lines["memory"] == lines["process"]
     last = lines["process"][-1]
