@@ -139,7 +139,7 @@ FEATURES = {
     "keep_best": make_switch({"evaluate.keep_best": True}),
     "adapt": make_switch({"adapt.steps": 30}),
     # `federation.py` does what these four need: earlier runs, a crash, a late device.
-    "repeat": make_switch({"repeat": {"every": "1s"}}),
+    "repeat": make_switch({"repeat": {"every": "1s", "keep": 1}}),
     "start_from": make_switch({}),
     "resume": make_switch({"runtime": "process"}, needs_processes=True),
     "joining": make_switch({"runtime": "process"}, needs_processes=True),

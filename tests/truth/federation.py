@@ -27,6 +27,7 @@ from hierfl.learning.training.node_data import load_node_data, partition_node_da
 from hierfl.planning.plan import resolve_config
 from hierfl.process.manager import ManagedProcess, ProcessManager
 from hierfl.runs.folder import claim_run_folder
+from hierfl.runs.old_runs import delete_old_runs
 from hierfl.runs.repeated import NextRun
 from tests.system.harness import nodes, wait_until
 from tests.truth import commuters, dealer, toy_encoder
@@ -191,6 +192,7 @@ def train(
         config = second.config
         out = second.folder
     held_out = run_on_rows(config, out, problem.rows)
+    delete_old_runs(config, runs)  # as the commands do, so no property may rely on the first run
     run = hierfl.load_run(out)
     cloud = load_node_data(run.config, "cloud")
     cloud_rows = _identify_rows(problem, "cloud", cloud.test, cloud.data.columns)
