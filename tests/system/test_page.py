@@ -207,6 +207,7 @@ def test_the_end_of_a_run_stays_on_the_screen_at_any_width_and_theme(tmp_path: P
     os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")),
     reason="a testbed needs root and iproute2",
 )
+@pytest.mark.timeout(600)  # two runs of 300 rounds
 def test_the_page_kills_a_device_and_cuts_a_link_and_the_bits_stay(tmp_path: Path) -> None:
     rounds = [
         *TINY,
