@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 300
-BEFORE = ("fbc867d", "5af5381", "373fd89", "01ac878", "1aacf4de")
+BEFORE = ("fbc867d", "5af5381", "373fd89", "01ac878", "1aacf4de", "0a630696")
 """Commits of earlier releases."""
 
 FORMER_SPLIT = "--set=data.split=shuffled"
