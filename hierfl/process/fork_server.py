@@ -178,7 +178,7 @@ class ForkServerLoop:
         wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._wakeup_writer.setblocking(False)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
-        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
+        self._enable_signal_wakeup()
         self._register_socket(control, self._handle_launcher_request)
         self._register_socket(wakeup_reader, self._reap_children)
 
@@ -191,6 +191,9 @@ class ForkServerLoop:
                 is_open = self._selector.get_map().get(key.fd) is key
                 if is_open and (task := key.data(key.fileobj)):
                     return cast(ForkedTask, task)
+
+    def _enable_signal_wakeup(self) -> None:
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
 
     def _register_socket(
         self, sock: socket.socket, handler: Callable[[socket.socket], ForkedTask | None]
@@ -230,6 +233,9 @@ class ForkServerLoop:
                 _die_with_parent(parent)
                 if unsafe_number := preimport.import_until_fork_unsafe(modules):
                     os._exit(unsafe_number)
+                # From Python 3.12 on, asyncio clears the wakeup descriptor in each forked child.
+                # Without it, the new server would never notice that a program has exited.
+                self._enable_signal_wakeup()
                 gc.freeze()
                 return
             code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
