@@ -285,6 +285,9 @@ class Algorithm(ABC):
 
     option_defaults: ClassVar[Mapping[str, AlgorithmOptionValue]] = {}
     """The keys of `algorithm.options` with their defaults, in addition to those of base classes."""
+    _later_option_defaults: ClassVar[Mapping[str, AlgorithmOptionValue]] = {}
+    """The options that a built-in algorithm has gained after its first release. A subclass may
+    have one of the same name, and a copy of `option_defaults` must not look like that."""
     ballot_format: BallotFormat | None = None
     """How `channel` and `faults.colluding` read a ballot. "signs": it ends with a packed sign for
     each coordinate. "float32": it is a vector of that type. None: they cannot read it. A class with
@@ -335,6 +338,8 @@ class Algorithm(ABC):
         defaults: dict[str, AlgorithmOptionValue] = {}
         for kind in reversed(type(self).__mro__):
             defaults |= vars(kind).get("option_defaults", {})
+        for name, default in self._later_option_defaults.items():
+            defaults.setdefault(name, default)
         if defaults:
             self.options: dict[str, Any] = read_options(settings.options, **defaults)
 

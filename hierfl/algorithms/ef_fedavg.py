@@ -61,16 +61,17 @@ class EFFedAvg(EFSignSGD, LocalSteps):
     option_defaults: ClassVar[Mapping[str, Any]] = {
         **EFSignSGD.option_defaults,
         "local_steps": 5,
-        OPTIMIZER_OPTION: "sgd",
         "outer_momentum": 0.5,
     }
+    _later_option_defaults: ClassVar[Mapping[str, Any]] = {OPTIMIZER_OPTION: "sgd"}
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)
         options.check_range("local_steps", self.options["local_steps"], 1, 10_000)
         options.check_range("outer_momentum", self.options["outer_momentum"], 0.0, 0.999)
         self.local_steps = self.options["local_steps"]
-        self._local_optimizer = make_local_optimizer(self.options, settings.momentum)
+        # The name is mangled, since subclasses have optimizers of their own.
+        self.__optimizer = make_local_optimizer(self)
         self.outer_momentum = np.float32(self.options["outer_momentum"])
 
     def make_codec(self, layout: Layout) -> FactoredSign:
@@ -81,7 +82,7 @@ class EFFedAvg(EFSignSGD, LocalSteps):
 
     def device_state(self) -> State:
         """Return a zero error-feedback residual, float32[d], and the local optimizer's state."""
-        return {**super().device_state(), **self._local_optimizer.make_state(self.layout.d)}
+        return {**super().device_state(), **self.__optimizer.make_state(self.layout.d)}
 
     def local_step(self, state: State, weights: np.ndarray, gradient: np.ndarray, at: Step) -> None:
         """Take an optimizer step on `weights`, and add it to the error-feedback residual."""
@@ -94,7 +95,7 @@ class EFFedAvg(EFSignSGD, LocalSteps):
 
     def accumulate_local_step(self, state: State, gradient: np.ndarray, at: Step) -> np.ndarray:
         """Compute an optimizer step, add it to the residual, and return the step."""
-        step = self._local_optimizer.compute_step(state, gradient, at.lr)
+        step = self.__optimizer.compute_step(state, gradient, at.lr)
         state["residual"] += step
         return step
 

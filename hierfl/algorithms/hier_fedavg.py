@@ -44,17 +44,19 @@ class HierFedAvg(HierSGD, LocalSteps):
     """
 
     lr: ClassVar[Mapping[str, float]] = {"default": 0.1}
-    option_defaults: ClassVar[Mapping[str, Any]] = {"local_steps": 5, OPTIMIZER_OPTION: "sgd"}
+    option_defaults: ClassVar[Mapping[str, Any]] = {"local_steps": 5}
+    _later_option_defaults: ClassVar[Mapping[str, Any]] = {OPTIMIZER_OPTION: "sgd"}
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)
         options.check_range("local_steps", self.options["local_steps"], 1, 10_000)
         self.local_steps = self.options["local_steps"]
-        self._local_optimizer = make_local_optimizer(self.options, settings.momentum)
+        # The name is mangled, since subclasses have optimizers of their own.
+        self.__optimizer = make_local_optimizer(self)
 
     def device_state(self) -> State:
         """Return a device's initial state: that of its optimizer, and no unsent model change."""
-        optimizer_state = self._local_optimizer.make_state(self.layout.d)
+        optimizer_state = self.__optimizer.make_state(self.layout.d)
         return {
             **super().device_state(),
             **optimizer_state,
@@ -74,7 +76,7 @@ class HierFedAvg(HierSGD, LocalSteps):
 
     def accumulate_local_step(self, state: State, gradient: np.ndarray, at: Step) -> np.ndarray:
         """Compute an optimizer step, add it to the state's `moved`, and return the step."""
-        step = self._local_optimizer.compute_step(state, gradient, at.lr)
+        step = self.__optimizer.compute_step(state, gradient, at.lr)
         state["moved"] += step
         return step
 

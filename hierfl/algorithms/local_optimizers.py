@@ -12,16 +12,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from inspect import isfunction
 from typing import Any
 
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import State
+from hierfl.algorithms.base import Algorithm, State
 from hierfl.algorithms.mean import update_momentum
 
 OPTIMIZER_OPTION = "local_optimizer"
 """The key of `algorithm.options` that chooses the optimizer."""
+
+OPTIMIZER_NAMES = ("sgd", "adam")
 
 ADAM_LR = 0.003
 """The default learning rate with `adam`."""
@@ -70,16 +73,36 @@ class LocalAdam:
         return step
 
 
-def uses_local_adam(given: Mapping[str, Any]) -> bool:
-    """Return whether `algorithm.options` choose Adam."""
-    return given.get(OPTIMIZER_OPTION) == "adam"
+def uses_local_adam(algorithm_type: type[Algorithm], given: Mapping[str, Any]) -> bool:
+    """Return whether `algorithm.options` choose the built-in Adam."""
+    return given.get(OPTIMIZER_OPTION) == "adam" and _has_built_in_option(algorithm_type)
 
 
-def make_local_optimizer(given: Mapping[str, Any], momentum: float) -> LocalSGD | LocalAdam:
-    """Return the optimizer that an algorithm's options name, with `momentum` as b1.
+def make_local_optimizer(algorithm: Algorithm) -> LocalSGD | LocalAdam:
+    """Return the optimizer that an algorithm's options name, with its momentum as b1.
+
+    It is SGD if the option belongs to a subclass.
 
     Raises:
         ConfigError: if there is no such optimizer.
     """
-    options.check_choice(OPTIMIZER_OPTION, given.get(OPTIMIZER_OPTION, "sgd"), ("sgd", "adam"))
-    return LocalAdam(momentum) if uses_local_adam(given) else LocalSGD(momentum)
+    name = algorithm.options[OPTIMIZER_OPTION] if _has_built_in_option(type(algorithm)) else "sgd"
+    options.check_choice(OPTIMIZER_OPTION, name, OPTIMIZER_NAMES)
+    return (LocalAdam if name == "adam" else LocalSGD)(algorithm.settings.momentum)
+
+
+def _has_built_in_option(algorithm_type: type[Algorithm]) -> bool:
+    """Return whether an algorithm has our option, and not a subclass's of the same name."""
+    if OPTIMIZER_OPTION not in algorithm_type._later_option_defaults:
+        return False
+    added = [
+        vars(one) for one in algorithm_type.__mro__ if one.__module__.split(".")[0] != "hierfl"
+    ]
+    declared = [one.get("option_defaults", {}) for one in added]
+    defaults = [one[OPTIMIZER_OPTION] for one in declared if OPTIMIZER_OPTION in one]
+    if not defaults:
+        return True
+    # Without a method, a subclass cannot read the option: it only changes the default.
+    methods = {name for one in added for name, member in one.items() if isfunction(member)}
+    methods.discard("__annotate_func__")  # Python 3.14 makes it from annotations
+    return defaults[0] in OPTIMIZER_NAMES and not methods

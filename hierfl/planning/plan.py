@@ -404,12 +404,12 @@ def describe_lr_adjustment(config: Config, steepness: float) -> str:
 
 def takes_even_steps(config: Config, algorithm_type: type[Algorithm]) -> bool:
     """Return `Algorithm.even_steps` of an algorithm with the configured options."""
-    return algorithm_type.even_steps or uses_local_adam(config.algorithm.options)
+    return algorithm_type.even_steps or uses_local_adam(algorithm_type, config.algorithm.options)
 
 
 def get_default_lr(config: Config, algorithm_type: type[Algorithm]) -> float:
     """Return the learning rate of an algorithm in a topology without `algorithm.lr`."""
-    if uses_local_adam(config.algorithm.options):
+    if uses_local_adam(algorithm_type, config.algorithm.options):
         return ADAM_LR
     return algorithm_type.lr.get(get_spec_name(config.model), algorithm_type.lr["default"])
 
