@@ -26,8 +26,6 @@ def describe_adaptation_cost(config: Config, layout: Layout) -> str:
     """Return a line with the gradients and the memory; "" without `adapt`."""
     if config.adapt is None:
         return ""
-    if config.has_table_alarms:
-        return "adapt: after the run, each device reports the false alarms on its latest rows"
     run = count_run_gradients(config, layout)
     total = config.adapt.steps + USUAL_TRIALS * TRIAL_STEPS
     work = f"{config.adapt.steps:,} gradients to adapt the model"

@@ -324,6 +324,10 @@ def test_the_run_reports_the_false_alarms_on_the_latest_rows(privacy, capsys):
     train("adapt=true", "evaluate.recent_rows=null", f"privacy={privacy}")
     record = json.loads(Path("run/summary.json").read_text())["adaptation"]
     assert not any(record["versus_alone"].values())
+    errors = {kind: metrics["mse"] for kind, metrics in record["metrics"].items()}
+    assert errors.keys() == {"alone", "common", "adapted", "used"}
+    assert len({errors["alone"], errors["common"], errors["adapted"]}) == 3
+    assert errors["used"] == errors["common"] and record["uses"]["common"] == 3
     if privacy == "null":
         assert record["false_alarms"]["worst"] == pytest.approx(0.525, abs=0.03)
         assert record["false_alarms"]["share"] == pytest.approx(0.22, abs=0.03)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass
 
@@ -105,7 +105,7 @@ class CandidateTrainer:
         self._on_progress = on_progress
         groups = trainer.held_out_groups
         self._blocks = cut_into_blocks(held_out, groups)
-        self._needs_check = is_thin_evidence(held_out, groups)
+        self._needs_check = is_thin_evidence(held_out, groups) and not config.has_table_alarms
         self._steps_done = 0
         self._total_steps = self._gradients + self._settings.steps * (1 + self._needs_check)
         self._model = build_model_like(config.model_copy(update={"personal": ()}), trainer)
@@ -116,8 +116,6 @@ class CandidateTrainer:
         Raises:
             UserCodeError: if the user's code fails.
         """
-        if self._config.has_table_alarms:
-            return self._measure_false_alarms()
         unfamiliar = find_unfamiliar_classes(self._task, self._samples)
         guarded = unfamiliar if isinstance(self._task, Classification | Segmentation) else []
         model = guard_classes(self._model, self._common, guarded)
@@ -131,6 +129,8 @@ class CandidateTrainer:
         if self._gradients:
             initial.load_into(self._model)
             stages["alone"], states["alone"] = self._train("alone", self._gradients, self._model)
+        if self._config.has_table_alarms:
+            return self._measure_false_alarms(stages)
 
         judge = make_judge(self._task, stages["common"][0].add_blocks())
         eligible = dict(stages)
@@ -152,10 +152,13 @@ class CandidateTrainer:
         states[kind].load_into(self._model)
         return ChosenModel(kind, model, guarded, sums)
 
-    def _measure_false_alarms(self) -> ChosenModel:
+    def _measure_false_alarms(self, stages: Mapping[str, TrainingStages]) -> ChosenModel:
         """Keep the common model: one with a lower error may merely copy its inputs, faults too."""
-        errors = evaluate_blocks(self._task, self._common, self._blocks).add_blocks()
-        totals = dict.fromkeys(("common", "used"), EvaluationSums(errors, math.nan))
+        totals = {
+            name: EvaluationSums(score_best_stage(one).add_blocks(), math.nan)
+            for name, one in stages.items()
+        }
+        totals["used"] = totals["common"]
         calibration = calibrate_device(self._trainer, self._config.evaluate.false_alarms)
         alarms, count = calibration.latest
         if count:
