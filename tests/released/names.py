@@ -12,8 +12,10 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import EnumType
 from functools import cache
 from pathlib import Path
+from typing import get_origin
 
 import hierfl
 
@@ -34,8 +36,15 @@ def attributes(kind: type) -> set[str]:
     return {name for name in found if not name.startswith("_")}
 
 
+def has_arguments_of_python(value: object) -> bool:
+    """Whether a value is an enum or a type alias, whose arguments change with Python's version."""
+    return isinstance(value, EnumType) or get_origin(value) is not None
+
+
 def arguments(value: object) -> list[str]:
     """Return the arguments of a function or class, with `*` after those that have a position."""
+    if has_arguments_of_python(value):
+        return []
     try:
         found = inspect.signature(value).parameters.values()
     except (TypeError, ValueError):  # no function, or a class of Python's own

@@ -21,7 +21,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.config.renamed_keys import find_field_name
-from tests.released.names import attributes
+from tests.released.history import COMMITS
+from tests.released.names import attributes, has_arguments_of_python
 
 HERE = Path(__file__).parent
 PROGRAMS = sorted(file.parent for file in HERE.glob("*/*/run.sh"))
@@ -43,7 +44,12 @@ NOT_KEPT = (
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "program",
-    [pytest.param(one, marks=pytest.mark.medium if one == QUICK_PROGRAM else pytest.mark.slow(cases=None)) for one in PROGRAMS],
+    [
+        pytest.param(
+            one, marks=pytest.mark.medium if one == QUICK_PROGRAM else pytest.mark.slow(cases=None)
+        )
+        for one in PROGRAMS
+    ],
     ids=lambda path: f"{path.parent.name}/{path.name}",
 )
 def test_a_program_of_a_release_works(program: Path) -> None:
@@ -58,6 +64,10 @@ def test_a_program_of_a_release_works(program: Path) -> None:
         errors="replace",
     )
     assert done.returncode == 0, done.stdout[-4000:]
+
+
+def test_the_tests_of_the_history_know_each_release() -> None:
+    assert {*COMMITS} == {file.parent.name for file in HERE.glob("*/names.txt")}
 
 
 def can_be_called(value: object, arguments: list[str]) -> bool:
@@ -84,7 +94,7 @@ def is_kept(line: str) -> bool:
     name, *arguments = line.split()
     with suppress(AttributeError, ImportError):
         value = pkgutil.resolve_name(name)
-        return not arguments or can_be_called(value, arguments)
+        return not arguments or has_arguments_of_python(value) or can_be_called(value, arguments)
     with suppress(AttributeError, ImportError):
         kind, _, member = name.rpartition(".")
         owner = pkgutil.resolve_name(kind)
