@@ -10,35 +10,30 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-RELEASES = sorted(file.parent.name for file in Path(__file__).parent.glob("*/names.txt"))
+from tests.released.history import COMMITS, Release, unpack_release
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-@pytest.fixture(scope="module", params=RELEASES)
-def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The files of a release."""
-    folder = tmp_path_factory.mktemp(request.param)
-    archive = subprocess.run(["git", "archive", request.param], cwd=ROOT, capture_output=True)
-    assert archive.returncode == 0, f"needs the history (git fetch --unshallow): {archive.stderr}"
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
-    return folder
+@pytest.fixture(params=COMMITS)
+def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
+    return unpack_release(request.param, tmp_path_factory)
 
 
-def run_python(*arguments: str, cwd: Path, release: Path | None = None) -> None:
+def run_python(*arguments: str, cwd: Path, release: Release | None = None) -> None:
     """Run Python with the present hierfl, or with that of a release."""
     environment = dict(os.environ)
     if release is not None:
-        environment["PYTHONPATH"] = str(release)
+        environment["PYTHONPATH"] = str(release.source)
+    python = release.python if release else sys.executable
     done = subprocess.run(
-        [sys.executable, *arguments], cwd=cwd, env=environment, capture_output=True, text=True
+        [python, *arguments], cwd=cwd, env=environment, capture_output=True, text=True
     )
     assert done.returncode == 0, (done.stdout + done.stderr)[-4000:]
 
 
-def test_the_program_in_its_manual_works(release: Path, tmp_path: Path) -> None:
-    pages = (file.read_text(encoding="utf-8") for file in sorted(release.glob("docs/*.md")))
+def test_the_program_in_its_manual_works(release: Release, tmp_path: Path) -> None:
+    pages = (file.read_text(encoding="utf-8") for file in sorted(release.source.glob("docs/*.md")))
     page = next(page for page in pages if "```python\nfrom hierfl import Topology" in page)
     blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page)
     (tmp_path / "program.py").write_text("\n".join(blocks), encoding="utf-8")
@@ -71,13 +66,15 @@ torch.testing.assert_close(outputs, torch.tensor(expected["outputs"]))
 """
 
 
-def test_a_run_that_it_stores_opens_with_the_same_results(release: Path, tmp_path: Path) -> None:
+def test_a_run_that_it_stores_opens_with_the_same_results(release: Release, tmp_path: Path) -> None:
     run_python("-c", STORE_RUN, cwd=tmp_path, release=release)
     run_python("-c", OPEN_RUN, cwd=tmp_path)
     run_python("-m", "hierfl", "report", "stored", cwd=tmp_path)
 
 
-def test_its_example_of_own_code_runs(release: Path, tmp_path: Path) -> None:
+def test_its_example_of_own_code_runs(release: Release, tmp_path: Path) -> None:
     arguments = ["--set", "algorithm.rounds=1", "--out", str(tmp_path / "run")]
-    run_python("-m", "hierfl", "run", "topology.yaml", *arguments, cwd=release / "examples/own")
+    run_python(
+        "-m", "hierfl", "run", "topology.yaml", *arguments, cwd=release.source / "examples/own"
+    )
     assert (tmp_path / "run/summary.json").is_file()

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from tests.system.harness import LIMIT_S, ROOT, hierfl, line_with, started, summary, wait_until
+from tests.released.history import unpack_release
+from tests.system.harness import LIMIT_S, hierfl, line_with, started, summary
 from tests.system.test_small_faults import free_ports
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -38,16 +35,16 @@ DEVICES = ["device", "tree.yaml", "--name=a", "--name=b", "--name=c"]
 
 
 @pytest.fixture
-def earlier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+def earlier(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> dict[str, str]:
     """Write the devices' data into a new current folder; return the environment of 0.3.0."""
     monkeypatch.chdir(tmp_path)
     for seed, name in enumerate("abc"):
         Path(name).mkdir()
         rows = np.random.default_rng(seed).normal(size=(200, 3))
         np.savetxt(f"{name}/rows.csv", rows, "%.3f", ",", header="light,soil,heat", comments="")
-    archive = subprocess.check_output(["git", "archive", "--prefix=old/", "01ac878"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, check=True)
-    return {"PYTHONPATH": str(tmp_path / "old")}
+    return {"PYTHONPATH": str(unpack_release("01ac878", tmp_path_factory).source)}
 
 
 def test_an_interrupted_run_ends_with_its_own_noise(earlier: dict[str, str]) -> None:

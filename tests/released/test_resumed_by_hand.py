@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from hierfl.config.formats import RUN_FORMAT_VERSION
-from hierfl.config.stored_reading import read_stored_config
 import json
 import re
 import shutil
@@ -13,11 +11,16 @@ from pathlib import Path
 import pytest
 import yaml
 
+from hierfl.config.formats import RUN_FORMAT_VERSION
+from hierfl.config.stored_reading import read_stored_config
 from hierfl.process.manager import ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
 
 RUNS = [
- run for run in sorted(Path(__file__).parent.glob("*/*/interrupted")) if read_stored_config(run).get("format") != RUN_FORMAT_VERSION]
+    run
+    for run in sorted(Path(__file__).parent.glob("*/*/interrupted"))
+    if read_stored_config(run).get("format") != RUN_FORMAT_VERSION
+]
 """The interrupted runs whose nodes need options: those of earlier formats."""
 
 LIMIT_S = 300

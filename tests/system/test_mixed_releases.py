@@ -1,6 +1,6 @@
 """Nodes of the release before take part in a run of this one, and the other way round.
 
-Nobody updates forty machines at once. The earlier release is built from its commit.
+Nobody updates forty machines at once. The earlier release is taken from its commit.
 """
 
 from __future__ import annotations
@@ -8,23 +8,19 @@ from __future__ import annotations
 import random
 import subprocess
 import sys
-import sysconfig
-import venv
 from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
 import pytest
 
+from tests.released.history import COMMITS, Release, unpack_release
 from tests.system.harness import ENVIRONMENT, hierfl, summary
 from tests.system.test_small_faults import free_ports
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
-ROOT = Path(__file__).parents[2]
 LIMIT_S = 300
-BEFORE = ("fbc867d", "5af5381", "373fd89", "01ac878", "1aacf4de", "0a630696")
-"""Commits of earlier releases."""
 
 FORMER_SPLIT = "--set=data.split=shuffled"
 """Makes nodes of this release hold out the same rows as those of earlier ones."""
@@ -46,36 +42,9 @@ edges:
 """Its gradients are never exactly 0, whose sign is another in the earlier release."""
 
 
-@pytest.fixture(scope="module", params=BEFORE)
-def before(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the interpreter of an environment with an earlier release."""
-    folder = tmp_path_factory.mktemp(request.param)
-    archive = subprocess.run(["git", "archive", request.param], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"this clone does not have the commit {request.param}")
-    source = folder / "source"
-    source.mkdir()
-    subprocess.run(["tar", "x"], input=archive.stdout, cwd=source, check=True)
-    venv.create(folder / "env", symlinks=True)
-    python = folder / "env" / "bin" / "python"
-    (packages,) = (folder / "env" / "lib").glob("python*/site-packages")
-    (packages / "others.pth").write_text(sysconfig.get_path("purelib"))
-    subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "uv",
-            "pip",
-            "install",
-            "--quiet",
-            "--no-deps",
-            "--python",
-            str(python),
-            str(source),
-        ],
-        check=True,
-    )
-    return python
+@pytest.fixture(params=COMMITS)
+def before(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
+    return unpack_release(request.param, tmp_path_factory)
 
 
 @pytest.fixture(scope="module")
@@ -111,12 +80,12 @@ def model(federation: Path) -> str:
 
 @pytest.mark.parametrize("cloud", ["earlier", "present"])
 def test_releases_end_with_the_same_model(
-    cloud: str, before: Path, federation: Path, model: str
+    cloud: str, before: Release, federation: Path, model: str
 ) -> None:
     """Each edge has a device of each release, and the cloud an edge of each."""
-    pythons = {"earlier": str(before), "present": sys.executable}
-    knows_split = not before.parents[2].name.startswith(BEFORE[:3])
-    out = f"{cloud}-{before.parents[2].name}"
+    pythons = {"earlier": str(before.python), "present": sys.executable}
+    knows_split = before.commit not in COMMITS[:3]
+    out = f"{cloud}-{before.commit}"
     nodes = {
         f"cloud topology.yaml --out {out}": cloud,
         "edge topology.yaml --name kitchen": "earlier",
