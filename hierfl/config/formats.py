@@ -39,6 +39,10 @@ former way:
 
 Or, if the former way was wrong and is gone, add a sentence to `READER_CHANGES_BY_FORMAT`: a failed
 replay of an earlier run shows that sentence as the reason.
+
+**To add something to `model.json`** outside the settings: earlier releases ignore it. If their
+answers would then differ, give the models that have it a new number, as `make_model_header` does.
+Other models keep theirs, since nodes of earlier releases fetch them.
 """
 
 from __future__ import annotations
@@ -57,6 +61,13 @@ from hierfl.version import __version__
 
 RUN_FORMAT_VERSION = 4
 """The format of the run folders that this release writes."""
+
+RECENT_PAST_MODEL_FORMAT = 5
+"""The format of a `model.json` whose alarms follow the recent past; its settings have format 4.
+
+0.4.0 would score plain rows with such a model. Runs and models share one series of numbers, so the
+next `RUN_FORMAT_VERSION` is 6, with an upgrade step from 4 that changes nothing.
+"""
 
 RawConfig = dict[str, Any]
 
@@ -373,6 +384,19 @@ def drop_invalid_keys(tree: RawConfig, details: Sequence[Mapping[str, Any]]) -> 
 def make_format_header() -> RawConfig:
     """Return the keys `format` and `release`, with which each stored configuration begins."""
     return {"format": RUN_FORMAT_VERSION, "release": __version__}
+
+
+def make_model_header(follows_recent_past: bool) -> RawConfig:
+    """Return the first keys of a `model.json`, with the lowest format that is read rightly."""
+    header = make_format_header()
+    if follows_recent_past:
+        header["format"] = max(RUN_FORMAT_VERSION, RECENT_PAST_MODEL_FORMAT)
+    return header
+
+
+def convert_model_header(tree: RawConfig) -> RawConfig:
+    """Return the content of a `model.json` with the format of its settings as `format`."""
+    return tree | {"format": 4} if tree["format"] == RECENT_PAST_MODEL_FORMAT else tree
 
 
 def drop_unused_new_keys(part: Any, plain: Any, path: str = "") -> Any:

@@ -14,6 +14,7 @@ from hierfl.config.formats import (
     READER_CHANGES_BY_FORMAT,
     RESUMED_RUN_KEYS,
     RawConfig,
+    convert_model_header,
     get_dotted_value,
     upgrade_config,
 )
@@ -62,9 +63,9 @@ def read_stored_config(folder: Path) -> RawConfig:
     tree: object = None
     run = folder / RunFiles.CONFIG
     model = folder / RunFiles.DESCRIPTION
-    with suppress(OSError, ValueError, yaml.YAMLError):
+    with suppress(OSError, ValueError, KeyError, TypeError, yaml.YAMLError):
         if model.exists() and not run.exists():
-            tree = json.loads(model.read_bytes())
+            tree = convert_model_header(json.loads(model.read_bytes()))
         else:
             tree = yaml.safe_load(run.read_bytes())
     return tree if isinstance(tree, dict) else {}

@@ -16,7 +16,7 @@ from typing import Any
 
 from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
-from hierfl.config.formats import make_format_header
+from hierfl.config.formats import make_model_header
 from hierfl.config.user_modules import collect_user_code
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
@@ -30,6 +30,9 @@ from hierfl.runs.stored_model import STORED_CONFIG_KEYS, parse_model_json
 
 REPEATED_KEY = "repeated"
 """Marks a model of a run with `repeat`, which may have learnt from data that are gone."""
+
+RECENT_PAST_KEY = "recent_past"
+"""A key within `anomaly_scorer`: neither is of use without the other."""
 
 RUN_INFO_KEYS = (
     REPEATED_KEY,
@@ -76,7 +79,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
         settings["loss"] = loss
     stored_facts.pop("input_kind", None)  # beside the facts, where earlier releases ignore it
     tree = {
-        **make_format_header(),
+        **make_model_header(RECENT_PAST_KEY in (run_info.get("anomaly_scorer") or ())),
         **settings,
         "input_kind": facts.input_kind,
         "learnt_from": stored_facts,

@@ -16,8 +16,9 @@ from torch import nn
 
 from hierfl.learning.data.samples import Batch
 from hierfl.learning.inference.alarms import MIN_VARIANCE, RECONSTRUCTION_WEIGHT
-from hierfl.learning.inference.recent_past import RECENT_PAST_KEY, RecentPast
+from hierfl.learning.inference.recent_past import RecentPast
 from hierfl.learning.models.builder import compute_output
+from hierfl.runs.model_folder import RECENT_PAST_KEY
 
 MAX_CORRELATED_FEATURES = 512
 """With more features, correlations are ignored, since their number grows with the square."""

@@ -13,9 +13,7 @@ import numpy as np
 
 from hierfl.errors import ConfigError
 from hierfl.numerics.buffers import Array
-
-RECENT_PAST_KEY = "recent_past"
-"""Its key within `anomaly_scorer` of `model.json`: neither is of use without the other."""
+from hierfl.runs.model_folder import RECENT_PAST_KEY
 
 RANGE_COLUMN = "out_of_range"
 
