@@ -41,7 +41,7 @@ def write_project(period_s: int) -> None:
         "edges": [{"name": "hall", "address": f"127.0.0.1:{EDGE_PORT}", "devices": DEVICES}],
         "cloud": {"address": "127.0.0.1:4700"},
         "security": {"certs": "certs"},
-        "quorum": {"devices": 0.6, "step_timeout": 10},
+        "quorum": {"devices": 0.6, "step_timeout": 10, "wait_for_slow_devices": True},
         "repeat": {"every": f"{period_s}s"},
     }
     tree["evaluate"]["at"] = "devices"

@@ -202,6 +202,8 @@ class SimulatedGrid(MemoryGrid):
         super().__init__(children, quorum, max_missed=missed, inbox=self._simulated_inbox)
         self.roster.is_simulated = True
         is_edge = parent in config.tree.clusters
+        policy = self.roster.membership.policy
+        policy.waits_for_slow_devices = is_edge and bool(config.quorum.wait_for_slow_devices)
         self._ballot_s = MEASURED_CPU_COSTS.ballot.evaluate(d)
         self._decision_s = MEASURED_CPU_COSTS.decision.evaluate(d)
         self._round_s = (

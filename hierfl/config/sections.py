@@ -327,6 +327,8 @@ class Quorum(ConfigSection):
             three times the usual duration; null: true if the topology sets `round_timeout`.
         idle_heartbeat: the seconds within which a lost connection is detected between runs, at
             least `heartbeat`. A waiting node pings twice in this time; null: 540.
+        wait_for_slow_devices: whether the deadline of a step is always `step_timeout`, instead of
+            three times the usual duration. A device that loses its connection is waited for once.
     """
 
     devices: Share = 1.0
@@ -337,6 +339,7 @@ class Quorum(ConfigSection):
     heartbeat: Annotated[Float, Field(ge=0.1, le=3600)] = 10.0
     wait_for_slow_edges: Bool | None = None
     idle_heartbeat: Annotated[Float, Field(ge=0.1, le=86400)] | None = None
+    wait_for_slow_devices: Bool | None = None
 
     @model_validator(mode="before")
     @classmethod

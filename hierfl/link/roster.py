@@ -457,7 +457,7 @@ class ChildRoster:
 
     def joins(self, name: str) -> None:
         """If children may join late, do not wait for this one until it first replies in time."""
-        if self.least:
+        if self.least and not self.membership.policy.waits_for_slow_devices:
             self.handle(events.FellBehind(name))
 
     def missed(self, name: str) -> None:

@@ -178,6 +178,8 @@ class StepExchange:
         """
         self._round = round_
         self._timeout = timeout
+        if self._roster.membership.policy.waits_for_slow_devices:
+            self._pace.grace_s = math.inf
         self._on_event = on_event
         for child in self._roster:
             child.lacks_base = False

@@ -58,7 +58,8 @@ class ParentDeadlines:
         move: with `failover`, for a device to leave an edge that it has lost.
         settling: with `failover`, at the start of a run, for edges and devices that were there
             before this parent to find their own parents.
-        restart: with a quorum below 1, for an edge or a region that has lost its connection.
+        restart: with a quorum below 1, for an edge or a region that has lost its connection; with
+            `quorum.wait_for_slow_devices`, for such a device.
         stall: for a connected child that has too few children of its own.
         first_stall: the same, if it has not had enough of them yet.
         retry: with `failover`, for enough children to begin a round again.
@@ -101,7 +102,7 @@ class ParentDeadlines:
             reconnection=after if tiers == 1 else 2 * after,
             move=after,
             settling=min(max(after, quorum.heartbeat), start / 2) if config.failover else 0.0,
-            restart=DEVICE_STARTUP_S,
+            restart=quorum.step_timeout if tiers == 1 else DEVICE_STARTUP_S,
             stall=quorum.heartbeat,
             first_stall=grace if is_tolerant else 2 * DEVICE_STARTUP_S,
             retry=quorum.round_timeout if parent == CLOUD else 2 * after,

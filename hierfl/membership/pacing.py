@@ -3,7 +3,8 @@
 A round has two kinds of waits besides its steps: for the replies to the base, which include the
 opening and the evaluation, and for the reports. With a quorum below 1, each wait has a deadline
 that follows from its usual duration, as a step has. With `quorum.wait_for_slow_edges`, the deadline
-for edges is the timeout, and an edge may use that time to connect again.
+for edges is the timeout, and an edge may use that time to connect again;
+`quorum.wait_for_slow_devices` does the same for devices.
 
 A child is judged separately in each kind of wait. A device with slow gradients acknowledges a base
 quickly, and this must not make the next step wait for it again.
@@ -139,7 +140,7 @@ class RoundPaces:
         self, policy: MembershipPolicy, has_devices: bool, waits_until_timeout: bool = False
     ) -> None:
         grace_s = STRAGGLER_GRACE_S if has_devices else INNER_NODE_GRACE_S
-        if waits_until_timeout:
+        if waits_until_timeout or policy.waits_for_slow_devices:
             grace_s = UNLIMITED_GRACE_S
         self._policy = policy
         # An evaluation can take much longer than loading a base, so it has its own average.

@@ -168,9 +168,14 @@ class ParentMembership:
             if self.policy.least:
                 self.quorum = self._count_quorum()
 
+    @property
+    def _awaits_lost_devices(self) -> bool:
+        """Whether a lost device is waited for once; devices that can move have their own limits."""
+        return self.policy.waits_for_slow_devices and self.min_members is None
+
     def _lose_child(self, member: MemberState, now: float) -> Iterator[LogLine]:
         member.devices = frozenset()
-        if self.policy.least:
+        if self.policy.least and not self._awaits_lost_devices:
             self._apply_tables(member, events.ChildLeft, now)
         # A child that is back before each deadline would otherwise hold up its round for ever.
         is_crashing = member.restarts >= MAX_RESTARTS and self._admits_since is not None
@@ -180,7 +185,9 @@ class ParentMembership:
 
     def _note_missed_reply(self, member: MemberState, now: float) -> Iterator[LogLine]:
         member.missed += 1
-        if member.standing is MemberStanding.AWAITED and member.missed >= self.policy.max_missed:
+        if member.is_lost and self._awaits_lost_devices:  # it has had its one wait
+            self._apply_tables(member, events.ChildLeft, now)
+        elif member.standing is MemberStanding.AWAITED and member.missed >= self.policy.max_missed:
             self._apply_tables(member, events.FellBehind, now)
             text = "is late: steps do not wait for it until it replies in time"
             yield LogLine(logging.WARNING, f"{member.name} {text}")
@@ -388,6 +395,11 @@ class ParentMembership:
             for member in self.members.values():
                 if member.in_round and not member.is_connected:
                     yield ChildWait(member.name, *self._plan_dismissal(member))
+        elif policy.least and self._awaits_lost_devices:
+            # They count for the quorum, so without this limit a wait might never reach it.
+            for member in self._children:
+                if member.is_lost and member.standing is MemberStanding.AWAITED:
+                    yield ChildWait(member.name, member.since + policy.deadlines.restart)
         elif (policy.least or policy.has_partial_quorum) and self.min_members is None:
             limits = policy.deadlines
             for member in self._children if policy.needs else ():

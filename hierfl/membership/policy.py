@@ -43,6 +43,7 @@ class MembershipPolicy:
         min_voters: at an edge whose resting devices count for `least`, the fewest answers with
             which a step goes on without lost voters; None: only the quorum applies.
         has_secure_sums: whether children must not send a single device's metrics.
+        waits_for_slow_devices: at an edge, whether each deadline is `quorum.step_timeout`.
     """
 
     quorum: float = 0.0
@@ -59,6 +60,7 @@ class MembershipPolicy:
     deadlines: ParentDeadlines = field(default_factory=ParentDeadlines)
     min_voters: int | None = None
     has_secure_sums: bool = False
+    waits_for_slow_devices: bool = False
 
     @classmethod
     def from_config(
@@ -90,6 +92,7 @@ class MembershipPolicy:
             deadlines=ParentDeadlines.from_config(config, parent, is_launched),
             min_voters=min_voters,
             has_secure_sums=config.is_masked,
+            waits_for_slow_devices=bool(config.quorum.wait_for_slow_devices) and is_edge,
         )
 
     @property

@@ -155,11 +155,13 @@ def _collect_deadline_warnings(config: Config, step_s: float) -> Iterator[str]:
     slow = {*boards, *(name for board in boards for name in _list_ancestors(config, board))}
     # With these keys, an edge with boards is as quick as the others, or is waited for.
     keeps_up = config.algorithm.round_time or config.quorum.wait_for_slow_edges
+    waits_for_boards = config.quorum.wait_for_slow_devices and step_s < config.quorum.step_timeout
     for parent, children in tree.children.items():
         late = [name for name in children if name in slow]
         needed = compute_quorum_size(config.quorum_of(parent), len(children))
         is_edge = parent in tree.clusters
-        if late and len(children) - len(late) >= needed and (is_edge or not keeps_up):
+        is_awaited = waits_for_boards if is_edge else keeps_up
+        if late and len(children) - len(late) >= needed and not is_awaited:
             remedy = (
                 "Give the boards an edge of their own" if is_edge else "Set algorithm.round_time"
             )

@@ -13,7 +13,7 @@ from hierfl.errors import ConfigError
 
 CLOUD_PORT = 4700
 
-UNATTENDED_QUORUM = {"devices": 0.6, "step_timeout": 10}
+UNATTENDED_QUORUM = {"devices": 0.6, "step_timeout": 10, "wait_for_slow_devices": True}
 
 KEPT_RUNS = 30
 
@@ -25,7 +25,10 @@ SITE_COMMENTS = {
         "The first run starts at once. Each later one continues from the last model.",
         "The folders of all but the last `keep` runs are deleted.",
     ],
-    "quorum": ["A step needs 60% of an edge's devices, and waits at most 10 s for stragglers."],
+    "quorum": [
+        "A step waits up to 10 s for every device, and then goes on with 60% of an edge's devices.",
+        "A device that is off is waited for once.",
+    ],
 }
 
 

@@ -98,6 +98,15 @@ def test_an_edge_that_reports_within_a_given_round_timeout_counts(tmp_path, tree
     assert "missed_rounds" not in result.summary
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("slowness", [SLOW_DEVICE, "links.nodes={a-2: {delay: 300ms}}"])
+def test_with_wait_for_slow_devices_all_count_that_answer_within_the_timeout(tmp_path, slowness):
+    waits = [*ONE_EDGE, EQUAL, slowness, "quorum.wait_for_slow_devices=true", "algorithm.rounds=8"]
+    assert "missed_rounds" not in run(tmp_path / "in time", *waits).summary
+    late = run(tmp_path / "late", *waits, "quorum.step_timeout=0.5")
+    assert late.summary["missed_rounds"] == {"a-2": 8}
+
+
 @pytest.mark.parametrize("waits", [False, True])
 def test_stored_and_sent_configurations_keep_the_deadline_of_rounds(waits):
     config = load_config(None, ["quorum.round_timeout=600"] if waits else [])

@@ -180,3 +180,34 @@ def test_the_first_round_waits_briefly_for_a_device_that_has_found_another_edge_
     assert cloud.is_settling(9) and not cloud.is_settling(10)
     play(cloud, 2, events.ReportedDevices("east", device))
     assert not cloud.is_settling(2)
+
+
+UNATTENDED = (
+    "repeat={every: 24h}",
+    "quorum={devices: 0.6, step_timeout: 10, wait_for_slow_devices: true}",
+)
+
+
+def test_an_unattended_edge_waits_for_a_device_that_connects_again():
+    edge = make_machine("east", *UNATTENDED)
+    play(edge, 100, events.ChildDisconnected("east-2"))
+    assert edge.list_waits(101) == [ChildWait("east-2", 110)]
+    play(edge, 103, events.ChildConnected("east-2"))
+    assert edge.members["east-2"].standing is MemberStanding.AWAITED
+    assert edge.find_next_deadline(103) == math.inf
+
+
+@pytest.mark.parametrize("settings", [UNATTENDED, UNATTENDED[1:]])
+def test_a_device_that_is_off_costs_one_wait(settings):
+    edge = make_machine("east", *settings)
+    play(edge, 100, events.ChildDisconnected("east-2"))
+    play(edge, 105, events.ReplyMissed("east-2"))
+    assert edge.members["east-2"].standing is MemberStanding.RELEASED
+
+
+def test_an_unattended_edge_goes_on_after_losing_most_of_its_devices():
+    edge = make_machine("east", *UNATTENDED)
+    play(edge, 100, events.ChildDisconnected("east-1"), events.ChildDisconnected("east-2"))
+    assert edge.quorum == 2
+    play(edge, 110)
+    assert edge.quorum == 1

@@ -38,6 +38,7 @@ def test_the_first_device_runs_the_servers(hierfl: Run, more: str) -> None:
 def test_a_period_on_one_machine(hierfl: Run) -> None:
     assert hierfl("init", "site", "--data=digits", "--repeat=6h").code == 0
     assert load_config(TOPOLOGY).repeat.every == "6h"
+    assert load_config(TOPOLOGY).quorum.wait_for_slow_devices
 
 
 @pytest.mark.parametrize(
