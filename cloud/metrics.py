@@ -148,6 +148,8 @@ class Summary:
         network_bytes: the IP bytes, with all headers, handshakes and heartbeats; None if Flower's
             own messages carry the run.
         network_estimated: True if these are estimated from the payload; None if counted.
+        connected_devices: the number of devices that share `network_bytes`, if some of them have
+            taken part in no round; else None.
     """
 
     algorithm: str
@@ -186,6 +188,7 @@ class Summary:
     no_metric: str | None = None
     network_bytes: ByLink | None = None
     network_estimated: bool | None = None
+    connected_devices: int | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

@@ -36,6 +36,7 @@ from hierfl.runs.metric_keys import get_column_name, get_line_columns, get_line_
 from hierfl.runs.missing_metric import explain_missing_metric
 from hierfl.runs.model_folder import build_model_json
 from hierfl.runs.participation import (
+    count_connected_devices,
     count_participating_nodes,
     describe_missed_rounds,
     drop_unused_names,
@@ -318,6 +319,14 @@ class RunWriter:
                 summary,
                 network_bytes=self._count_network_bytes(traffic),
                 network_estimated=self._network.is_estimate or None,
+                connected_devices=count_connected_devices(
+                    tree.devices, self._find_joined_nodes(), state.missed_rounds, rounds
+                ),
             )
         write_summary(self._out, summary.to_json())
         self._view.handle(RunFinished(summary))
+
+    def _find_joined_nodes(self) -> set[str]:
+        if self._run_state is None or self._config.runtime == "memory":  # it has no connections
+            return {*self._tree.devices} - self._tree.later
+        return self._run_state.joined_nodes

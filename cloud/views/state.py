@@ -282,6 +282,11 @@ class RunState(View):
         return [self.nodes[name] for name in self.config.tree.clusters if self._is_shown(name)]
 
     @property
+    def joined_nodes(self) -> set[str]:
+        """The names of the nodes that have ever been connected."""
+        return {name for name, node in self.nodes.items() if node.has_joined}
+
+    @property
     def regions(self) -> list[NodeViewState]:
         """The regions, parents first, except optional (`later`) regions not seen so far."""
         inner = (one.node for one in self.config.tree.inner)

@@ -129,7 +129,7 @@ def _describe_cost(summary: Summary, config: Config | None) -> Iterator[str]:
         yield f"It stopped early: {summary.stopped}."
     if summary.network_bytes:
         verb = "would carry about" if summary.network_estimated else "carried"
-        yield f"The network {verb} {_format_network_bytes(summary.network_bytes, summary.devices)}."
+        yield f"The network {verb} {_format_network_bytes(summary.network_bytes, summary)}."
     if sent := sum(summary.bytes.values()):
         full = sum(summary.float32.values())
         ratio = format_compression_ratio(full, sent)
@@ -187,10 +187,11 @@ def format_traffic_lines(summary: Summary) -> list[str]:
 def _describe_network_bytes(summary: Summary) -> Iterator[str]:
     if network := summary.network_bytes:
         label = "network (estimated)" if summary.network_estimated else "network"
-        yield f"{label}: {_format_network_bytes(network, summary.devices)}"
+        yield f"{label}: {_format_network_bytes(network, summary)}"
 
 
-def _format_network_bytes(network: Mapping[str, int], devices: int) -> str:
+def _format_network_bytes(network: Mapping[str, int], summary: Summary) -> str:
+    devices = summary.connected_devices or summary.devices
     total = format_bytes(sum(network.values()))
     device = (network["device_up"] + network["device_down"]) // max(devices, 1)
     return f"{total} with all headers, {format_bytes(device)} for each device"

@@ -66,7 +66,11 @@ from hierfl.rounds.attendance import (
     await_first_children,
 )
 from hierfl.runs.metric_keys import add_app_aliases
-from hierfl.runs.participation import count_participating_nodes, describe_missed_rounds
+from hierfl.runs.participation import (
+    count_connected_devices,
+    count_participating_nodes,
+    describe_missed_rounds,
+)
 from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.telemetry.progress import DeviceStates
 from hierfl.units import format_bytes, format_count
@@ -150,7 +154,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
                 journal.seed_global_rngs()  # a resumed run has drawn from other nodes until here
                 seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
         notice.announce()  # if the journal had all replies
-        summary = _build_summary(display_config, grid, rounds, seconds)
+        summary = _build_summary(display_config, grid, rounds, seconds, state.joined_nodes)
         write_summary(out, add_app_aliases(summary.to_json()))
         state.handle(RunFinished(summary))
         traffic_text = _format_message_totals(grid.ledger.traffic(), seconds)
@@ -335,7 +339,7 @@ class NodeProblemPrinter(View):
 
 
 def _build_summary(
-    config: Config, grid: FlowerAppGrid, rounds: AppRoundTracker, seconds: float
+    config: Config, grid: FlowerAppGrid, rounds: AppRoundTracker, seconds: float, joined: set[str]
 ) -> Summary:
     """Build a run's summary from `make_display_config`'s topology and the ServerApp's seconds."""
     traffic = grid.ledger.traffic()
@@ -369,4 +373,5 @@ def _build_summary(
         messages_down=traffic.down.frames,
         network_bytes=rounds.count_network_bytes(),
         network_estimated=(rounds.network and rounds.network.is_estimate) or None,
+        connected_devices=count_connected_devices(devices, joined, rounds.missed_rounds, finished),
     )

@@ -56,6 +56,19 @@ def count_participating_nodes(
     return sum(missed_rounds.get(name, 0) < max(1, rounds) for name in names)
 
 
+def count_connected_devices(
+    devices: Collection[str], joined: Collection[str], missed_rounds: Mapping[str, int], rounds: int
+) -> int | None:
+    """Return how many devices have used their links; None if all of these took part in a round.
+
+    >>> count_connected_devices(["near", "far", "off"], {"near", "far"}, {"far": 5, "off": 5}, 5)
+    2
+    """
+    heard = {name for name in devices if count_participating_nodes([name], missed_rounds, rounds)}
+    unheard = {name for name in devices if name in joined} - heard
+    return len(heard | unheard) if unheard else None
+
+
 def describe_missed_rounds(tree: Tree, missed_rounds: Mapping[str, int], rounds: int) -> str:
     """Return a sentence on the nodes that were absent, the longest absent first; "" for none.
 

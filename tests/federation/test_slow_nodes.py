@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from hierfl.cloud.views.base import View
+from hierfl.cloud.views.base import RunFinished, View
+from hierfl.cloud.views.summary import format_summary_lines
 from hierfl.config import load_config, read_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.deploy.replay.main import replay_run
 from hierfl.planning.plan import resolve_config
 from hierfl.runs.results import load_run_result
 from hierfl.runs.status import format_status, read_status
+from hierfl.units import format_bytes
 
 ROUNDS = 24
 SETTLED = 8
@@ -113,6 +115,24 @@ def test_stored_and_sent_configurations_keep_the_deadline_of_rounds(waits):
     for text in (config.to_yaml(), config.to_node_yaml()):
         assert read_config(text).quorum.wait_for_slow_edges is waits
     assert "wait_for_slow_edges: true" not in config.to_node_yaml(), "0.2.0 would refuse it"
+
+
+@pytest.mark.medium
+def test_a_device_whose_votes_never_counted_has_its_share_of_the_bytes(tmp_path):
+    summaries = []
+
+    class SummaryView(View):
+        def handle(self, event):
+            summaries.extend([event.summary] if isinstance(event, RunFinished) else [])
+
+    config = load_config(None, [*TINY, *ONE_EDGE, SLOW_DEVICE, "algorithm.rounds=4"])
+    run_in_memory(resolve_config(config), tmp_path, SummaryView())
+    (summary,) = summaries
+    share = (summary.network_bytes["device_up"] + summary.network_bytes["device_down"]) // 3
+    assert (summary.devices, summary.connected_devices) == (2, 3)
+    assert f" {format_bytes(share)} for each device" in str(
+        [*format_summary_lines(summary, tmp_path)]
+    )
 
 
 @pytest.mark.medium
