@@ -20,6 +20,7 @@ from hierfl.deploy.doctor.finding import (
     make_warning,
 )
 from hierfl.deploy.doctor.network import CONNECT_TIMEOUT_S, check_connectivity, find_proxy
+from hierfl.deploy.doctor.packet_size import MTU_REMEDY, check_large_message
 from hierfl.errors import HierflError, LinkError, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
@@ -38,6 +39,14 @@ from hierfl.tls.policy import find_revocation_file, load_identity, load_revocati
 
 MAX_CLOCK_SKEW_S = 10.0
 """A larger clock difference, in seconds, gets a warning, since logs cannot be compared."""
+
+MAX_REFUSAL_S = 4.0
+"""Seconds within which a peer refuses a certificate, even over a satellite link."""
+
+STALLED_HANDSHAKE_REMEDY = (
+    "The TLS handshake stalls: the path probably has a smaller MTU and drops ICMP, as behind some "
+    f"VPNs. {MTU_REMEDY}"
+)
 
 
 def check_certificate(config: Config, node: str) -> DoctorFinding:
@@ -82,8 +91,7 @@ def check_admission(
 ) -> Iterator[DoctorFinding]:
     """Check that a parent is up, that it would admit a node, and that the clocks agree.
 
-    The parent is probed over a single connection, which it does not count as a fault. Other
-    connections are opened only to find out why a parent does not answer.
+    The parent does not count the probes as faults.
 
     Args:
         config: the configuration; its security.certs, if set, must be valid for the node.
@@ -104,25 +112,30 @@ def check_admission(
         plan=compute_config_digest(config).to_text(),
         federation=config.name,
     )
+    credentials = node_identity.make_parent_credentials(parent) if node_identity else None
+    proxy = choose_proxy(config, parent)
+    connector = ParentConnector(address, "", credentials=credentials, proxy=proxy)
+    began = time.monotonic()
     try:
-        credentials = node_identity.make_parent_credentials(parent) if node_identity else None
-        proxy = choose_proxy(config, parent)
         verdict = probe_parent(address, hello, 2 * CONNECT_TIMEOUT_S, credentials, proxy)
     except LinkError as error:
+        has_stalled = time.monotonic() - began > MAX_REFUSAL_S
         tunnel = find_proxy(config, parent)
         reached = check_connectivity(parent, key, address, tunnel)
         yield reached
         if reached.severity == "ok":
-            yield make_failure(
+            # A hello can fill a packet, too.
+            yield check_large_message(parent, connector) or make_failure(
                 f"admission by {parent}",
                 f"{error}.",
                 "Check the address, and that both nodes have certificates of the same CA, or none."
                 if tunnel  # the closer diagnosis needs a direct connection
-                else _diagnose_unexpected_peer(node_identity, address),
+                else _diagnose_unexpected_peer(node_identity, address, has_stalled),
             )
         yield check_clock(config, node)
         return
     yield make_ok(f"to {parent}", f"{address} answers")
+    yield from filter(None, [check_large_message(parent, connector)])
     yield _interpret_verdict(node, parent, verdict)
     yield check_clock_skew(parent, verdict, certified=node_identity is not None)
 
@@ -177,21 +190,27 @@ def check_clock(config: Config, node: str) -> DoctorFinding:
 # -- the node that answers in place of the parent --------------------------------------------------
 
 
-def _diagnose_unexpected_peer(node_identity: NodeIdentity | None, address: str) -> str:
-    """Return what to do if the node at an address does not answer like the parent."""
+def _diagnose_unexpected_peer(
+    node_identity: NodeIdentity | None, address: str, has_stalled: bool = False
+) -> str:
+    """Return what to do if the node at an address does not answer like the parent.
+
+    `has_stalled` says that the probe got no reaction, rather than a prompt refusal.
+    """
     if node_identity is None:
         return "Run the same hierfl at both, and set security.certs at both or at neither."
     try:
         peer_certificate = load_der_x509_certificate(
             fetch_server_certificate(address, CONNECT_TIMEOUT_S) or b""
         )
+    except TimeoutError:
+        return STALLED_HANDSHAKE_REMEDY
     except (OSError, ValueError):  # the peer presents no certificate
         return "Set security.certs at both, and check that it is a hierfl node of this version."
-    issuer = (
-        "of this CA"
-        if is_issued_by(peer_certificate, load_pem_x509_certificate(node_identity.ca))
-        else "of another CA"
-    )
+    has_same_ca = is_issued_by(peer_certificate, load_pem_x509_certificate(node_identity.ca))
+    if has_same_ca and has_stalled:  # the handshake above has shorter packets than gRPC's
+        return STALLED_HANDSHAKE_REMEDY
+    issuer = "of this CA" if has_same_ca else "of another CA"
     starts = peer_certificate.not_valid_before_utc
     ends = peer_certificate.not_valid_after_utc
     return (

@@ -176,7 +176,7 @@ class BallotSum(_message.Message):
     def __init__(self, round: _Optional[int] = ..., step: _Optional[int] = ..., planes: _Optional[bytes] = ..., losses: _Optional[_Iterable[float]] = ..., payload: _Optional[int] = ..., size: _Optional[int] = ...) -> None: ...
 
 class Frame(_message.Message):
-    __slots__ = ("hello", "welcome", "message", "progress", "goodbye", "step_request", "ballot", "out_of_sync", "failure", "long_message", "deflated", "network")
+    __slots__ = ("hello", "welcome", "message", "progress", "goodbye", "step_request", "ballot", "out_of_sync", "failure", "long_message", "deflated", "network", "padding")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -189,6 +189,7 @@ class Frame(_message.Message):
     LONG_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     DEFLATED_FIELD_NUMBER: _ClassVar[int]
     NETWORK_FIELD_NUMBER: _ClassVar[int]
+    PADDING_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     welcome: Welcome
     message: bytes
@@ -201,7 +202,8 @@ class Frame(_message.Message):
     long_message: LongMessage
     deflated: bytes
     network: NetworkUse
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., message: _Optional[bytes] = ..., progress: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., step_request: _Optional[_Union[StepRequest, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., out_of_sync: _Optional[_Union[OutOfSync, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., long_message: _Optional[_Union[LongMessage, _Mapping]] = ..., deflated: _Optional[bytes] = ..., network: _Optional[_Union[NetworkUse, _Mapping]] = ...) -> None: ...
+    padding: bytes
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., message: _Optional[bytes] = ..., progress: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., step_request: _Optional[_Union[StepRequest, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., out_of_sync: _Optional[_Union[OutOfSync, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., long_message: _Optional[_Union[LongMessage, _Mapping]] = ..., deflated: _Optional[bytes] = ..., network: _Optional[_Union[NetworkUse, _Mapping]] = ..., padding: _Optional[bytes] = ...) -> None: ...
 
 class NetworkUse(_message.Message):
     __slots__ = ("counts", "is_partial")
@@ -274,14 +276,16 @@ class Welcome(_message.Message):
     def __init__(self, run: _Optional[str] = ..., node_id: _Optional[int] = ..., model: _Optional[str] = ..., max_frame: _Optional[int] = ..., revision: _Optional[int] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("code", "reason", "time")
+    __slots__ = ("code", "reason", "time", "padding")
     CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
+    PADDING_FIELD_NUMBER: _ClassVar[int]
     code: Goodbye.Code
     reason: str
     time: float
-    def __init__(self, code: _Optional[_Union[Goodbye.Code, str]] = ..., reason: _Optional[str] = ..., time: _Optional[float] = ...) -> None: ...
+    padding: bytes
+    def __init__(self, code: _Optional[_Union[Goodbye.Code, str]] = ..., reason: _Optional[str] = ..., time: _Optional[float] = ..., padding: _Optional[bytes] = ...) -> None: ...
 
 class Goodbye(_message.Message):
     __slots__ = ("code", "reason", "best")

@@ -47,6 +47,9 @@ from hierfl.tls.revocation import RevocationList
 
 log = logging.getLogger(__name__)
 
+MAX_PADDED_PROBE_BYTES = 16 << 10
+"""The longest probe whose padding is sent back."""
+
 
 def _is_new_information(record: logging.LogRecord) -> bool:
     """Return False for gRPC's log records about streams that broke during a write.
@@ -263,13 +266,18 @@ class ParentListener:
         """Tell `hierfl doctor` whether a stream with this hello would be admitted."""
         code = pb.Goodbye.UNSPECIFIED
         reason = ""
+        padding = b""
+        with suppress(LinkError):
+            if len(hello) <= MAX_PADDED_PROBE_BYTES:
+                padding = frames.parse_protobuf(pb.Frame, hello, "a frame").padding
         try:
             self.admission.check_stream(hello, context.auth_context())
         except AdmissionRefused as refusal:
             await asyncio.sleep(REFUSAL_DELAY_S)
             code = refusal.code
             reason = str(refusal)
-        return pb.Verdict(code=code, reason=reason, time=time.time()).SerializeToString()
+        verdict = pb.Verdict(code=code, reason=reason, time=time.time(), padding=padding)
+        return verdict.SerializeToString()
 
     async def _handle_join(self, entry: pb.Entry, context: CallContext) -> pb.Place:
         """Give a new device a name, and the configuration."""
