@@ -79,7 +79,7 @@ from hierfl.rounds.model_holders import (
 )
 from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome
 from hierfl.runs.adapted_folder import find_common_model
-from hierfl.runs.new_rows import save_sample_count
+from hierfl.runs.new_rows import Hashes, save_sample_count
 from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json
 from hierfl.tls.identity import NodeIdentity
@@ -133,7 +133,7 @@ class DeviceProcess:
         # Filled by `startup`, without the devices that skip this run:
         self._ledgers: dict[str, PrivacyLedger] = {}
         self._unsaved_samples: dict[str, TrainedSamples] = {}
-        self._sample_counts: dict[str, int] = {}  # for `repeat.when.rows`
+        self._sample_counts: dict[str, tuple[int, Hashes | None]] = {}  # for `repeat.when.rows`
         self._trainers: dict[str, DeviceTrainer] = {}
         self._devices: dict[str, TrainingDevice] = {}
         self._clients: dict[str, LinkClient | FailoverClient] = {}
@@ -271,7 +271,7 @@ class DeviceProcess:
         for name, trainer in self._trainers.items():
             load_previous_model(config, trainer, name, self._state_folder)
             if config.repeat is not None and config.repeat.when is not None:
-                save_sample_count(self._state_folder, name, self._sample_counts[name])
+                save_sample_count(self._state_folder, name, *self._sample_counts.pop(name))
         environment = environment.with_model_options(list_unset_settings(config))
         for name, trainer in self._trainers.items():
             fingerprint = environment.with_model_options(trainer.model.options)
@@ -281,7 +281,7 @@ class DeviceProcess:
         """Return a device's data, with a remark if earlier runs know its held-out samples."""
         ledger = self._ledgers.get(name)
         data = load_node_data(self._config, name) if ledger is None else ledger.load_data(name)
-        self._sample_counts[name] = data.count_samples_before_split()
+        self._sample_counts[name] = data.count_samples_before_split(), data.sample_hashes
         data_by_node = {self._own_name or name: data}
         for record in check_held_out_samples(self._config, data_by_node, self._state_folder):
             self._unsaved_samples[name] = record

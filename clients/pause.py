@@ -50,7 +50,7 @@ def wait_for_next_run(config: Config, names: Sequence[str], state: Path) -> None
     def make_rows_counter(devices: Sequence[str]) -> Callable[[], int]:
         if not counts_rows:
             return lambda: 0
-        return NewRowCounter(config, devices, load_sample_count(state, devices))
+        return NewRowCounter(config, devices, load_sample_count(state, devices), state)
 
     groups = [
         _WaitingDevices(config, devices, state, make_rows_counter(devices))

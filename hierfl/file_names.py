@@ -32,7 +32,9 @@ class RunFiles:
     PRIVACY = "privacy.json"
     STATUS = "status.json"
     PAUSE = "pause.json"
-    NOTIFIED_STATES = ".notified.json"  # in the folder above repeated runs
+    NOTIFIED_STATES = ".notified.json"  # this and the next two are above repeated runs
+    REPEAT_LOCK = ".repeat.lock"
+    DELETED_RUN = ".deleted"
     PAGE_TOKEN = "page.token"
     LOCK = ".lock"
     CHECKPOINTS = (
@@ -79,6 +81,11 @@ class NodeFiles:
     def sample_count(self) -> Path:
         """The number of samples in the last run."""
         return self.folder / f"{self.name}.rows"
+
+    @property
+    def sample_hashes(self) -> Path:
+        """The hashes of the samples in the last run."""
+        return self.folder / f"{self.name}.samples"
 
     @property
     def privacy_ledger(self) -> Path:

@@ -123,8 +123,9 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
         record.save()
     if config.repeat is not None and config.repeat.when is not None:
         for name in config.tree.devices:
-            count = data_by_node[name].count_samples_before_split()
-            save_sample_count(out / RunFiles.CHECKPOINTS, name, count)
+            data = data_by_node[name]
+            count = data.count_samples_before_split()
+            save_sample_count(out / RunFiles.CHECKPOINTS, name, count, data.sample_hashes)
 
 
 def can_devices_undo_rounds(config: Config) -> bool:

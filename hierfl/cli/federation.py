@@ -102,12 +102,13 @@ def run(
         config = _load_runnable_config(topology, sets, on_testbed=bool(testbed), resume=resume)
         from hierfl.deploy.launcher.job import find_requeued_run
         from hierfl.runs.folder import is_run_finished
+        from hierfl.runs.repeated import choose_runs_folder
 
         _check_certificates(config)
         _warn_of_unstarted_nodes(config)
         if config.repeat is not None and not resume:
             stack.close()  # the pause between two runs can be long
-            spawn_process_per_run(endpoint)
+            spawn_process_per_run(endpoint, choose_runs_folder(config, out))
             config, out = _wait_for_next_run(config, out, endpoint)
             first = out.name == "1"
             stack.enter_context(restart_after_run(config, is_first=first))
@@ -176,11 +177,12 @@ def _wait_for_next_run(
     if next_run.last_folder is not None:
         delete_old_runs(config, next_run.folder.parent)
         devices = config.tree.devices
-        previous = load_sample_count(next_run.last_folder / RunFiles.CHECKPOINTS, devices)
+        state = next_run.last_folder / RunFiles.CHECKPOINTS
+        previous = load_sample_count(state, devices)
         if not previous and (facts := read_run_facts(next_run.last_folder)):  # it did not count
             previous = round(facts.examples / (1 - config.data.validation))
         with serve_pause_page(next_run, endpoint):
-            next_run.wait_until_due(NewRowCounter(config, devices, previous))
+            next_run.wait_until_due(NewRowCounter(config, devices, previous, state))
     return next_run.config, next_run.folder
 
 

@@ -103,7 +103,7 @@ def cloud(
     """
     from hierfl.cli.changed_tree import check_tree_unchanged
     from hierfl.runs.folder import is_run_finished, lock_node_state
-    from hierfl.runs.repeated import NextRun
+    from hierfl.runs.repeated import NextRun, choose_runs_folder
     from hierfl.tls.policy import wait_for_valid_certificate
 
     setup_node_logging()
@@ -115,7 +115,10 @@ def cloud(
     endpoint = None
     expected_nodes = None
     if (config.repeat is not None or stay) and not launched:
-        spawn_process_per_run(open_page_endpoint(page, published_at))
+        spawn_process_per_run(
+            open_page_endpoint(page, published_at),
+            choose_runs_folder(config, out) if config.repeat else None,
+        )
     if config.repeat is not None and not launched:
         from hierfl.cloud.between_runs import wait_for_next_run
 

@@ -198,7 +198,7 @@ def serve_result_page(
     return serve_finished_page(config, endpoint, folder)
 
 
-def spawn_process_per_run(endpoint: HttpEndpoint | None = None) -> None:
+def spawn_process_per_run(endpoint: HttpEndpoint | None = None, runs: Path | None = None) -> None:
     """Run the current command in a new child process for each run, then exit with its code.
 
     The function returns only in the child. This way no process holds PyTorch's memory while it
@@ -206,9 +206,16 @@ def spawn_process_per_run(endpoint: HttpEndpoint | None = None) -> None:
 
     Args:
         endpoint: the socket of the web page, whose address stays the same; None: there is no page.
+        runs: the folder of repeated runs, where a lock shows `hierfl status` that more will come.
     """
     if os.environ.pop(PER_RUN_PROCESS_VARIABLE, None):
         return
+    if runs is not None:
+        from hierfl.runs.locks import keep_lock_until_exit
+
+        with suppress(OSError):  # the run itself reports a folder that cannot be written to
+            runs.mkdir(parents=True, exist_ok=True)
+        keep_lock_until_exit(runs / RunFiles.REPEAT_LOCK)
     environment = {**os.environ, PER_RUN_PROCESS_VARIABLE: "1"}
     if endpoint is not None:
         environment[PAGE_ADDRESS_VARIABLE] = endpoint.address

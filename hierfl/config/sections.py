@@ -464,7 +464,7 @@ class When(ConfigSection):
 
     Attributes:
         rows: the number of training rows that all devices together must have gained since the last
-            run.
+            run. Deleted rows are not subtracted.
     """
 
     rows: Annotated[Int, Field(ge=1)]

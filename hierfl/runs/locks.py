@@ -77,6 +77,21 @@ def hold_lock(file: Path, description: str, wait: float = 0.0) -> Iterator[None]
         yield
 
 
+def keep_lock_until_exit(file: Path) -> None:
+    """Take a lock that lasts until this process ends, even if it calls exec.
+
+    The lock only shows that the process runs, so nothing happens if it cannot be taken.
+    """
+    with suppress(OSError):
+        handle = os.open(file, os.O_RDWR | os.O_CREAT, 0o600)
+        os.set_inheritable(handle, True)
+        try:
+            if _try_lock(handle):
+                _write_owner(handle)
+        except OSError:  # the file system has no locks
+            _write_owner(handle, unlocked=True)
+
+
 def find_lock_holder(file: Path) -> int | None:
     """Return the lock holder's process id; 0 if the holder is unknown, None if the lock is free."""
     try:

@@ -8,6 +8,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
+import numpy.typing as npt
+
 from hierfl.config import Config
 from hierfl.errors import HierflError
 from hierfl.file_names import NodeFiles
@@ -16,6 +19,7 @@ from hierfl.process.replace_file import replace_file
 
 log = logging.getLogger(__name__)
 
+Hashes = npt.NDArray[np.uint64]
 
 MAX_COUNTING_TIME_SHARE = 0.05
 """The maximum fraction of time spent on counting rows, which loads PyTorch and reads all data."""
@@ -28,9 +32,13 @@ class NewRowCounter:
         config: the configuration.
         names: the names of the devices.
         previous_samples: the devices' total number of samples in the last run, before the split.
+        state: the folder of `save_sample_count`; None: deleted rows offset added ones.
     """
 
-    def __init__(self, config: Config, names: Sequence[str], previous_samples: int) -> None:
+    def __init__(
+        self, config: Config, names: Sequence[str], previous_samples: int, state: Path | None = None
+    ) -> None:
+        self._state = state
         self._config = config
         self._names = names
         self._previous_samples = previous_samples
@@ -39,7 +47,7 @@ class NewRowCounter:
         self._new_rows = 0
 
     def __call__(self) -> int:
-        """Return how many more rows there are than in the last run."""
+        """Return how many rows there are that the last run did not have."""
         began = time.monotonic()
         if (
             began >= self._next_count_time
@@ -51,6 +59,7 @@ class NewRowCounter:
                     "hierfl.learning.training.node_data:count_training_samples",
                     self._config,
                     self._names,
+                    self._state,
                 )
             except HierflError as error:
                 log.warning("new rows cannot be counted: %s", error.message)
@@ -75,11 +84,21 @@ class NewRowCounter:
         return sorted(found)
 
 
-def save_sample_count(state: Path, name: str, examples: int) -> None:
-    """Store a device's number of samples in a run, before the split, in its state folder."""
+def save_sample_count(state: Path, name: str, examples: int, hashes: Hashes | None = None) -> None:
+    """Store the number and the hashes of a device's samples in a run, in its state folder."""
     with suppress(OSError):  # at worst, the next run starts too early
         state.mkdir(exist_ok=True)
         replace_file(_get_sample_count_file(state, name), f"{examples}\n".encode())
+        content = b"" if hashes is None else hashes.tobytes()
+        replace_file(NodeFiles(state, name).sample_hashes, content, mode=0o600)
+
+
+def load_sample_hashes(state: Path, name: str) -> Hashes:
+    """Return the hashes of a device's samples when its last run began; none if unknown."""
+    try:
+        return np.frombuffer(NodeFiles(state, name).sample_hashes.read_bytes(), np.uint64)
+    except (OSError, ValueError):
+        return np.zeros(0, np.uint64)
 
 
 def load_sample_count(state: Path, names: Sequence[str]) -> int:

@@ -18,6 +18,8 @@ from hierfl.runs.repeated import find_last_model, list_runs
 
 log = logging.getLogger(__name__)
 
+_RUN_FILE_NAMES = {name for key, name in vars(RunFiles).items() if key.isupper()}
+
 
 def delete_old_runs(config: Config, folder: Path) -> None:
     """Delete the numbered run folders in `folder`, except the last `repeat.keep`.
@@ -31,14 +33,26 @@ def delete_old_runs(config: Config, folder: Path) -> None:
     kept = runs[-config.repeat.keep :]
     if (model := find_last_model(folder)) is not None:
         kept.append(model.parent)
+    trash = folder / RunFiles.DELETED_RUN
     try:
+        if trash.exists():
+            shutil.rmtree(trash)
         recorded = {key for run in kept for key in read_records(run / RunFiles.PRIVACY)[0]}
         for run in runs:
-            is_old = run not in kept and (run / RunFiles.CONFIG).exists()
+            is_old = run not in kept and _is_run_or_remains(run)
             if is_old and read_model_records(run).keys() <= recorded:
-                shutil.rmtree(run)
+                # Renamed first, so that an interruption leaves no half of a run among the runs.
+                shutil.rmtree(run.rename(trash))
     except (HierflError, OSError) as error:
         log.warning("cannot delete the old runs in %s: %s", folder, error)
+
+
+def _is_run_or_remains(run: Path) -> bool:
+    """Return whether a numbered folder is a run, or what an interrupted deletion has left of it."""
+    if not run.is_dir() or run.is_symlink() or int(run.name) == 0:
+        return False
+    names = {path.name for path in run.iterdir()}
+    return not names or not names.isdisjoint(_RUN_FILE_NAMES)
 
 
 def delete_old_records(config: Config, state: Path, name: str) -> None:

@@ -33,6 +33,11 @@ POLL_S = 0.5
 """Seconds between checks of the row count and of the wall clock, which may jump."""
 
 
+def choose_runs_folder(config: Config, out: Path | None) -> Path:
+    """Return the folder above the repeated runs: `out`, by default runs/NAME."""
+    return out or Path("runs") / config.name
+
+
 def list_runs(folder: Path) -> list[Path]:
     """Return the run folders of a repeating federation, oldest first: subfolders 1, 2, 3, ..."""
     with suppress(OSError):
@@ -110,7 +115,7 @@ class NextRun:
     @classmethod
     def from_config(cls, config: Config, out: Path | None) -> NextRun:
         """Determine the next run from the earlier runs in `out`, by default runs/NAME."""
-        folder = out or Path("runs") / config.name
+        folder = choose_runs_folder(config, out)
         repeat = config.repeat
         runs = list_runs(folder)
         assert repeat is not None
@@ -225,7 +230,8 @@ def format_run_history(folder: Path) -> list[str]:
     """Return a line for each finished run, with its main metric."""
     lines = []
     for run in list_runs(folder):
-        if summary := read_summary_or_empty(run):
+        # Without its configuration, a folder is what an interrupted deletion has left.
+        if (run / RunFiles.CONFIG).exists() and (summary := read_summary_or_empty(run)):
             metric_texts = [
                 f"{name} -" if summary[name] is None else f"{name} {summary[name]:.4g}"
                 for name in (*MAIN_METRICS, "loss")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,7 +20,7 @@ from hierfl.quoting import escape_unprintable
 from hierfl.runs.costs import format_node_costs, format_run_energy
 from hierfl.runs.locks import find_lock_holder
 from hierfl.runs.metric_keys import drop_shared_metrics
-from hierfl.runs.repeated import describe_worse_model, read_summary_or_empty
+from hierfl.runs.repeated import describe_worse_model, list_runs, read_summary_or_empty
 from hierfl.runs.results import RunResult, load_run_result, make_no_run_error
 from hierfl.telemetry.progress import MAX_TIMESTAMP_S
 from hierfl.units import format_count
@@ -69,6 +70,8 @@ class _RunStatusSchema(BaseModel):
 def read_status(run: Path) -> dict[str, Any]:
     """Return a run's status, with `running`: whether a process uses the run folder now.
 
+    The last of repeated runs also has `cloud_running`: whether further runs will follow.
+
     Raises:
         ConfigError: there is no run in the folder, or its status cannot be read.
         IncompatibleReleaseError: a later release has written the run folder.
@@ -96,7 +99,12 @@ def read_status(run: Path) -> dict[str, Any]:
     names = "failures", "messages_down", "worse_than_former", "missed_rounds", "absences"
     summary = drop_shared_metrics(read_summary_or_empty(run))
     extra_fields = {name: summary[name] for name in names if name in summary}
-    if (pause := parse_status(run / RunFiles.PAUSE)) is not None:
+    lock = run.parent / RunFiles.REPEAT_LOCK
+    # Up to 0.5.0, clouds have no such file, and another user's lock cannot be tested.
+    if os.access(lock, os.W_OK) and list_runs(run.parent)[-1:] == [run]:
+        extra_fields["cloud_running"] = running or find_lock_holder(lock) is not None
+    pause = parse_status(run / RunFiles.PAUSE)
+    if pause is not None and extra_fields.get("cloud_running", True):  # a killed cloud leaves it
         extra_fields["pause"] = pause
     return {"state": state, "running": running, **status, **extra_fields}
 
@@ -186,6 +194,8 @@ def format_status(status: dict[str, Any], now: float | None = None) -> list[str]
         )
         for edge in status["edges"]:
             output += _format_node_tree(edge, "", costs["nodes"])
+    if status.get("cloud_running") is False:
+        output.append("no further run begins, because the cloud is not running: start it again")
     return [escape_unprintable(line) for line in output]
 
 

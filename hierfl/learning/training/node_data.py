@@ -32,7 +32,7 @@ from hierfl.learning.data.constant_features import (
     remove_rounding_variance,
 )
 from hierfl.learning.data.fingerprints import hash_samples
-from hierfl.learning.data.identities import is_augmented
+from hierfl.learning.data.identities import Hashes, is_augmented
 from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.data.noisy_facts import add_noise_to_facts
@@ -75,10 +75,12 @@ from hierfl.learning.runtime.user_code import (
 )
 from hierfl.learning.splitting.layout import Integers
 from hierfl.learning.training.forecast_layout import describe_missing_past, share_target_scaling
+from hierfl.learning.training.sample_hashes import count_missing_hashes, hash_timed_samples
 from hierfl.learning.training.tasks import Task, choose_sample_form, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
 from hierfl.numerics.secret_noise import draw_secret
 from hierfl.process.held_warnings import hold_warnings
+from hierfl.runs.new_rows import load_sample_count, load_sample_hashes
 
 log = logging.getLogger(__name__)
 
@@ -112,6 +114,7 @@ class NodeData:
         held_out_groups: the group of each sample of `test`, such as its block of time, numbered
             from 0, int64 [n]. Only groups are independent of each other. None: they are unknown.
         noise_key: with differential privacy, identifies the noise in `facts`; "": there is none.
+        sample_hashes: with `repeat.when`, a device's `hash_timed_samples`; else None.
     """
 
     task: Task
@@ -125,6 +128,7 @@ class NodeData:
     logged_remarks: tuple[str, ...] = ()
     held_out_groups: Integers | None = None
     noise_key: str = ""
+    sample_hashes: Hashes | None = None
 
     def count_samples_before_split(self) -> int:
         """Return the number of training samples with those that are held out or lie in a gap."""
@@ -401,17 +405,47 @@ def load_cloud_and_device_data(config: Config, devices: Iterable[str]) -> dict[s
         return {name: load_node_data(config, name) for name in names}
 
 
-def count_training_samples(config: Config, names: Iterable[str]) -> int:
+def count_training_samples(config: Config, names: Iterable[str], state: Path | None = None) -> int:
     """Return how many training samples some devices have now, before any are held out.
 
-    Devices whose data cannot be read, or whose folder is on another machine, count as 0.
+    Devices whose data cannot be read, or whose folder is on another machine, have none.
+
+    Args:
+        config: the configuration.
+        names: the devices.
+        state: their state folder. If it is given, the samples of their last run that are gone
+            count too, so that the result has grown by the number of new samples.
     """
     total = 0
     for name in names:
+        data = None
         if config.data.root is None or _has_data_folder(config, make_node(config, name)):
             with suppress(HierflError):
-                total += load_node_data(config, name).count_samples_before_split()
+                data = load_node_data(config, name)
+        count = data.count_samples_before_split() if data else 0
+        if state is not None:
+            count += _count_deleted_samples(config, name, data, state)
+            count = max(count, load_sample_count(state, [name]))
+        total += count
     return total
+
+
+def _count_deleted_samples(config: Config, name: str, data: NodeData | None, state: Path) -> int:
+    """Return how many samples of a device's last run are gone; 0 if that cannot be told."""
+    if data is None or data.sample_hashes is None:
+        return 0
+    earlier = load_sample_hashes(state, name)
+    deleted = count_missing_hashes(earlier, data.sample_hashes)
+    is_own_code = config.data.dataset.name is not None or is_user_reference(config.task)
+    if is_own_code and 0 < deleted == len(earlier):
+        # A loader that scales by the mean changes all samples with each row that is added.
+        log.warning(
+            "%s: its loader returns none of the last run's rows, so only their growth counts for "
+            "repeat.when.rows; if they were deleted, keep some, or use repeat.every",
+            name,
+        )
+        return 0
+    return deleted
 
 
 def find_local_devices(config: Config) -> Sequence[str]:
@@ -494,7 +528,10 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
         data = replace(data, remarks=(*data.remarks, *split.warnings))
     counts = count_samples_per_class(data, train, facts.labels) if config.loss.balance else ()
     facts = replace(facts, examples=len(train), counts=counts)
-    return NodeData(task, train, test, facts, data, digest, sides=sides, held_out_groups=groups)
+    loaded = NodeData(task, train, test, facts, data, digest, sides=sides, held_out_groups=groups)
+    if config.repeat is None or config.repeat.when is None:
+        return loaded
+    return replace(loaded, sample_hashes=hash_timed_samples(config, source))
 
 
 def convert_to_samples(config: Config, data: Data, model_facts: Facts | None = None) -> Data:

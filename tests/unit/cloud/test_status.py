@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -138,6 +140,34 @@ def test_an_absent_node_is_notified_once_over_all_runs(tmp_path: Path) -> None:
     assert format_status(read_status(run))[-1].startswith("east-0       missing since")
     assert watch("done", "east-0") == []
     assert watch("done", "east-1") == ["east-0 is attached", "east-1 is missing"]
+
+
+HOLD_REPEAT_LOCK = """
+import os, pathlib, sys
+from hierfl.runs.locks import keep_lock_until_exit
+keep_lock_until_exit(pathlib.Path(sys.argv[1]))
+os.execv(sys.executable, [sys.executable, "-Suc", "print(); input()"])
+"""
+
+
+@pytest.mark.medium
+def test_the_status_of_repeated_runs_says_when_the_cloud_is_gone(tmp_path: Path) -> None:
+    (run := tmp_path / "1").mkdir()
+    state = RunState(load_config(None, ["repeat={every: 1h}"]))
+    StatusFileWriter(state, run)._write_and_notify()
+    (run / "summary.json").write_text("{}")
+    state.pause("run 2")
+    StatusFileWriter(state, run)._write_and_notify()
+    assert "cloud_running" not in read_status(run), "a cloud of an earlier release has no lock"
+    command = [sys.executable, "-c", HOLD_REPEAT_LOCK, str(tmp_path / ".repeat.lock")]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as cloud:
+        assert cloud.stdout and cloud.stdout.readline()
+        running = read_status(run)
+        cloud.kill()
+    assert running["cloud_running"] and "pause" in running
+    assert format_status(read_status(run))[1:] == [
+        "no further run begins, because the cloud is not running: start it again"
+    ]
 
 
 def missing(state: RunState, now: float) -> list[str]:

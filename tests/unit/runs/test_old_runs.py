@@ -10,7 +10,7 @@ import pytest
 from hierfl.config import load_config
 from hierfl.runs.old_runs import delete_old_records, delete_old_runs
 from hierfl.runs.privacy_records import PrivacyRecord, collect_run_records, write_records
-from hierfl.runs.repeated import NextRun, list_runs
+from hierfl.runs.repeated import NextRun, format_run_history, list_runs
 from hierfl.runs.strict_json import REQUIRED_LINKS
 from tests.unit.runs.test_repeated import a_run
 
@@ -35,6 +35,33 @@ def test_the_last_runs_stay_and_the_numbers_go_on(runs):
     delete_old_runs(CONFIG, runs)
     assert list_names(runs) == "045"
     assert NextRun.from_config(CONFIG, runs).folder.name == "6"
+
+
+def test_an_interrupted_deletion_leaves_only_whole_runs_and_is_completed(runs, monkeypatch):
+    def lose_power(folder):
+        (folder / "config.yaml").unlink()
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("shutil.rmtree", lose_power)
+    with pytest.raises(KeyboardInterrupt):
+        delete_old_runs(CONFIG, runs)
+    monkeypatch.undo()
+    assert list_names(runs) == "2345"
+    delete_old_runs(CONFIG, runs)
+    assert sorted(os.listdir(runs)) == ["4", "5"]
+
+
+def test_the_remains_of_a_run_are_deleted_but_not_a_users_folder(runs):
+    summary = json.dumps({"bytes": dict.fromkeys(REQUIRED_LINKS, 0)})
+    for name in "12":
+        (runs / name / "summary.json").write_text(summary)
+    (runs / "1/config.yaml").unlink()
+    assert [line[:5] for line in format_run_history(runs)] == ["run 2"]
+    for file in (*runs.glob("2/*"), *runs.glob("3/*")):
+        file.unlink()
+    (runs / "3/notes.txt").touch()
+    delete_old_runs(CONFIG, runs)
+    assert list_names(runs) == "345"
 
 
 def test_the_model_in_use_stays(runs):

@@ -10,11 +10,13 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+import torch
+from torch.utils.data import TensorDataset
 
 from hierfl.config import Config, load_config
 from hierfl.config.sections import Repeat
 from hierfl.errors import ConfigError
-from hierfl.learning.training.node_data import count_training_samples
+from hierfl.learning.training.node_data import count_training_samples, load_node_data
 from hierfl.runs import repeated
 from hierfl.runs.new_rows import NewRowCounter, load_sample_count, save_sample_count
 from hierfl.runs.repeated import (
@@ -168,6 +170,68 @@ def test_new_rows_count_whether_they_are_learnt_held_out_or_in_a_gap(tmp_path, m
         "hierfl.runs.new_rows.run_in_subprocess", lambda _, *given: count_training_samples(*given)
     )
     assert NewRowCounter(config, ["pi"], load_sample_count(tmp_path / "state", ["pi"]))() == 144
+
+
+@pytest.mark.parametrize(
+    ("more", "before", "after", "new"),
+    [
+        ("", [range(200), range(50)], [range(100, 300), range(50)], 100),
+        ("", [range(200), range(50)], [range(200, 230), range(50)], 30),
+        ("", [range(200), range(50)], [range(10), range(90)], 40),
+        ("", [range(200), range(50)], [range(0), range(90)], 40),
+        (", window: 5", [range(200), range(50)], [range(100, 300), range(50)], 100),
+    ],
+    ids=["rotated", "replaced", "one shrinks", "one is empty", "windows"],
+)
+def test_deleted_rows_do_not_offset_new_ones(more, before, after, new, tmp_path, monkeypatch):
+    """The readings repeat, so only its time shows that a row is new."""
+
+    def write_logs(minutes_by_device):
+        for name, minutes in zip("ab", minutes_by_device, strict=True):
+            lines = (f"{1_700_000_000 + 60 * i},{i % 2},{i % 5}\n" for i in minutes)
+            (tmp_path / name).mkdir(exist_ok=True)
+            (tmp_path / name / "log.csv").write_text("time,x,y\n" + "".join(lines))
+
+    dataset = f"{{csv: {{target: y}}}}{more}"
+    config = configure_new_rows(f"{{root: '{tmp_path}/{{name}}', dataset: {dataset}}}", monkeypatch)
+    write_logs(before)
+    count_new_rows = remember_samples(config, tmp_path / "state")
+    write_logs(after)
+    assert count_new_rows() == new
+
+
+READINGS = []
+
+
+def load_centred_readings():
+    inputs = torch.tensor(READINGS)[:, None]
+    return TensorDataset(inputs - inputs.mean(), inputs)
+
+
+def test_rows_that_a_loader_scales_anew_are_not_new(tmp_path, monkeypatch, caplog):
+    config = configure_new_rows(f"{{dataset: '{__name__}:load_centred_readings'}}", monkeypatch)
+    READINGS[:] = [i**1.5 for i in range(50)]
+    count_new_rows = remember_samples(config, tmp_path)
+    READINGS.append(0.123)
+    assert count_new_rows() == 2, "one at each device"
+    assert "only their growth counts" in caplog.text
+
+
+def configure_new_rows(data, monkeypatch):
+    monkeypatch.setattr(
+        "hierfl.runs.new_rows.run_in_subprocess", lambda _, *given: count_training_samples(*given)
+    )
+    keys = ["task=regression", f"data={data}", "data.partition={kind: own}"]
+    return load_config(
+        None, [*keys, "edges=[{name: home, devices: [a, b]}]", "repeat={when: {rows: 1}}"]
+    )
+
+
+def remember_samples(config, state):
+    for name in "ab":
+        data = load_node_data(config, name)
+        save_sample_count(state, name, data.count_samples_before_split(), data.sample_hashes)
+    return NewRowCounter(config, "ab", load_sample_count(state, "ab"), state)
 
 
 def test_a_run_that_a_power_cut_has_emptied_gives_no_model(tmp_path):
