@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.ports import reserve_ports
 from tests.released.history import unpack_release
 from tests.system.harness import LIMIT_S, hierfl, line_with, started, summary
-from tests.system.test_small_faults import free_ports
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -48,7 +48,7 @@ def earlier(
 
 
 def test_an_interrupted_run_ends_with_its_own_noise(earlier: dict[str, str]) -> None:
-    Path("tree.yaml").write_text(TOPOLOGY.format("{epsilon: 4, delta: 1.0e-5}", *free_ports(2)))
+    Path("tree.yaml").write_text(TOPOLOGY.format("{epsilon: 4, delta: 1.0e-5}", *reserve_ports(2)))
     with started(*EDGE, **earlier), started(*DEVICES, **earlier), started(*CLOUD, **earlier) as old:
         line_with(old, "2/60")
     assert not Path("run/summary.json").exists() and any(Path("run").rglob("cloud.?.state"))
@@ -64,7 +64,7 @@ def test_an_interrupted_run_ends_with_its_own_noise(earlier: dict[str, str]) -> 
 
 
 def test_a_device_that_cannot_mask_its_metrics_is_named(earlier: dict[str, str]) -> None:
-    Path("tree.yaml").write_text(TOPOLOGY.format("{kind: secure-sum}", *free_ports(2)))
+    Path("tree.yaml").write_text(TOPOLOGY.format("{kind: secure-sum}", *reserve_ports(2)))
     with started(*EDGE), started(*DEVICES[:4]), started(*DEVICES[:2], "--name=c", **earlier):
         done = hierfl(*CLOUD, timeout=3 * LIMIT_S)
     assert done.returncode == 0, done.stderr

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from tests.ports import reserve_ports
 from tests.system.flower_apps import OLDER, PROBE, STUCK, write_app
 from tests.system.harness import (
     ENVIRONMENT,
@@ -233,7 +234,7 @@ def flower(tmp_path: Path, nodes: int) -> Iterator[dict[str, str]]:
     """
     home = tmp_path / "flower"
     home.mkdir()
-    port, *node_ports = free_ports(1 + nodes)
+    port, *node_ports = reserve_ports(1 + nodes)
     address = f"127.0.0.1:{port}"
     (home / "config.toml").write_text(
         f'[superlink]\ndefault = "here"\n[superlink.here]\naddress = "{address}"\ninsecure = true\n'
@@ -277,13 +278,6 @@ def end(process: subprocess.Popen[bytes]) -> None:
     """End a process and what it has started."""
     os.killpg(process.pid, signal.SIGKILL)
     process.wait()
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports that are free now."""
-    with ExitStack() as held:
-        sockets = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [each.getsockname()[1] for each in sockets]
 
 
 def wait_for_port(port: int) -> None:

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
+from tests.ports import reserve_ports
 from tests.system.flower_apps import write_app
 from tests.system.harness import hierfl, line_with, nodes, started
-from tests.system.test_accelerate import free_ports
 
 pytestmark = pytest.mark.system
 
@@ -187,7 +187,7 @@ def test_a_killed_node_repeats_its_round(name: str, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_nodes_on_tls_that_are_started_one_by_one(tmp_path: Path) -> None:
     """As on real machines: each with a command of its own, one with an app folder of its own."""
-    ports = free_ports(3)
+    ports = reserve_ports(3)
     text = write_topology(tmp_path, 3).read_text() + "security: {certs: certs}\n"
     for port in ports:
         text = text.replace("127.0.0.1:0", f"127.0.0.1:{port}", 1)
@@ -215,7 +215,7 @@ def test_a_device_with_another_app_is_turned_away(tmp_path: Path) -> None:
     file = write_topology(tmp_path, 3)
     copy = shutil.copytree(APPS / "numpy", tmp_path / "copy")
     (copy / "quickstart_numpy" / "task.py").write_text("# another\n")
-    (port, edge, _) = free_ports(3)
+    (port, edge, _) = reserve_ports(3)
     text = file.read_text().replace("127.0.0.1:0", f"127.0.0.1:{port}", 1)
     file.write_text(text.replace("127.0.0.1:0", f"127.0.0.1:{edge}", 1))
     with (
@@ -232,7 +232,7 @@ def test_a_device_with_another_app_is_turned_away(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_revoked_device_is_turned_away(tmp_path: Path) -> None:
     text = write_topology(tmp_path, 3).read_text() + "security: {certs: certs}\n"
-    for port in free_ports(3):
+    for port in reserve_ports(3):
         text = text.replace("127.0.0.1:0", f"127.0.0.1:{port}", 1)
     (tmp_path / "tree.yaml").write_text(text)
     assert hierfl("certs", "tree.yaml", "--out", "certs", cwd=tmp_path).returncode == 0

@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from hierfl.cli import main
+from tests.ports import reserve_ports
 from tests.system.flower_apps import write_app
 from tests.system.harness import ENVIRONMENT, LIMIT_S, command, line_with, started
-from tests.system.test_accelerate import free_ports
 
 pytestmark = pytest.mark.system
 
@@ -64,7 +64,7 @@ def test_the_options_of_hierfl_run(tmp_path: Path) -> None:
 @pytest.mark.parametrize("errors", [subprocess.STDOUT, subprocess.PIPE], ids=["joined", "apart"])
 def test_a_cloud_on_its_own_shows_each_line_once(errors: int, tmp_path: Path) -> None:
     write_app(tmp_path / "app", LOGS_ONE_LINE)
-    (port,) = free_ports(1)
+    (port,) = reserve_ports(1)
     topology = {"app": "app", "cloud": {"address": f"127.0.0.1:{port}"}, "edges": [{"name": "a"}]}
     (tmp_path / "tree.yaml").write_text(yaml.safe_dump(topology))
     with started("device", "tree.yaml", "--name", "a", cwd=tmp_path):

@@ -6,7 +6,6 @@ import json
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import urllib.parse
 import urllib.request
@@ -17,16 +16,12 @@ from typing import Any
 
 import pytest
 
+from tests.ports import reserve_ports
 from tests.system.harness import LIMIT_S, TINY, line_with, started, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 DASHBOARD = Path(__file__).parents[2] / "deploy" / "grafana.json"
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as one:
-        return int(one.getsockname()[1])
 
 
 def asked(url: str, query: str) -> list[Any]:
@@ -47,7 +42,7 @@ def test_every_panel_has_data_in_prometheus(tmp_path: Path) -> None:
         for target in panel.get("targets", [])
     }
     names = {name for query in panels for name in re.findall(r"hierfl_\w+", query)}
-    exporter, port = free_port(), free_port()
+    exporter, port = reserve_ports(2)
     (tmp_path / "prometheus.yml").write_text(
         f"scrape_configs: [{{job_name: hierfl, scrape_interval: 1s, "
         f"static_configs: [{{targets: ['127.0.0.1:{exporter}']}}]}}]"

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.ports import reserve_ports
 from tests.system.harness import (
     ENVIRONMENT,
     LIMIT_S,
@@ -29,12 +30,6 @@ LIMIT = 1024
 """systemd's usual limit of open files."""
 
 IDLE = 1100
-
-
-def free_port() -> int:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
 
 
 @contextmanager
@@ -71,7 +66,7 @@ def idle(port: int) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [pytest.param("cloud", marks=pytest.mark.slow), "edges.0"])
 def test_idle_connections_keep_nothing_from_the_disk(tmp_path: Path, victim: str) -> None:
-    out, port = tmp_path / "run", free_port()
+    out, port = tmp_path / "run", reserve_ports(1)[0]
     short = [*TINY, "--set", "algorithm.rounds=120"]
     calm = hierfl("run", *short, "--set", "runtime=memory", "--out", str(tmp_path / "calm"))
     assert calm.returncode == 0, calm.stderr

@@ -14,9 +14,9 @@ from typing import IO
 
 import pytest
 
+from tests.ports import reserve_ports
 from tests.released.history import COMMITS, Release, unpack_release
 from tests.system.harness import ENVIRONMENT, hierfl, summary
-from tests.system.test_small_faults import free_ports
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -51,7 +51,7 @@ def before(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 def federation(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a folder with a topology and the data of its devices."""
     folder, draw = tmp_path_factory.mktemp("federation"), random.Random(1)
-    (folder / "topology.yaml").write_text(TOPOLOGY.format(*free_ports(3)))
+    (folder / "topology.yaml").write_text(TOPOLOGY.format(*reserve_ports(3)))
     for name in ("pi-1", "pi-2", "pi-3", "pi-4"):
         (folder / name).mkdir()
         rows = [[draw.gauss(0, 1) for _ in range(3)] for _ in range(60)]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import signal
-import socket
 import stat
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from tests.ports import reserve_ports
 from tests.system.harness import (
     ENVIRONMENT,
     LIMIT_S,
@@ -33,19 +33,8 @@ edges: [{{name: east, address: "127.0.0.1:{edge}", devices: [pi]}}]
 """
 
 
-def free_ports(number: int) -> list[int]:
-    held = [socket.socket() for _ in range(number)]
-    try:
-        for one in held:
-            one.bind(("127.0.0.1", 0))
-        return [int(one.getsockname()[1]) for one in held]
-    finally:
-        for one in held:
-            one.close()
-
-
 def tree(folder: Path, rounds: int) -> Path:
-    cloud, edge = free_ports(2)
+    cloud, edge = reserve_ports(2)
     file = folder / "small.yaml"
     file.write_text(TREE.format(rounds=rounds, cloud=cloud, edge=edge))
     return file

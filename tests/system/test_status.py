@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from tests.ports import reserve_ports
 from tests.system.harness import LIMIT_S, hierfl, line_with, started, wait_until
-from tests.system.test_small_faults import free_ports
 
 pytestmark = pytest.mark.system
 
@@ -27,7 +27,7 @@ edges: [{{name: east, address: "127.0.0.1:{edge}", devices: [pi-1, pi-2]}}]
 
 @pytest.mark.slow
 def test_a_departed_device_is_detected_and_reported(tmp_path: Path) -> None:
-    cloud_port, edge_port = free_ports(2)
+    cloud_port, edge_port = reserve_ports(2)
     file, out, told = tmp_path / "small.yaml", tmp_path / "run", tmp_path / "told"
     file.write_text(TREE.format(told=told, cloud=cloud_port, edge=edge_port))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 
 import pytest
@@ -13,14 +12,14 @@ from hierfl.link.client import LinkClient
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.rounds import between_runs
 from tests.link.trees import LIMIT_S, Leaf, echo_app
+from tests.ports import reserve_address
 
 
 @pytest.mark.parametrize(("parent", "child"), [("cloud", "east"), ("east", "east-0")])
 def test_waiting_nodes_learn_that_the_run_is_over(
     parent: str, child: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    address = reserve_address()
     config = load_config(None, [f"{'cloud' if parent == 'cloud' else 'edges.0'}.address={address}"])
     told = threading.Event()
     monkeypatch.setattr(between_runs, "Event", lambda: told)
@@ -41,8 +40,7 @@ def test_waiting_nodes_learn_that_the_run_is_over(
 def test_a_parent_ends_when_all_its_children_know_that_the_run_is_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    address = reserve_address()
     config = load_config(None, [f"cloud.address={address}"])
     monkeypatch.setattr(between_runs, "GOODBYE_POLL_S", 0.01)
     how = config, "cloud", 10 * LIMIT_S

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -30,13 +29,13 @@ from hierfl.rounds.between_runs import hold_children_between_runs
 from hierfl.rounds.missed_model import fetch_parent_model
 from tests.link.raw import Wire
 from tests.link.trees import LIMIT_S, Leaf, echo_app
+from tests.ports import reserve_address
 
 
 @pytest.fixture
 def config() -> Config:
     """An edge has a free port."""
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    address = reserve_address()
     return load_config(None, [f"edges.0.address={address}"])
 
 

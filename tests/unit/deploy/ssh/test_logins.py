@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ from hierfl.deploy.ssh import ssh
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import RunFailed
+from tests.ports import reserve_ports
 from tests.system.harness import wait_until
 
 SSHD = shutil.which("sshd", path="/usr/sbin:/usr/local/sbin")
@@ -29,9 +29,7 @@ def ssh_config(tmp_path: Path) -> Iterator[Path]:
     """An sshd that lets in 3 at a time; `host` is reached over `jump`; both are this machine."""
     key = tmp_path / "key"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    (port,) = reserve_ports(1)
     Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
     (tmp_path / "sshd_config").write_text(
         f"ListenAddress 127.0.0.1:{port}\nHostKey {key}\nAuthorizedKeysFile {key}.pub\n"
