@@ -14,6 +14,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from tests.system import tiny
+
 LIMIT_S = 90
 """Seconds that no single wait in a test exceeds."""
 
@@ -31,9 +33,14 @@ ENVIRONMENT = {
     "COLUMNS": "160",
 }
 
+TINY_FOLDER = tiny.write_files(ROOT / "build" / "tiny")
+TINY_DATASET = "{npz: {files: train.npz, test: test.npz}}"
+
+TINY_DATA = [f"data.dataset={TINY_DATASET}", f"data.root={TINY_FOLDER}"]
+"""The keys for a tiny data set in files. Nodes that have run no code of the user's exit fast."""
+
 TINY = [
-    "--set",
-    "data.dataset=tests.system.tiny:load",
+    *(word for key in TINY_DATA for word in ("--set", key)),
     "--set",
     "model=mlp",
     "--set",

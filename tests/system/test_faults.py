@@ -11,6 +11,7 @@ import pytest
 from tests.system.harness import (
     ENVIRONMENT,
     LIMIT_S,
+    TINY_DATA,
     hierfl,
     kill_all,
     line_with,
@@ -23,7 +24,7 @@ from tests.system.harness import (
 pytestmark = pytest.mark.system
 
 SETS = [
-    "data.dataset=tests.system.tiny:load",
+    *TINY_DATA,
     "model=mlp",
     "algorithm.edge_steps=4",
     "algorithm.rounds=4",

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
-from tests.system.harness import metrics
+from tests.system.harness import TINY_DATA, metrics
 from tests.system.killed_run import killed_run
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
@@ -17,7 +17,7 @@ KILLS = {6: "duo-1", 14: "solo", 22: "cloud"}
 """Whom to kill once so many rounds are done."""
 
 SETS = [
-    "data.dataset=tests.system.tiny:load",
+    *TINY_DATA,
     "model=mlp",
     "algorithm.batch_size=8",
     "data.partition={kind: dirichlet, alpha: 0.5}",

@@ -21,6 +21,7 @@ from tests.system.harness import (
     ENVIRONMENT,
     LIMIT_S,
     TINY,
+    TINY_DATA,
     command,
     hierfl,
     line_with,
@@ -204,7 +205,7 @@ def test_a_run_that_an_edge_never_joined_can_be_replayed(tmp_path: Path) -> None
 def test_if_nobody_joins_or_leaves_the_model_is_that_of_fixed_devices(tmp_path: Path) -> None:
     fixed = tmp_path / "fixed"
     fixed.mkdir()
-    sets = ["data.dataset=tests.system.tiny:load", "model=mlp", "algorithm.rounds=3"]
+    sets = [*TINY_DATA, "model=mlp", "algorithm.rounds=3"]
     edges = "edges=[{{name: e, devices: 3{}}}]"
     run_in_memory(
         resolve_config(load_config(None, [*sets, edges.format(""), "runtime=memory"])),

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.harness import TINY_DATA
 from tests.system.killed_run import killed_run
 
 pytestmark = pytest.mark.system
@@ -15,7 +16,7 @@ KILLS = {3: "west", 6: "west-1", 9: "cloud", 12: "east"}
 """Whom to kill once so many rounds are done."""
 
 SETS = [
-    "data.dataset=tests.system.tiny:load",
+    *TINY_DATA,
     "model=mlp",
     "algorithm.batch_size=8",
     "algorithm.name=ef-lion",

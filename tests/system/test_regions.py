@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.runs.status import read_status
-from tests.system.harness import summary
+from tests.system.harness import TINY_DATA, summary
 from tests.system.killed_run import killed_run
 
 pytestmark = pytest.mark.system
@@ -21,7 +21,7 @@ EDGES = (
     "{name: south, devices: 1}]"
 )
 SETS = [
-    "data.dataset=tests.system.tiny:load",
+    *TINY_DATA,
     "model=mlp",
     "algorithm.batch_size=8",
     "algorithm.name=ef-lion",
