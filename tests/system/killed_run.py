@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import signal
+import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -11,7 +11,9 @@ from hierfl.cloud.views.base import View
 from hierfl.config import load_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
-from tests.system.harness import LIMIT_S, line_with, nodes, started, summary
+from tests.system.harness import ENVIRONMENT, LIMIT_S, summary
+
+WAIT_FOR_REPORTS = "hierfl.rounds.runner:RoundRunner.request_reports"
 
 
 def killed_run(sets: Sequence[str], kills: Mapping[int, str], folder: Path) -> Path:
@@ -29,14 +31,17 @@ def killed_run(sets: Sequence[str], kills: Mapping[int, str], folder: Path) -> P
     undisturbed.mkdir()
     run_in_memory(resolve_config(load_config(None, [*sets, "runtime=memory"])), undisturbed, View())
 
-    arguments = [part for text in [*sets, "restart=always"] for part in ("--set", text)]
-    with started("run", *arguments, "--out", str(out)) as run:
-        for round_, victim in kills.items():
-            line_with(run, f"round {round_:2d}/")
-            ours = [pid for pid, line in nodes(out).items() if f"--name {victim} " in f"{line} "]
-            os.kill(ours[0], signal.SIGKILL)
-        _, problems = run.communicate(timeout=LIMIT_S)
-    assert run.returncode == 0, problems
+    # The cloud kills, so the run cannot have gone on or ended by the time of a kill.
+    points = ",".join(f"{WAIT_FOR_REPORTS}@{done + 1}:before" for done in kills)
+    arguments = [out, "cloud", points, ",".join(kills.values()), *sets, "restart=always"]
+    run = subprocess.run(
+        [sys.executable, Path(__file__).with_name("sabotaged_run.py"), *arguments],
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        env=ENVIRONMENT,
+    )
+    assert run.returncode == 0, run.stderr
     assert summary(out)["faults"]["restarts"] == len(kills)
     assert summary(out)["model_sha256"] == summary(undisturbed)["model_sha256"]
     return out

@@ -3,6 +3,7 @@
 POINT is MODULE:NAME@N:before or :after: at the Nth call of that function, before it or after it,
 this process sends SIGKILL to the node VICTIM, which may be itself, of the run in OUT, unless the
 file OUT/sabotaged is there, which it makes. ARGUMENTS are those of `hierfl`.
+For several kills, POINT and VICTIM are lists with commas, and the later files have a number.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 import psutil
 
 
-def arm(point: str, out: Path, victim: str) -> None:
+def arm(point: str, out: Path, victim: str, marker: Path) -> None:
     """Replace the function by one that kills."""
     place, _, moment = point.partition("@")
     number, _, when = moment.partition(":")
@@ -29,12 +30,12 @@ def arm(point: str, out: Path, victim: str) -> None:
     for part in owners:
         owner = getattr(owner, part)
     original: Callable[..., Any] = getattr(owner, name)
-    left = int(number)
+    calls = marker.with_suffix(".calls")  # a byte for each, also from before a restart
 
     @functools.wraps(original)
     def deadly(*args: Any, **kwargs: Any) -> Any:
-        nonlocal left
-        left -= 1
+        with calls.open("ab") as counter:
+            left = int(number) - counter.tell() - counter.write(b".")
         if left == 0 and when == "before":
             die()
         result = original(*args, **kwargs)
@@ -43,7 +44,6 @@ def arm(point: str, out: Path, victim: str) -> None:
         return result
 
     def die() -> None:
-        marker = out / "sabotaged"
         if not marker.exists():
             marker.touch()
             os.kill(pid_of(victim, out), signal.SIGKILL)
@@ -63,5 +63,8 @@ def pid_of(victim: str, out: Path) -> int:
 if __name__ == "__main__":
     from hierfl.cli import main
 
-    arm(sys.argv[1], Path(sys.argv[2]), sys.argv[3])
+    folder = Path(sys.argv[2])
+    kills = zip(sys.argv[1].split(","), sys.argv[3].split(","), strict=True)
+    for position, (when, whom) in enumerate(kills):
+        arm(when, folder, whom, folder / f"sabotaged{position or ''}")
     main(sys.argv[4:])
