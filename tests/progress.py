@@ -1,10 +1,17 @@
-"""A plugin of pytest with which a long run goes on where it was interrupted, or where it failed."""
+"""A plugin of pytest with which a long run goes on where it was interrupted, or where it failed.
+
+It also notes the seconds of each file, and starts with the files that took longest.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
+
+RECORDED_DURATIONS = Path(__file__).with_name("durations.txt")
+"""A copy of the file `.durations` that a whole `make test-slow` leaves beside its progress file."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -28,12 +35,17 @@ class ProgressFile:
         self._is_worker = is_worker
         self._earlier = {*file.read_text("utf-8").splitlines()} if file.exists() else set()
         self._not_passed = set[str]()
+        self._seconds = Counter[str]()
 
     @pytest.hookimpl(trylast=True)  # after the tiers were chosen from all cases
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         items[:] = [item for item in items if item.nodeid not in self._earlier]
+        recorded = RECORDED_DURATIONS.read_text("utf-8").splitlines()
+        seconds = {file: float(number) for number, file in map(str.split, recorded)}
+        items.sort(key=lambda item: -seconds.get(item.nodeid.partition("::")[0], 0))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._seconds[report.nodeid.partition("::")[0]] += report.duration
         if not report.passed:
             self._not_passed.add(report.nodeid)
         if report.when == "teardown" and not (self._is_worker or report.nodeid in self._not_passed):
@@ -42,6 +54,10 @@ class ProgressFile:
                 print(report.nodeid, file=lines)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if self._seconds and not (self._earlier or self._is_worker):
+            lines = (f"{seconds:.0f} {file}\n" for file, seconds in self._seconds.most_common())
+            self._file.parent.mkdir(parents=True, exist_ok=True)
+            self._file.with_suffix(".durations").write_text("".join(lines), "utf-8")
         if self._earlier and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
             session.exitstatus = pytest.ExitCode.OK
         if session.exitstatus == pytest.ExitCode.OK and not self._is_worker:
