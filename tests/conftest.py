@@ -1,17 +1,21 @@
 """Settings for all tests; before any of them imports NumPy, torch or Flower."""
 
 import ast
+import functools
 import gc
 import os
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
+from tests import warm_start
 from tests.effort import THOROUGH, cases
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
@@ -79,6 +83,31 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
         (name, text.encode(errors="backslashreplace").decode()) for name, text in report.sections
     ]
     return report
+
+
+@functools.cache
+def find_warm_folder(config: pytest.Config) -> Path:
+    """Start this worker's warm parent at the first call, and return its folder."""
+    from tests.warm_parent import start_warm_parent
+
+    stack = ExitStack()
+    config.add_cleanup(stack.close)
+    return stack.enter_context(start_warm_parent())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Fork the commands of slower tests from a warm parent. Quick tests start them as users do."""
+    marks = {mark.name for mark in item.iter_markers()}
+    if sys.platform != "linux" or "cold_start" in marks or not marks & {"medium", "slow"}:
+        return (yield)
+    folder = find_warm_folder(item.config)
+    connect = functools.partial(warm_start.open_connection, str(folder / "socket"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess.Popen, "_execute_child", warm_start.execute_child)
+        patch.setattr(warm_start, "connect_to_parent", connect)
+        patch.setattr(warm_start, "shell_command", folder / "hierfl")
+        return (yield)
 
 
 @pytest.fixture(autouse=True)

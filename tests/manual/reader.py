@@ -7,7 +7,6 @@ import os
 import re
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -17,8 +16,10 @@ from typing import Any
 
 import yaml
 
+from tests import warm_start
 from tests.manual.given import give
 from tests.manual.pages import Block, blocks
+from tests.ports import reserve_address
 from tests.unit.conftest import Run
 
 SHORT = ["runtime=memory", "algorithm.rounds=1", "algorithm.edge_steps=2"]
@@ -126,7 +127,8 @@ def _shorten(words: list[str]) -> list[str]:
 
 def _shell(lines: Sequence[str]) -> str:
     """Run commands at the same time, and return what they print."""
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    folders = [warm_start.shell_command.parent, Path(sys.executable).parent, os.environ["PATH"]]
+    path = os.pathsep.join(map(str, folders))
     with tempfile.TemporaryFile("a+") as output:
         started = [
             subprocess.Popen(
@@ -156,14 +158,10 @@ def _shell(lines: Sequence[str]) -> str:
 def _on_this_machine() -> Iterator[None]:
     """Replace the addresses in the reader's topologies by free ports of this machine, meanwhile."""
     written = {file: file.read_text() for file in Path().glob("*.yaml")}
-    with contextlib.ExitStack() as taken:
-
-        def free(_: re.Match[str]) -> str:
-            port = taken.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            return f'address: "127.0.0.1:{port}"'
-
-        for file, text in written.items():
-            file.write_text(re.sub(r'address: "[^"]+"', free, text))
+    for file, text in written.items():
+        file.write_text(
+            re.sub(r'address: "[^"]+"', lambda _: f'address: "{reserve_address()}"', text)
+        )
     yield
     for file, text in written.items():
         file.write_text(text)

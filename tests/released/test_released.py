@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.config.renamed_keys import find_field_name
+from tests import warm_start
 from tests.released.history import COMMITS
 from tests.released.names import attributes, has_arguments_of_python
 
@@ -53,8 +54,7 @@ NOT_KEPT = (
     ids=lambda path: f"{path.parent.name}/{path.name}",
 )
 def test_a_program_of_a_release_works(program: Path) -> None:
-    python = Path(sys.executable)
-    environment = {**os.environ, "PYTHON": str(python), "HIERFL": str(python.with_name("hierfl"))}
+    environment = {**os.environ, "PYTHON": sys.executable, "HIERFL": str(warm_start.shell_command)}
     done = subprocess.run(
         [program / "run.sh"],
         env=environment,
