@@ -1768,7 +1768,7 @@ hierfl.planning.forecast:Forecast hierfl.planning.forecast:TrafficForecast
 hierfl.planning.forecast:Item hierfl.planning.forecast:PayloadForecast
 hierfl.planning.forecast:forecast hierfl.planning.forecast:forecast_traffic
 hierfl.planning.forecast:times hierfl.planning.forecast:format_compression_ratio
-hierfl.planning.forecast:too_slow hierfl.planning.forecast:find_slow_payloads
+hierfl.planning.forecast:too_slow hierfl.compat.adapters.link:find_slow_payloads
 hierfl.planning.hops hierfl.planning.plan
 hierfl.planning.hops:REGION_BITS hierfl.planning.plan:DEFAULT_REGION_REPORT_BITS
 hierfl.planning.hops:TALLY hierfl.planning.plan:TALLY_CODEC_NAME

@@ -171,7 +171,6 @@ class AdmissionPolicy:
 
     async def admit_call(self, kind: type[R], data: bytes, context: CallContext) -> R:
         """Parse and check a call's request; if refused, raise AdmissionRefused after a delay."""
-        await context.send_initial_metadata(())  # the child sees that its parent is there
         try:
             if len(data) > MAX_CALL_BYTES:  # during a run, the server takes longer messages
                 raise AdmissionRefused(

@@ -22,6 +22,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.connector import ParentBusy, ParentConnector
 from hierfl.link.frame_writer import BallotAccumulator, FrameWriter, parse_bundle
 from hierfl.link.frames import FrameParser, FrameReader, StepAnswer, WireFrame
+from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
 from hierfl.tls.signing import NodeSigner
 
 MAX_UNREAD_FRAMES = 64
@@ -29,10 +30,6 @@ MAX_UNREAD_FRAMES = 64
 
 MAX_UNSENT_FRAMES = 1000
 """Progress frames are dropped while this many frames wait for a slow parent."""
-
-
-STREAM_ERRORS = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
-"""The exceptions that gRPC raises on a broken stream."""
 
 SHARED_CALL_METADATA = ("hierfl-shared", "yes")
 """The gRPC metadata with which a parent confirms that several streams may share the call."""
@@ -164,7 +161,9 @@ class ParentConnection:
         try:
             async with self.connector.create_channel(self.limit, grpc.aio) as channel:
                 method = frames.ATTACH_ALL_METHOD if self.is_shared else frames.ATTACH_METHOD
-                await self._read_and_write(channel.stream_stream(method)())
+                await self._read_and_write(
+                    channel.stream_stream(method)(metadata=(PACED_METADATA,))
+                )
         except asyncio.CancelledError:
             # A cancelled task would keep the call alive in its traceback, and with it the socket.
             return
@@ -191,12 +190,17 @@ class ParentConnection:
         if not is_served and await call.code() is grpc.StatusCode.UNIMPLEMENTED:
             self.is_shared = False
             raise ParentBusy("the parent's release is too old for devices to share a connection")
-        writing = asyncio.create_task(write_until_closed(self.writer, call.write))
+        paced = PacedStream(call.write, self.limit)
+        writing = asyncio.create_task(write_until_closed(self.writer, paced.write))
         try:
+            # After the hello, since a parent up to 0.5.0 sends its metadata with its first frame.
+            paced.is_paced = PACED_METADATA in tuple(await call.initial_metadata())
             async for data in call:
-                self._receive(data)
+                if (message := paced.feed(data)) is not None:
+                    self._receive(message)
         finally:
             writing.cancel()
+            paced.close()
 
     def _receive(self, data: bytes) -> None:
         if not self.is_shared:

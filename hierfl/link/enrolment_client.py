@@ -16,6 +16,7 @@ from hierfl.link.connector import MethodNotServed, ParentConnector, RetryPolicy
 from hierfl.link.enrolment import (
     ENROL_METHOD,
 )
+from hierfl.link.paced_calls import call_paced
 from hierfl.membership.child import LinkNews
 from hierfl.process.periodic import PeriodicThread
 
@@ -156,21 +157,26 @@ class EnrolmentClient(ParentConnector):
         self, request: pb.EnrolRequest, retry_policy: RetryPolicy, channel: grpc.Channel
     ) -> pb.EnrolReply:
         request.hello.failed_attempts = retry_policy.failed_attempts
-        call = _make_enrol_stub(channel).future(request)
-        call.initial_metadata()  # the parent sends it when it has received the request
-        was_received = not call.done()
-        if was_received:
+        was_received = False
+
+        def note_reception() -> None:
+            nonlocal was_received
+            was_received = True
             self.on_news(LinkNews.WELCOMED)
-        has_failed = call.exception() is not None
-        self.on_news(LinkNews.LOST if has_failed else LinkNews.WELCOMED)
-        if was_received and has_failed:
-            # The parent was reachable until the call broke, so that time does not count.
-            retry_policy.reset_timeout()
-        reply: pb.EnrolReply = call.result()
+
+        data = request.SerializeToString()
+        try:
+            data = b"".join(call_paced(channel, ENROL_METHOD, data, on_received=note_reception))
+        except grpc.RpcError:
+            self.on_news(LinkNews.LOST)
+            if was_received:  # the parent was reachable until the call broke
+                retry_policy.reset_timeout()
+            raise
+        reply = frames.parse_protobuf(pb.EnrolReply, data, "a reply to an enrolment")
         if not reply.goodbye.code:
             reply.facts = reply.full_facts or reply.facts
             return reply
-        if was_received and reply.goodbye.reason != frames.ALREADY_CONNECTED.format(name=self.name):
+        if reply.goodbye.reason != frames.ALREADY_CONNECTED.format(name=self.name):
             retry_policy.reset_timeout()
         raise self.make_goodbye_error(reply.goodbye)
 

@@ -39,6 +39,7 @@ from hierfl.link.bind import (
 from hierfl.link.channel_options import MAX_CALL_BYTES, make_server_options
 from hierfl.link.loop import GridLoop, LinkLoop
 from hierfl.link.network_meter import NetworkMeter
+from hierfl.link.paced_calls import PACED_SUFFIX, make_paced_handler
 from hierfl.link.roster import ChildRoster
 from hierfl.link.stream_server import GoodbyeChooser, StreamHandler, StreamServer
 from hierfl.membership.policy import MAX_MISSED, MembershipPolicy
@@ -175,6 +176,9 @@ class ParentListener:
             methods[frames.PROBE_METHOD] = grpc.unary_unary_rpc_method_handler(self._handle_probe)
         if self.admission.joining is not None:
             methods[joining.ENTER_METHOD] = make_entry_handler(self._handle_join)
+        for path, handler in [*methods.items()]:
+            if not handler.request_streaming:
+                methods[path + PACED_SUFFIX] = make_paced_handler(handler)
         self.loop.open()
         try:
             self.loop.run(self._start_server(partial(self._listen, methods, limit)))

@@ -26,6 +26,7 @@ from hierfl.link.connector import (
 )
 from hierfl.link.frames import WAIT_METHOD
 from hierfl.link.listener import ParentListener
+from hierfl.link.paced_calls import call_paced
 from hierfl.membership import idle
 
 GET_MODEL_METHOD = "/hierfl.link.v1.Pause/Model"
@@ -190,10 +191,9 @@ def download_model_parts(
     Raises:
         ParentBusy: if the parent cannot be reached, or is in a run.
     """
-    call = channel.unary_stream(
-        GET_MODEL_METHOD, pb.ModelRequest.SerializeToString, pb.ModelPart.FromString
-    )
+    request = pb.ModelRequest(hello=connector.make_hello(), sha256=sha256).SerializeToString()
     try:
-        yield from call(pb.ModelRequest(hello=connector.make_hello(), sha256=sha256))
+        for data in call_paced(channel, GET_MODEL_METHOD, request):
+            yield frames.parse_protobuf(pb.ModelPart, data, "a part of a model")
     except grpc.RpcError as error:
         raise ParentBusy(str(error)) from None

@@ -19,8 +19,10 @@ from hierfl.errors import LinkError, ParentUnreachable, PeerRefused
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionRefused, CallContext
 from hierfl.link.connector import MethodNotServed, ParentConnector
+from hierfl.link.frames import parse_protobuf
 from hierfl.link.joining import ENTER_METHOD, make_entry_reply
 from hierfl.link.listener import ParentListener, make_entry_handler
+from hierfl.link.paced_calls import call_paced
 from hierfl.tls.identity import NodeIdentity, ParentCredentials
 
 log = logging.getLogger(__name__)
@@ -146,9 +148,9 @@ def register_at_parent(
     patience = min(timeout, connect_timeout)
 
     def enter(channel: grpc.Channel) -> pb.Place:
-        call = channel.unary_unary(ENTER_METHOD, pb.Entry.SerializeToString, pb.Place.FromString)
-        given: pb.Place = call(entry, timeout=max(0.1, deadline - time.monotonic()))
-        return given
+        seconds = max(0.1, deadline - time.monotonic())
+        reply = b"".join(call_paced(channel, ENTER_METHOD, entry.SerializeToString(), seconds))
+        return parse_protobuf(pb.Place, reply, "a configuration")
 
     connector = ParentConnector(
         address, entry.name, patience=patience, credentials=credentials, proxy=proxy

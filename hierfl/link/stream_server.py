@@ -6,7 +6,6 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -21,13 +20,14 @@ from hierfl.link.connections import (
     SHARED_CALL_METADATA,
     SINGLE_STREAM_NUMBER,
     SMALL_BUNDLE_BYTES,
-    STREAM_ERRORS,
     make_stream_statement,
     write_until_closed,
 )
 from hierfl.link.frame_writer import FrameWriter, parse_bundle
 from hierfl.link.frames import FrameOutbox, FrameReader, WireFrame
 from hierfl.link.network_meter import DOWN, UP, ConnectionMeter
+from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
+from hierfl.link.pieces import MessageTooLong
 from hierfl.link.roster import ChildRecord
 from hierfl.tls.identity import get_peer_name
 from hierfl.tls.signing import NodeSigner
@@ -100,23 +100,30 @@ class StreamServer:
         self._is_over = asyncio.Event()
         self._meter: ConnectionMeter | None = None  # from the first admission on
         self._last_size = 0
+        self._too_long: MessageTooLong | None = None
 
     async def serve(self) -> None:
         """Serve the children until none is left, or the connection ends, breaks or is misused."""
-        if self._shared:
-            await self._context.send_initial_metadata((SHARED_CALL_METADATA,))
-        writing = asyncio.create_task(write_until_closed(self.writer, self._write))
-        reading = asyncio.create_task(self._read())
+        is_paced = PACED_METADATA in tuple(self._context.invocation_metadata() or ())
+        if metadata := (SHARED_CALL_METADATA,) * self._shared + (PACED_METADATA,) * is_paced:
+            await self._context.send_initial_metadata(metadata)
+        paced = PacedStream(self._write, self._limit, is_paced)
+        writing = asyncio.create_task(write_until_closed(self.writer, paced.write))
+        reading = asyncio.create_task(self._read(paced))
         try:
             await self._is_over.wait()
             self.writer.close()
+            paced.flush()
             # Let the goodbyes go out, but do not hang on a peer that has stopped reading.
             await asyncio.wait([writing], timeout=FLUSH_TIMEOUT_S)
         finally:
             reading.cancel()
             writing.cancel()
+            paced.close()
             for number in [*self._admitted]:
                 self.end_stream(number)
+        if self._too_long is not None:  # as gRPC answers a whole message, which the child knows
+            await self._context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, str(self._too_long))
 
     def _write(self, data: bytes) -> Awaitable[None]:
         if self._meter is not None:
@@ -124,29 +131,39 @@ class StreamServer:
         writing: Awaitable[None] = self._context.write(data)
         return writing
 
-    async def _read(self) -> None:
+    async def _read(self, paced: PacedStream) -> None:
         try:
             data = await self._read_first()
         except AdmissionRefused as refusal:
             self._refuse_stream(SINGLE_STREAM_NUMBER, refusal)
             return
-        with suppress(LinkError, *STREAM_ERRORS):
+        is_first = True  # it comes whole, so that a stranger cannot stretch the time for the hello
+        try:
             while data is not grpc.aio.EOF:
                 self._last_size = len(data)
                 if self._meter is not None:
                     self._meter.add_message(UP, self._last_size)
-                if self._shared:
-                    for part in parse_bundle(data):
-                        self._receive_part(part)
-                elif (stream := self._admitted.get(SINGLE_STREAM_NUMBER)) is not None:
-                    stream.receive(data)
-                elif not self._ended:
-                    self._admit_stream(SINGLE_STREAM_NUMBER, pb.Part(message=data))
+                if is_first or (data := paced.feed(data)) is not None:
+                    self._receive(data)
+                is_first = False
                 del data  # may be large: free it before waiting for the next message
                 if self._refused and not self._shared:
                     return
                 data = await self._context.read()
+        except MessageTooLong as error:
+            self._too_long = error
+        except (LinkError, *STREAM_ERRORS):
+            pass
         self._is_over.set()
+
+    def _receive(self, data: bytes) -> None:
+        if self._shared:
+            for part in parse_bundle(data):
+                self._receive_part(part)
+        elif (stream := self._admitted.get(SINGLE_STREAM_NUMBER)) is not None:
+            stream.receive(data)
+        elif not self._ended:
+            self._admit_stream(SINGLE_STREAM_NUMBER, pb.Part(message=data))
 
     async def _read_first(self) -> Any:
         """Return the first message of a connection, or raise AdmissionRefused."""

@@ -7,11 +7,10 @@ codecs are.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from hierfl.config import Config
-from hierfl.config.quantities import parse_bit_rate
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.planning.ballot_sums import count_masked_ballot_bytes
 from hierfl.planning.plan import RunPlan, count_exact_bases
@@ -271,42 +270,6 @@ def forecast_traffic(
     )
     is_paced = config.algorithm.round_time is not None
     return TrafficForecast(d, tuple(item for item in items if item.count), is_paced)
-
-
-def find_slow_payloads(
-    config: Config, traffic: TrafficForecast
-) -> Iterator[tuple[PayloadForecast, str, float]]:
-    """Yield the payloads that take longer on a testbed's link than `quorum.heartbeat`.
-
-    Heartbeats wait behind such a payload, so a node and its parent could close the link again and
-    again.
-
-    Yields:
-        The payload, the name of the node with the slowest link, and the time in seconds.
-    """
-    links = {
-        name: (role, config.links.of(role, name))
-        for name, role in config.tree.roles.items()
-        if role != "cloud"
-    }
-    # A device that has lost its state gets the whole model, which others build themselves.
-    whole_model = PayloadForecast("device_down", "model", "loss", 4 * traffic.d, 4 * traffic.d, 1)
-    others = (
-        item
-        for item in traffic.items
-        if (item.link, item.kind) != (whole_model.link, whole_model.kind)
-    )
-    for item in (whole_model, *others):
-        tier, _, direction = item.link.partition("_")
-        rates = {
-            name: getattr(link, direction) for name, (role, link) in links.items() if role == tier
-        }
-        bits = {name: parse_bit_rate(rate) for name, rate in rates.items() if rate}
-        if bits:
-            slowest = min(bits, key=bits.__getitem__)
-            seconds = 8 * item.size_bytes / bits[slowest]
-            if seconds > config.quorum.heartbeat:
-                yield item, slowest, seconds
 
 
 def format_compression_ratio(float32_bytes: int, sent_bytes: int) -> str:

@@ -22,7 +22,6 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.planning.boards import describe_boards
 from hierfl.planning.forecast import (
     TrafficForecast,
-    find_slow_payloads,
     forecast_traffic,
     format_compression_ratio,
 )
@@ -292,8 +291,3 @@ def print_config_summary(config: Config, file: IO[str]) -> None:
         warn(format_spelling_warning(names))
     console.print(build_traffic_table(traffic, console.width))
     print_line(describe_device_bytes(config, traffic))
-    for item, name, seconds in find_slow_payloads(config, traffic):
-        warn(
-            f"{_format_link_name(item.link)}, {item.kind}: {seconds:.0f} s on the link "
-            f"of {name}, longer than quorum.heartbeat ({config.quorum.heartbeat:g} s): increase it"
-        )

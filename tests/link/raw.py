@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -109,9 +110,11 @@ class Wire:
 
     Attributes:
         heard: what has come from those that dialled.
+        bytes_per_s: the speed in each direction; None: unlimited.
     """
 
-    def __init__(self, target: str) -> None:
+    def __init__(self, target: str, bytes_per_s: int | None = None) -> None:
+        self.bytes_per_s = bytes_per_s
         self.target = target
         self.heard = bytearray()
         self._open: list[socket.socket] = []
@@ -161,7 +164,9 @@ class Wire:
     def _pump(self, source: socket.socket, sink: socket.socket, heard: bytearray) -> None:
         with source, sink:
             with suppress(OSError):
-                while data := source.recv(1 << 16):
+                while data := source.recv(1024 if self.bytes_per_s else 1 << 16):
+                    if self.bytes_per_s:
+                        time.sleep(len(data) / self.bytes_per_s)
                     heard += data
                     if source not in self._silent:
                         sink.sendall(data)

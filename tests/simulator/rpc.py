@@ -1,12 +1,13 @@
 """The part of gRPC that `ParentConnector` and `ParentListener` use, on the simulated network.
 
-Each call has a connection. The client sends the method's name and messages (bytes). The server
-sends metadata (a tuple), messages, and at last a `Status`.
+Each call has a connection. The client sends the method's name, metadata (a tuple) and messages
+(bytes). The server sends metadata, at the latest with its first message, and at last a `Status`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
@@ -22,7 +23,8 @@ from tests.simulator.network import RESET, Endpoint, Network
 
 def route_grpc(network: Network) -> None:
     """Let all new channels and servers use a network."""
-    grpc.insecure_channel = grpc.aio.insecure_channel = partial(Channel, network)
+    grpc.insecure_channel = partial(Channel, network)
+    grpc.aio.insecure_channel = partial(AsyncChannel, network)
     grpc.aio.server = partial(Server, network)
 
 
@@ -37,7 +39,7 @@ class Status(grpc.RpcError):
 
 
 class Channel:
-    """A channel of `grpc` or `grpc.aio`."""
+    """A blocking channel."""
 
     def __init__(self, network: Network, address: str, options: list) -> None:
         self.network = network
@@ -46,7 +48,9 @@ class Channel:
         self._endpoints: list[Endpoint] = []
         self._is_closed = False
 
-    def open_call(self, method: str, receive: Callable[[Any], None]) -> Endpoint:
+    def open_call(
+        self, method: str, receive: Callable[[Any], None], metadata: tuple = ()
+    ) -> Endpoint:
         if self._is_closed:
             raise ValueError("Cannot invoke RPC on closed channel!")
 
@@ -54,7 +58,7 @@ class Channel:
             receive(Status(StatusCode.UNAVAILABLE, "no connection") if packet is RESET else packet)
 
         endpoint = self.network.connect(self._address, translate, self._options)
-        endpoint.send(method)
+        endpoint.send((method, metadata))
         self._endpoints.append(endpoint)
         return endpoint
 
@@ -68,11 +72,11 @@ class Channel:
         call.future = start
         return call
 
-    def unary_stream(self, method: str, encode: Any, decode: Any) -> Any:
-        return self.unary_unary(method, encode, decode).future
+    def unary_stream(self, method: str) -> Any:
+        return self.unary_unary(method).future
 
-    def stream_stream(self, method: str) -> Callable[[], StreamCall]:
-        return partial(StreamCall, self, method)
+    def stream_stream(self, method: str) -> Callable[..., Any]:
+        return partial(BlockingStreamCall, self, method)
 
     def close(self, *error: object) -> None:
         self._is_closed = True
@@ -85,6 +89,13 @@ class Channel:
         return self
 
     __exit__ = close
+
+
+class AsyncChannel(Channel):
+    """A channel of `grpc.aio`."""
+
+    def stream_stream(self, method: str) -> Callable[..., Any]:
+        return partial(StreamCall, self, method)
 
     async def __aenter__(self) -> Channel:
         return self
@@ -100,14 +111,12 @@ class BlockingCall:
         self, channel: Channel, method: str, request: bytes, decode: Any, timeout: float | None
     ) -> None:
         self._packets = packets = []
-        self._begun = begun = threading.Event()
         self._ended = ended = threading.Event()
         self._decode = decode
 
         def receive(packet: Any) -> None:
             if not ended.is_set():
                 packets.append(packet)
-                begun.set()
                 if isinstance(packet, Status):
                     ended.set()
                     endpoint.close()
@@ -119,7 +128,7 @@ class BlockingCall:
             channel.network.scheduler.call_later(timeout, receive, late)
 
     def initial_metadata(self) -> None:
-        self._begun.wait()
+        self._ended.wait()  # gRPC delivers all parts of a unary call together
 
     def cancel(self) -> None:
         self._endpoint.close()
@@ -147,13 +156,50 @@ class BlockingCall:
             self._endpoint.close()
 
 
-class StreamCall:
-    """The client's end of a call with streams in both directions."""
+class BlockingStreamCall:
+    """The client's end of a blocking call with streams; a thread sends the requests."""
 
-    def __init__(self, channel: Channel, method: str) -> None:
+    def __init__(
+        self, channel: Channel, method: str, requests: Iterator[bytes], timeout: float | None
+    ) -> None:
+        self._packets = queue.SimpleQueue()
+        self._endpoint = channel.open_call(method, self._packets.put)
+        if timeout is not None:
+            late = Status(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+            channel.network.scheduler.call_later(timeout, self._packets.put, late)
+        threading.Thread(target=lambda: [*map(self._endpoint.send, requests)]).start()
+
+    def initial_metadata(self) -> tuple:
+        self._first = self._packets.get()
+        return self._first if isinstance(self._first, tuple) else ()
+
+    def cancel(self) -> None:
+        self._endpoint.close()
+
+    def __iter__(self) -> Iterator[bytes]:
+        packet = self._first
+        while not isinstance(packet, Status):
+            if isinstance(packet, bytes):
+                yield packet
+            packet = self._packets.get()
+        if packet.code() is not StatusCode.OK:
+            raise packet
+
+
+class StreamCall:
+    """The client's end of a call of `grpc.aio` with streams in both directions."""
+
+    def __init__(self, channel: Channel, method: str, metadata: tuple = ()) -> None:
         self._packets = asyncio.Queue()
         deliver = partial(asyncio.get_running_loop().call_soon_threadsafe, self._packets.put_nowait)
-        self._endpoint = channel.open_call(method, deliver)
+        self._endpoint = channel.open_call(method, deliver, metadata)
+
+    async def initial_metadata(self) -> tuple:
+        packet = await self._packets.get()
+        if isinstance(packet, tuple):
+            return packet
+        self._packets.put_nowait(packet)  # a call that fails early has only its status
+        return ()
 
     async def write(self, data: bytes) -> None:
         self._endpoint.send(bytes(data))
@@ -207,6 +253,7 @@ class ServerCall:
         self._peer = peer
         self._messages = asyncio.Queue()
         self._task: asyncio.Task | None = None
+        self._has_sent_metadata = False
         self.endpoint = Endpoint(server.network, server.process, self._accept, server.options)
 
     def peer(self) -> str:
@@ -215,13 +262,21 @@ class ServerCall:
     def auth_context(self) -> dict[str, Any]:
         return {}
 
+    def invocation_metadata(self) -> tuple:
+        return self._metadata
+
     async def send_initial_metadata(self, metadata: tuple) -> None:
+        if self._has_sent_metadata:
+            raise grpc.aio.UsageError("Send initial metadata failed: already sent")
+        self._has_sent_metadata = True
         self.endpoint.send(metadata)
 
     async def read(self) -> bytes:
         return await self._messages.get()
 
     async def write(self, data: bytes) -> None:
+        if not self._has_sent_metadata:
+            await self.send_initial_metadata(())
         self.endpoint.send(bytes(data))
 
     async def abort(self, code: StatusCode, details: str) -> None:
@@ -234,8 +289,9 @@ class ServerCall:
             self._server.loop.call_soon_threadsafe(self._receive, packet)
 
     def _receive(self, packet: Any) -> None:
-        if isinstance(packet, str):
-            self._task = asyncio.create_task(self._serve(packet))
+        if isinstance(packet, tuple):
+            method, self._metadata = packet
+            self._task = asyncio.create_task(self._serve(method))
             self._server.tasks[self._task] = self
             self._task.add_done_callback(self._server.tasks.pop)
         elif packet is not RESET:

@@ -89,19 +89,6 @@ def test_validate_counts_the_devices_that_are_drawn(hierfl: Run, topology: Path)
     assert ["device", "down", "change", "round", "1,218", "400"] in [row[:6] for row in cells]
 
 
-def test_validate_warns_of_links_too_slow_for_the_heartbeat(hierfl: Run, topology: Path) -> None:
-    # 9,610 parameters of 4 bytes at 10,000 bits a second
-    slow = ["--set", "model=mlp", "--set", "links.nodes={east-1: {down: 10kbit}}"]
-    code, out, _ = hierfl("validate", topology, *slow)
-    assert code == 0
-    warning = out.partition("warning: ")[2]
-    assert " ".join(warning.split()) == (
-        "device down, model: 31 s on the link of east-1, longer than quorum.heartbeat (10 s): "
-        "increase it"
-    )
-    assert "warning" not in hierfl("validate", topology, *slow, "--set", "quorum.heartbeat=32").out
-
-
 @pytest.mark.parametrize(
     ("sets", "says"),
     [
