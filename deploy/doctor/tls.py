@@ -24,9 +24,10 @@ from hierfl.deploy.doctor.packet_size import MTU_REMEDY, check_large_message
 from hierfl.errors import HierflError, LinkError, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
-from hierfl.link.connector import ParentConnector, fetch_server_certificate
+from hierfl.link.connector import ParentConnector
 from hierfl.link.frames import PROBE_METHOD
 from hierfl.link.options import choose_proxy
+from hierfl.link.tls_probe import fetch_server_certificate
 from hierfl.tls.identity import (
     CLOCK_SKEW_MARGIN,
     NodeIdentity,

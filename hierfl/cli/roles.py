@@ -414,7 +414,7 @@ def _restart_nodes_after_run(
     is_first = not any(NodeFiles(state, name).model.exists() for name in names)
     with (
         restart_after_run(config, launched, is_first=is_first, skip_run=skip_run),
-        back_off_while_refused(config, NodeFiles(state, names[0]).refusal)
+        back_off_while_refused(config, names[0], NodeFiles(state, names[0]).refusal)
         if tries_again
         else nullcontext(),
     ):

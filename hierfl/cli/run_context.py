@@ -252,7 +252,7 @@ def restart_after_run(
     if config.repeat is None:
         yield
         return
-    from hierfl.runs.repeated import get_period_s
+    from hierfl.config.run_times import get_period_s
 
     pause = (
         NODE_RETRY_DELAY_S if skip_run else min(CLOUD_RETRY_DELAY_S, get_period_s(config.repeat))

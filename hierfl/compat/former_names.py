@@ -1505,13 +1505,13 @@ hierfl.link.caller:Busy hierfl.link.connector:ParentBusy
 hierfl.link.caller:Caller hierfl.link.connector:ParentConnector
 hierfl.link.caller:CallerOptions hierfl.link.connector:ConnectorOptions
 hierfl.link.caller:EAGERNESS hierfl.membership.retries:FIRST_CONNECT_SPEEDUP
-hierfl.link.caller:HANDSHAKE_S hierfl.link.connector:HANDSHAKE_TIMEOUT_S
+hierfl.link.caller:HANDSHAKE_S hierfl.link.tls_probe:HANDSHAKE_TIMEOUT_S
 hierfl.link.caller:LONGEST_PAUSE_S hierfl.link.connector:MAX_RETRY_DELAY_S
 hierfl.link.caller:NotServed hierfl.link.connector:MethodNotServed
 hierfl.link.caller:SHORTEST_PAUSE_S hierfl.membership.retries:MIN_RETRY_DELAY_S
 hierfl.link.caller:Tries hierfl.link.connector:RetryPolicy
-hierfl.link.caller:handshake hierfl.link.connector:fetch_server_certificate
-hierfl.link.caller:speaks_tls hierfl.link.connector:is_tls_server
+hierfl.link.caller:handshake hierfl.link.tls_probe:fetch_server_certificate
+hierfl.link.caller:speaks_tls hierfl.link.tls_probe:is_tls_server
 hierfl.link.caller:waiting_line hierfl.link.connector:format_retry_message
 hierfl.link.channel_options:MAX_STREAMS hierfl.link.channel_options:MAX_STREAMS_PER_CONNECTION
 hierfl.link.channel_options:client_options hierfl.link.channel_options:make_channel_options
@@ -2220,8 +2220,8 @@ hierfl.runs.repeated:facts_of hierfl.runs.repeated:read_run_facts
 hierfl.runs.repeated:history hierfl.runs.repeated:format_run_history
 hierfl.runs.repeated:last_model hierfl.runs.repeated:find_last_model
 hierfl.runs.repeated:model_of hierfl.runs.repeated:find_run_model
-hierfl.runs.repeated:next_start hierfl.runs.repeated:compute_next_start
-hierfl.runs.repeated:period hierfl.runs.repeated:get_period_s
+hierfl.runs.repeated:next_start hierfl.config.run_times:compute_next_start
+hierfl.runs.repeated:period hierfl.config.run_times:get_period_s
 hierfl.runs.repeated:remember hierfl.runs.new_rows:save_sample_count
 hierfl.runs.repeated:remembered hierfl.runs.new_rows:load_sample_count
 hierfl.runs.repeated:runs_in hierfl.runs.repeated:list_runs

@@ -362,9 +362,7 @@ class AdmissionPolicy:
             is_revoked = self.revoked is not None and self.revoked.is_revoked(name, serial)
         except LinkError as error:  # the file may be readable again later
             self._warnings.log(log.error, "", str(error))
-            raise AdmissionRefused(
-                "this node cannot admit children now", pb.Goodbye.BUSY
-            ) from error
+            raise AdmissionRefused(frames.NOT_ADMITTING, pb.Goodbye.BUSY) from error
         if is_revoked:
             raise AdmissionRefused(f"the certificate of {name} is revoked")
         if expiry := certificate and describe_near_expiry(certificate):

@@ -18,6 +18,7 @@ from flwr.clientapp import ClientApp
 from hierfl.errors import HierflError, LinkError, RunFailed
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
+from hierfl.link.admission_watch import report_admission
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.channel_options import MAX_FRAME_BYTES
 from hierfl.link.connections import ChildStream, ConnectionPool, ParentProtocolError
@@ -301,6 +302,7 @@ class LinkClient:
         address = self._connector.address
         federation = self._connector.federation
         self.context.node_id = welcome.node_id
+        report_admission(self.name)
         log.info("connected to %s as node %d", address, welcome.node_id)
         if federation and welcome.revision < frames.REVISION_CHECKS_FEDERATION:
             log.info(

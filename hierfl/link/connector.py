@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import logging
 import random
-import socket
-import ssl
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -17,7 +15,7 @@ from typing import Any, TypedDict, TypeVar
 
 import grpc
 
-from hierfl.config.addresses import split_address
+from hierfl.config.sections import Repeat
 from hierfl.errors import (
     LinkError,
     ParentFailed,
@@ -32,6 +30,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_keeper import ChannelKeeper
 from hierfl.link.channel_options import HEARTBEAT_S, MAX_CALL_BYTES, make_channel_options
 from hierfl.link.proxy import parse_proxy_url, warn_of_unusable_proxy
+from hierfl.link.tls_probe import HANDSHAKE_TIMEOUT_S, is_tls_server
 from hierfl.membership.deadlines import MAX_RETRY_DELAY_S
 from hierfl.membership.retries import RetrySchedule, RetryVerdict
 from hierfl.process.log_throttle import LogThrottle, RepeatedLineFilter
@@ -40,8 +39,6 @@ from hierfl.tls.identity import NOT_YET_VALID_TEXT, ParentCredentials, open_chan
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-HANDSHAKE_TIMEOUT_S = 2.0
 
 
 class ParentBusy(Exception):
@@ -101,6 +98,7 @@ class ConnectorOptions(TypedDict, total=False):
     idle_heartbeat: float | None
     server_tls: grpc.ChannelCredentials | None
     model_holders: dict[str, str]
+    repeat: Repeat | None
 
 
 @dataclass
@@ -125,6 +123,7 @@ class ParentConnector:
         idle_heartbeat: replaces `heartbeat` for the calls between runs; None for those of a run.
         server_tls: verifies the parent by its host name, for a child without a certificate.
         model_holders: the fields of `Hello` that say who has a model of an earlier run.
+        repeat: the topology's schedule, which limits the pauses between runs.
     """
 
     address: str
@@ -144,6 +143,7 @@ class ParentConnector:
     idle_heartbeat: float | None = None
     server_tls: grpc.ChannelCredentials | None = None
     model_holders: dict[str, str] = field(default_factory=dict)
+    repeat: Repeat | None = None
 
     @property
     def hello_fields(self) -> dict[str, str]:
@@ -239,6 +239,7 @@ class RetryPolicy:
 
     was_admitted = False
     failed_attempts = 0
+    _parent_uses_tls = False
 
     def __init__(
         self, connector: ParentConnector, report: Callable[[str], None] = log.warning
@@ -291,11 +292,9 @@ class RetryPolicy:
         may_lack_tls = not (
             self.was_admitted or connector.credentials or connector.server_tls or connector.proxy
         )
-        if (
-            may_lack_tls
-            and "Connection refused" not in details
-            and is_tls_server(connector.address)
-        ):
+        if may_lack_tls and self.failed_attempts.bit_count() == 1:  # ever more rarely
+            self._parent_uses_tls = is_tls_server(connector.address)
+        if may_lack_tls and self._parent_uses_tls:
             return f"the parent at {connector.address} uses TLS: set security.certs here too"
         if not reason and (proxy := parse_proxy_url(connector.proxy)):
             return f"through the proxy at {proxy.address}: {details}"
@@ -351,31 +350,3 @@ def format_lost_parent_hint(name: str) -> str:
         f"If the run has ended meanwhile, {name} does not have its model: start it again\n"
         "while its parents, up to the cloud, run with --stay."
     )
-
-
-def is_tls_server(address: str) -> bool:
-    """Return whether a TLS server listens at "host:port", with any certificate."""
-    try:
-        fetch_server_certificate(address, HANDSHAKE_TIMEOUT_S)
-    except ssl.SSLError as error:  # an alert comes from a TLS server
-        return "ALERT" in (error.reason or "")
-    except OSError:
-        return False
-    return True
-
-
-def fetch_server_certificate(address: str, timeout: float) -> bytes | None:
-    """Return a TLS server's certificate in DER format, without verifying it.
-
-    Raises:
-        OSError: if no TLS server answers at "host:port" within `timeout` seconds.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols(["h2"])
-    with (
-        socket.create_connection(split_address(address), timeout) as connection,
-        context.wrap_socket(connection) as tls,
-    ):
-        return tls.getpeercert(binary_form=True)

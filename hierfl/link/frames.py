@@ -61,6 +61,9 @@ ALREADY_CONNECTED = "{name} is already connected"
 RELEASED = "the edge cannot take part in the run now"
 """The reason of a goodbye with which an edge lets its devices go to other edges at once."""
 
+NOT_ADMITTING = "this node cannot admit children now"
+"""The reason with which a parent asks all children to try again, because of a fault of its own."""
+
 BETWEEN_RUNS = "the run has ended or was interrupted without this node"
 """The reason of a goodbye from a parent that waits for the next run."""
 

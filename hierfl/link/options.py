@@ -143,6 +143,7 @@ def make_idle_options(config: Config, options: ChildOptions) -> ChildOptions:
     """Return a copy of a child's options for the calls between runs, which share a connection."""
     idle = options.copy()
     idle["idle_heartbeat"] = get_idle_heartbeat_s(config)
+    idle["repeat"] = config.repeat
     idle["channels"] = ChannelKeeper()
     return idle
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -14,8 +13,10 @@ from functools import partial
 
 import grpc
 
+from hierfl.config.run_times import estimate_seconds_to_run
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
+from hierfl.link.admission_watch import report_admission
 from hierfl.link.connector import (
     MethodNotServed,
     ParentBusy,
@@ -26,7 +27,10 @@ from hierfl.link.connector import (
 from hierfl.link.frames import WAIT_METHOD
 from hierfl.link.options import ChildOptions
 from hierfl.link.pause import CALL_AGAIN, SCHEDULE_METHOD
+from hierfl.link.proxy import parse_proxy_url
+from hierfl.link.tls_probe import is_tls_server
 from hierfl.membership import idle
+from hierfl.membership.retries import RetrySchedule
 
 log = logging.getLogger(__name__)
 
@@ -38,45 +42,54 @@ WAIT_POLL_S = 1.0
 MAX_ROWS_DELAY_S = 3600.0
 """The most seconds for which a child holds back a small change of its number of new rows."""
 
-_TLS_FAILURE = re.compile("certificate|handshake|ssl|socket closed", re.IGNORECASE)
-"""What gRPC reports if either end has rejected the other's certificate."""
-
 
 class _EndlessRetryPolicy(RetryPolicy):
     """Retries forever, ever more rarely, and does not repeat log lines: a pause can take days.
 
     Attributes:
-        due_at: the monotonic time of the next run; None if it is unknown.
+        due_at: the monotonic time of the next run, as the parent has said; None if it has not.
     """
 
     was_admitted = True
     due_at: float | None = None
     _last_line = ""
-    _failing_since: float | None = None
-    _is_refused = False
+    _is_tls_refused = False
 
-    def reset_timeout(self) -> None:
-        super().reset_timeout()
-        self._failing_since = None
+    def __init__(self, connector: ParentConnector) -> None:
+        super().__init__(connector)
+        heartbeat = connector.idle_heartbeat or connector.heartbeat
+        self._schedule = RetrySchedule(time.monotonic(), math.inf, heartbeat, WAIT_POLL_S)
+
+    def explain_error(self, error: grpc.RpcError) -> str:
+        reason = super().explain_error(error)
+        connector = self.connector
+        if connector.credentials is None or error.code() != grpc.StatusCode.UNAVAILABLE:
+            return reason
+        if connector.credentials.explain_tls_error(str(error.details())):
+            self._is_tls_refused = True  # the parent has answered with its certificate
+        # A parent that rejects a certificate closes the connection, and so does a forwarder without
+        # its far end; only the parent answers a handshake. One failure alone may be a restart.
+        elif self.failed_attempts > 1:
+            self._is_tls_refused = is_tls_server(
+                connector.address, parse_proxy_url(connector.proxy)
+            )
+            if self._is_tls_refused:
+                return (
+                    f"it answers, but does not accept the certificate of {connector.name}: check "
+                    "that both have the same ca.crt, and the right time"
+                )
+        return reason
 
     def compute_delay(self, reason: str) -> float:
         connector = self.connector
         self.log_once(format_retry_message(connector, reason))
         now = time.monotonic()
         is_duplicate = reason == frames.ALREADY_CONNECTED.format(name=connector.name)
-        is_refused = is_duplicate or bool(connector.credentials and _TLS_FAILURE.search(reason))
-        if self._failing_since is None or is_refused != self._is_refused:
-            self._failing_since = now
-        self._is_refused = is_refused
-        heartbeat = connector.idle_heartbeat or connector.heartbeat
-        seconds_left = None if self.due_at is None else self.due_at - now
-        if is_refused:
-            delay = idle.compute_refusal_delay_s(now - self._failing_since, heartbeat)
-            if seconds_left is not None:  # behind a tunnel, an absent parent looks the same
-                delay = min(delay, idle.compute_check_delay_s(seconds_left))
-        else:
-            delay = idle.compute_absence_delay_s(now - self._failing_since, seconds_left, heartbeat)
-        return max(delay, WAIT_POLL_S)
+        self._schedule.record_idle_failure(now, is_duplicate or self._is_tls_refused)
+        self._is_tls_refused = False
+        announced_s = None if self.due_at is None else self.due_at - now
+        scheduled_s = estimate_seconds_to_run(connector.repeat, time.time())
+        return self._schedule.compute_idle_delay(now, (announced_s, scheduled_s))
 
     def log_once(self, line: str) -> None:
         if line != self._last_line:
@@ -129,7 +142,7 @@ class RunWaiter:
             self._hold_call(retries, channel, call, request)
         except grpc.RpcError as error:
             name_taken = frames.ALREADY_CONNECTED.format(name=self.connector.name)
-            if error.details() in (CALL_AGAIN, frames.RELEASED, name_taken):
+            if error.details() in (CALL_AGAIN, frames.RELEASED, frames.NOT_ADMITTING, name_taken):
                 raise ParentBusy(error.details()) from None  # the connection is still good
             raise
         finally:
@@ -160,6 +173,7 @@ class RunWaiter:
                 call.result(WAIT_POLL_S)
                 return
             retries.reset_timeout()
+            report_admission(self.connector.name)
             retries.log_once(f"waiting for the next run at {self.connector.address}")
             # One interval later, so that the parent never sees this node without an open call.
             if replaced_call is not None:

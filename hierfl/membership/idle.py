@@ -22,9 +22,6 @@ MIN_CHECK_DELAY_S = 15.0
 MAX_CHECK_DELAY_S = 4 * 3600.0
 """The longest time between two confirmations, which also correct for drifting clocks."""
 
-REFUSAL_HEARTBEATS = 25
-"""A refused attempt costs about as many bytes as the pings of so many idle heartbeats."""
-
 
 def get_idle_heartbeat_s(config: Config) -> float:
     """Return the seconds within which a lost node is noticed between runs."""
@@ -40,20 +37,6 @@ def compute_check_delay_s(seconds_left: float | None, connected_s: float = 0.0) 
     else:
         delay = -seconds_left / 2
     return min(max(delay, MIN_CHECK_DELAY_S), MAX_CHECK_DELAY_S)
-
-
-def compute_absence_delay_s(away_s: float, seconds_left: float | None, heartbeat: float) -> float:
-    """Return the seconds until the next attempt to reach a parent that is away for `away_s`."""
-    delay = min(away_s / 10, heartbeat)
-    if seconds_left is None:
-        return delay
-    # Around the time of the run, the delays begin anew.
-    return min(delay, max(seconds_left - LEAD_S, -seconds_left / 10, 0.0))
-
-
-def compute_refusal_delay_s(refused_s: float, heartbeat: float) -> float:
-    """Return the seconds until the next attempt of a child that is refused for `refused_s`."""
-    return min(max(refused_s, 0.0) / 2, REFUSAL_HEARTBEATS * heartbeat)
 
 
 def compute_rows_step(config: Config) -> Fraction:

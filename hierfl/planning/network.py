@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import compute_config_digest
 from hierfl.config.reach import EdgeReach
+from hierfl.config.run_times import get_period_s
 from hierfl.link.network_meter import (
     CALL_BYTES,
     CONNECTION_BYTES,
@@ -18,8 +19,7 @@ from hierfl.link.network_meter import (
 )
 from hierfl.membership.idle import get_idle_heartbeat_s
 from hierfl.planning.forecast import TrafficForecast
-from hierfl.runs.repeated import DAY_S, get_period_s
-from hierfl.units import format_bytes, format_count
+from hierfl.units import DAY_S, format_bytes, format_count
 
 MONTH_S = 30 * DAY_S
 

@@ -19,7 +19,8 @@ from hierfl.file_names import RunFiles
 from hierfl.link.options import ChildOptions
 from hierfl.link.pause import read_model_hash
 from hierfl.link.run_waiter import WAIT_POLL_S
-from hierfl.membership.deadlines import compute_model_wait_s
+from hierfl.membership.deadlines import MAX_RETRY_DELAY_S, compute_model_wait_s
+from hierfl.membership.retries import RetrySchedule, RetryVerdict
 from hierfl.process.replace_file import restore_folder
 from hierfl.rounds.missed_model import download_parent_model, has_finished_before
 from hierfl.runs.adapted_folder import find_common_model
@@ -123,11 +124,16 @@ class ModelKeeper:
 
     def wait_for_model(self, parents: Sequence[ChildOptions]) -> bool:
         """Call `fetch` until a parent offers a model; return False if none does in time."""
-        deadline = time.monotonic() + compute_model_wait_s(self._config)
-        while parents and not self._config.personal and time.monotonic() < deadline:
+        patience = compute_model_wait_s(self._config)
+        # Twice in the time for which a parent stays after its run.
+        schedule = RetrySchedule(time.monotonic(), patience, MAX_RETRY_DELAY_S / 2, WAIT_POLL_S)
+        while parents and not self._config.personal:
             if any(self.fetch(parent) is not None for parent in parents):
                 return True
-            time.sleep(WAIT_POLL_S)
+            now = time.monotonic()
+            if schedule.judge_failure(now, is_duplicate=False) is not RetryVerdict.RETRY:
+                break
+            time.sleep(schedule.compute_delay(now, was_admitted=True))
         return False
 
     def fetch(self, parent: ChildOptions) -> bool | None:

@@ -7,13 +7,12 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 from hierfl.config import Config, load_config
 from hierfl.config.digest import shared_config_values
-from hierfl.config.quantities import parse_period_s
+from hierfl.config.run_times import compute_next_start, get_period_s
 from hierfl.config.sections import Repeat
 from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.datastats.facts import Facts
@@ -25,8 +24,6 @@ from hierfl.runs.results import MAIN_METRICS, read_summary
 from hierfl.units import format_metric, format_time
 
 log = logging.getLogger(__name__)
-
-DAY_S = 86400.0
 
 
 POLL_S = 0.5
@@ -44,27 +41,6 @@ def list_runs(folder: Path) -> list[Path]:
         found = [path for path in folder.iterdir() if path.name.isdecimal()]
         return sorted(found, key=lambda path: int(path.name))
     return []
-
-
-def compute_next_start(repeat: Repeat, last_start: float) -> float:
-    """Return when the run after one that began at `last_start` is due, in seconds since 1970.
-
-    With `repeat.when`, the result is one day later; a run that is unfinished by then is abandoned.
-
-    >>> compute_next_start(Repeat(every="2h"), 1000.0)
-    8200.0
-    """
-    if repeat.at is None:
-        return last_start + get_period_s(repeat)
-    begin = datetime.fromtimestamp(last_start)
-    hour, minute = map(int, repeat.at.split(":"))
-    then = begin.replace(hour=hour, minute=minute, second=0, microsecond=0)
-    return (then if then > begin else then + timedelta(days=1)).timestamp()
-
-
-def get_period_s(repeat: Repeat) -> float:
-    """Return the seconds from one run to the next: `repeat.every`, or one day by default."""
-    return DAY_S if repeat.every is None else parse_period_s(repeat.every)
 
 
 class RepeatSchedule:

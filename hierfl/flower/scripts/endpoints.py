@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 import logging
-import re
-import socket
-import time
 from pathlib import Path
 
 import grpc
 
 from hierfl.config.addresses import split_address
-from hierfl.errors import ConfigError, LinkError
-from hierfl.link.connector import HANDSHAKE_TIMEOUT_S, ParentConnector, is_tls_server
-from hierfl.link.frames import WAIT_METHOD
-from hierfl.process.log_throttle import RepeatedLineFilter
+from hierfl.errors import ConfigError, LinkError, ParentUnreachable
+from hierfl.link.channel_options import HEARTBEAT_S
+from hierfl.link.connector import MethodNotServed, ParentConnector
+from hierfl.link.frames import PROBE_METHOD
+from hierfl.link.tls_probe import HANDSHAKE_TIMEOUT_S, find_trust_problem, is_tls_server
 from hierfl.tls.policy import is_loopback_address
 
 log = logging.getLogger(__name__)
 
 SERVER_PATIENCE_S = 600.0
 """Seconds for which a client or an edge waits for its server."""
-
-SERVER_POLL_S = 0.5
-
-_TLS_REJECTION = re.compile("certificate|verification|wrong_version|security conn", re.IGNORECASE)
 
 
 def _parse_address(address: str) -> tuple[str, int]:
@@ -78,46 +72,38 @@ def wait_for_server(
             root_certificates = Path(root_certificates).read_bytes()
         except OSError as error:
             raise ConfigError("root_certificates", f"cannot be read: {error}") from None
-    deadline = time.monotonic() + patience
-    lines = RepeatedLineFilter(log.warning)
-    while problem := _find_connection_problem(address):
-        if time.monotonic() > deadline:
-            hint = "Is it running, and reachable from this machine?"
-            raise LinkError(f"there is no server at {address}: {problem}", hint)
-        lines.submit_line(f"waiting for the server at {address}: {problem}")
-        time.sleep(SERVER_POLL_S)
+    _parse_address(address)
     tls = None
     if root_certificates is not None or insecure is False:
         tls = grpc.ssl_channel_credentials(root_certificates)
-    _check_server(address, tls)
+    timeout = min(max(patience, HANDSHAKE_TIMEOUT_S), HEARTBEAT_S)
+
+    def probe(channel: grpc.Channel) -> None:
+        try:
+            channel.unary_unary(PROBE_METHOD)(b"", timeout=timeout)
+        except grpc.RpcError as error:
+            if error.code() == grpc.StatusCode.UNAVAILABLE:
+                _check_tls(address, tls is not None, root_certificates)
+            raise
+
+    try:
+        ParentConnector(
+            address, "this process", patience=patience, server_tls=tls
+        ).call_with_retries(probe)
+    except MethodNotServed:
+        hint = "Write `import hierfl.flower as fl` in the server's script, too."
+        raise LinkError(f"the server at {address} is not hierfl's", hint) from None
+    except ParentUnreachable as error:
+        problem = error.message.replace("this process has no parent", "there is no server", 1)
+        raise LinkError(problem, "Is it running, and reachable from this machine?") from None
     return tls
 
 
-def _find_connection_problem(address: str) -> str:
-    host, port = _parse_address(address)
-    # Scripts often call the address that the server listens at, which gRPC takes for this machine.
-    host = "localhost" if host in ("::", "0.0.0.0") else host
-    try:
-        socket.create_connection((host, port), HANDSHAKE_TIMEOUT_S).close()
-    except OSError as error:
-        return error.strerror or str(error)
-    return ""
-
-
-def _check_server(address: str, tls: grpc.ChannelCredentials | None) -> None:
-    """Fail at once where the link would try for minutes; other faults are left to the link."""
-    with ParentConnector(address, "", server_tls=tls).create_channel() as channel:
-        try:
-            channel.unary_unary(WAIT_METHOD)(b"", timeout=HANDSHAKE_TIMEOUT_S)
-        except grpc.RpcError as error:
-            details = str(error.details())
-        else:
-            return
-    if "method not found" in details.lower():
-        hint = "Write `import hierfl.flower as fl` in the server's script, too."
-        raise LinkError(f"the server at {address} is not hierfl's", hint)
-    if tls is not None and _TLS_REJECTION.search(details):
+def _check_tls(address: str, uses_tls: bool, root_certificates: bytes | None) -> None:
+    """Raise an error if a server answers, but its TLS does not suit this client."""
+    if not uses_tls:
+        if is_tls_server(address):
+            raise ConfigError("root_certificates", f"they are needed, since {address} uses TLS")
+    elif problem := find_trust_problem(address, root_certificates):
         hint = "It needs a certificate for this host name, signed by one of root_certificates."
-        raise LinkError(f"TLS with {address} has failed: {details}", hint)
-    if tls is None and is_tls_server(address):
-        raise ConfigError("root_certificates", f"they are needed, since {address} uses TLS")
+        raise LinkError(f"TLS with {address} has failed: {problem}", hint)

@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 from hierfl.config import Config, load_config
+from hierfl.config.run_times import compute_next_start
 from hierfl.config.sections import Repeat
 from hierfl.errors import ConfigError
 from hierfl.learning.training.node_data import count_training_samples, load_node_data
@@ -22,7 +23,6 @@ from hierfl.runs.new_rows import NewRowCounter, load_sample_count, save_sample_c
 from hierfl.runs.repeated import (
     NextRun,
     RepeatSchedule,
-    compute_next_start,
     find_last_model,
     format_run_history,
 )
