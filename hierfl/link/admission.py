@@ -254,6 +254,8 @@ class AdmissionPolicy:
     def count_call(self, hello: pb.Hello, peer: str, size: int) -> ConnectionMeter:
         """Count an admitted call, whose first message has `size` bytes; return its connection."""
         parent_s, child_s = compute_ping_intervals(self.heartbeat, self.idle_heartbeat)
+        if hello.learned_ping_s > 0:
+            child_s = max(hello.learned_ping_s, self.heartbeat / 2)
         # The child's ping restarts the parent's timer: half of the time if both are equal.
         intervals = (math.inf if parent_s > child_s else 2 * parent_s, child_s)
         connection = self.meter.add_call(hello, peer, self.credentials is not None, intervals)

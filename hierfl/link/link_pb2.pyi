@@ -64,24 +64,28 @@ class Sum(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., voters: _Optional[bytes] = ..., keys: _Optional[_Iterable[_Union[SignedKey, _Mapping]]] = ..., facts: _Optional[bytes] = ...) -> None: ...
 
 class Waiting(_message.Message):
-    __slots__ = ("hello", "rows", "nodes")
+    __slots__ = ("hello", "rows", "nodes", "hangs_up")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
+    HANGS_UP_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     rows: int
     nodes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., rows: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ...) -> None: ...
+    hangs_up: bool
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., rows: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ..., hangs_up: _Optional[bool] = ...) -> None: ...
 
 class Go(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class NextRun(_message.Message):
-    __slots__ = ("seconds_left",)
+    __slots__ = ("seconds_left", "keeps_place")
     SECONDS_LEFT_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_PLACE_FIELD_NUMBER: _ClassVar[int]
     seconds_left: float
-    def __init__(self, seconds_left: _Optional[float] = ...) -> None: ...
+    keeps_place: bool
+    def __init__(self, seconds_left: _Optional[float] = ..., keeps_place: _Optional[bool] = ...) -> None: ...
 
 class ModelRequest(_message.Message):
     __slots__ = ("hello", "sha256")
@@ -222,7 +226,7 @@ class LongMessage(_message.Message):
     def __init__(self, message: _Optional[bytes] = ..., sizes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("name", "protocol", "run", "model", "plan", "instance", "round", "applied", "token", "revision", "federation", "common", "inflates", "failed_attempts", "repeated_model_at", "other_model_at")
+    __slots__ = ("name", "protocol", "run", "model", "plan", "instance", "round", "applied", "token", "revision", "federation", "common", "inflates", "failed_attempts", "repeated_model_at", "other_model_at", "learned_ping_s")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
@@ -239,6 +243,7 @@ class Hello(_message.Message):
     FAILED_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     REPEATED_MODEL_AT_FIELD_NUMBER: _ClassVar[int]
     OTHER_MODEL_AT_FIELD_NUMBER: _ClassVar[int]
+    LEARNED_PING_S_FIELD_NUMBER: _ClassVar[int]
     name: str
     protocol: int
     run: str
@@ -255,7 +260,8 @@ class Hello(_message.Message):
     failed_attempts: int
     repeated_model_at: str
     other_model_at: str
-    def __init__(self, name: _Optional[str] = ..., protocol: _Optional[int] = ..., run: _Optional[str] = ..., model: _Optional[str] = ..., plan: _Optional[str] = ..., instance: _Optional[str] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., token: _Optional[str] = ..., revision: _Optional[int] = ..., federation: _Optional[str] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., failed_attempts: _Optional[int] = ..., repeated_model_at: _Optional[str] = ..., other_model_at: _Optional[str] = ...) -> None: ...
+    learned_ping_s: float
+    def __init__(self, name: _Optional[str] = ..., protocol: _Optional[int] = ..., run: _Optional[str] = ..., model: _Optional[str] = ..., plan: _Optional[str] = ..., instance: _Optional[str] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., token: _Optional[str] = ..., revision: _Optional[int] = ..., federation: _Optional[str] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., failed_attempts: _Optional[int] = ..., repeated_model_at: _Optional[str] = ..., other_model_at: _Optional[str] = ..., learned_ping_s: _Optional[float] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("run", "node_id", "model", "max_frame", "revision", "common", "inflates")

@@ -74,18 +74,21 @@ class PauseServer:
         self._is_over = False
         self._next_run_at: float | None = None
         self._calls: dict[str, tuple[pb.Waiting, asyncio.Event]] = {}
+        self._hung_up: dict[str, pb.Waiting] = {}
         self._confirmed_until: dict[str, float] = {}
 
     def get_waiting_children(self) -> dict[str, pb.Waiting]:
         """Return the `Waiting` request of each waiting child, by name.
 
         Pings are rare here, so a lost child's call stays open for minutes. A run must not wait for
-        such a child, which is recognized by its missing confirmation.
+        such a child, which is recognized by its missing confirmation. A child that has hung up
+        counts until its next confirmation is due.
         """
         now = time.monotonic()
+        calls = {name: request for name, (request, _) in [*self._calls.items()]}
         return {
             name: request
-            for name, (request, _) in [*self._calls.items()]
+            for name, request in (self._hung_up | calls).items()
             if now < self._confirmed_until.get(name, math.inf)
         }
 
@@ -123,6 +126,7 @@ class PauseServer:
         self._wake_call(child.name)  # its connection may be lost
         wakeup = asyncio.Event()
         self._calls[child.name] = call = request, wakeup
+        self._hung_up.pop(child.name, None)
         try:
             if not self._is_over:
                 await wakeup.wait()
@@ -137,9 +141,10 @@ class PauseServer:
 
     async def _handle_schedule(self, data: bytes, context: CallContext) -> bytes:
         try:
-            hello = (await self._admission.admit_call(pb.Waiting, data, context)).hello
+            request = await self._admission.admit_call(pb.Waiting, data, context)
         except AdmissionRefused as refusal:
             await refusal.abort_call(context)
+        hello = request.hello
         due = self._next_run_at
         seconds_left = due and due - time.time()
         valid_s = math.inf
@@ -147,7 +152,10 @@ class PauseServer:
             valid_s = idle.compute_check_delay_s(seconds_left) + idle.CHECK_GRACE_S
         self._confirmed_until[hello.name] = time.monotonic() + valid_s
         self._admission.meter.add_reply(hello.name, context.peer(), 0)
-        return pb.NextRun(seconds_left=seconds_left).SerializeToString()
+        keeps_place = request.hangs_up and valid_s < math.inf and not self._is_over
+        if keeps_place:
+            self._hung_up[hello.name] = request
+        return pb.NextRun(seconds_left=seconds_left, keeps_place=keeps_place).SerializeToString()
 
     async def _handle_get_model(self, data: bytes, context: CallContext) -> AsyncIterator[bytes]:
         try:
