@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.config.addresses import split_address
+from hierfl.config.addresses import is_mdns_name, split_address
 from hierfl.deploy.doctor.finding import DoctorFinding, make_failure, make_ok, make_warning
 from hierfl.link.options import choose_proxy
 from hierfl.link.proxy import HTTPS_PROXY_PROBLEM, HttpProxy, parse_proxy_url
@@ -51,7 +51,9 @@ def check_host_name(host: str, listens: bool) -> DoctorFinding | None:
         )
     addresses = list(dict.fromkeys(str(entry[4][0]) for entry in found))
     text = f"is {', '.join(addresses)}"
-    if listens and host.lower() != "localhost" and ip_address(addresses[0]).is_loopback:
+    # For a name of mDNS, a node listens at all addresses.
+    is_single = listens and not is_mdns_name(host)
+    if is_single and host.lower() != "localhost" and ip_address(addresses[0]).is_loopback:
         return make_warning(
             subject,
             f"{text} on this machine: other machines cannot reach a node that listens there.",

@@ -39,9 +39,9 @@ def check_large_message(parent: str, connector: ParentConnector) -> DoctorFindin
 
 def _is_answered(connector: ParentConnector, size: int) -> bool:
     message = pb.Frame(padding=bytes(size)).SerializeToString()
-    with connector.create_channel() as channel:
-        try:
+    try:
+        with connector.create_channel() as channel:
             channel.unary_unary(PROBE_METHOD)(message, timeout=MESSAGE_TIMEOUT_S)
-        except grpc.RpcError:
-            return False
+    except grpc.RpcError:
+        return False
     return True

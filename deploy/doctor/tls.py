@@ -26,6 +26,7 @@ from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.connector import ParentConnector
 from hierfl.link.frames import PROBE_METHOD
+from hierfl.link.host_names import NameNotResolved
 from hierfl.link.options import choose_proxy
 from hierfl.link.tls_probe import fetch_server_certificate
 from hierfl.tls.identity import (
@@ -242,6 +243,13 @@ class AdmissionVerdict:
     clock_error: float
 
 
+def _open_channel(connector: ParentConnector) -> grpc.Channel:
+    try:
+        return connector.create_channel()
+    except NameNotResolved as error:
+        raise LinkError(str(error)) from None
+
+
 def probe_parent(
     address: str,
     hello: bytes,
@@ -265,9 +273,9 @@ def probe_parent(
         LinkError: if the parent does not reply, or has no valid certificate.
     """
     deadline = time.monotonic() + timeout
-    with ParentConnector(
-        address, "", credentials=credentials, proxy=proxy
-    ).create_channel() as channel:
+    with _open_channel(
+        ParentConnector(address, "", credentials=credentials, proxy=proxy)
+    ) as channel:
         call = channel.unary_unary(PROBE_METHOD, response_deserializer=pb.Verdict.FromString)
         try:
             # The first call also opens the connection, so only the second call is timed.

@@ -121,8 +121,8 @@ def init(
         str | None,
         typer.Option(
             metavar="HOST",
-            help="The fixed address of the first device's machine, which then also runs the cloud "
-            "and the edges. Implies --machines hosts.",
+            help="The name or address of the first device's machine, which then also runs the "
+            "cloud and the edges. Implies --machines hosts.",
         ),
     ] = None,
     repeat: Annotated[
@@ -150,7 +150,7 @@ def init(
 
     Example: hierfl init garden --data /data/sensors --metered
 
-    Example: hierfl init garden --data /data/sensors --hub 192.0.2.20 --repeat 03:00
+    Example: hierfl init garden --data /data/sensors --hub pi-1.local --repeat 03:00
 
     Example: hierfl init garden --data digits --edges 2 --devices 3
 

@@ -59,6 +59,15 @@ def is_wildcard(host: str) -> bool:
     return host in ("0.0.0.0", "::")
 
 
+def is_mdns_name(host: str) -> bool:
+    """Return whether a host is a name of mDNS, which stands for all addresses of a machine.
+
+    >>> is_mdns_name("pump-1.local"), is_mdns_name("edge.svc.cluster.local")
+    (True, False)
+    """
+    return host.lower().removesuffix(".").partition(".")[2] == "local"
+
+
 def is_loopback(host: str) -> bool:
     """Return whether a host (IPv6 without brackets) is reachable only from this machine.
 

@@ -12,8 +12,9 @@ from typing import TypeAlias
 
 import grpc
 
-from hierfl.config.addresses import is_loopback, split_address
+from hierfl.config.addresses import is_loopback, is_mdns_name, split_address
 from hierfl.errors import ConfigError, LinkError
+from hierfl.link.host_names import needs_lookup
 from hierfl.process.log_throttle import RepeatedLineFilter
 
 log = logging.getLogger(__name__)
@@ -47,17 +48,33 @@ def bind_server(
     Raises:
         LinkError: if the address cannot be bound now.
     """
+    port = address.rpartition(":")[2]
     try:
-        if credentials is None:
-            port = server.add_insecure_port(address)
-        else:
-            port = server.add_secure_port(address, credentials)
+        for host in _list_listening_hosts(address):
+            if credentials is None:
+                port = server.add_insecure_port(f"{host}:{port}")
+            else:
+                port = server.add_secure_port(f"{host}:{port}", credentials)
     except RuntimeError as error:  # the reason is in gRPC's own log
         raise LinkError(
             f"cannot listen at {address}: {error}",
             "Is another process using the port? Is the address one of this machine's?",
         ) from error
     return f"{address.rpartition(':')[0]}:{port}"
+
+
+def _list_listening_hosts(address: str) -> list[str]:
+    """Return the hosts that gRPC must bind, without names; raise RuntimeError if there is none."""
+    if not needs_lookup(address):
+        return [address.rpartition(":")[0]]
+    name, _ = split_address(address)
+    hosts = sorted(resolve_local_addresses(name))
+    if not hosts:
+        raise RuntimeError(f"{name} does not resolve to an address of this machine")
+    # Each network is told the machine's address there, and the machine itself any one of them.
+    if is_mdns_name(name):
+        return ["[::]"]
+    return [f"[{host}]" if ":" in host else host for host in hosts]
 
 
 def wait_for_address(
@@ -115,8 +132,8 @@ def _find_bind_error(address: str) -> str | None:
 
 
 def is_permanent_host(host: str) -> bool:
-    """Return whether a host is a loopback or wildcard address, which a machine never loses."""
-    return is_loopback(host) or host in ("0.0.0.0", "::")
+    """Return whether a host is loopback or stands for all addresses, so that it is never lost."""
+    return is_loopback(host) or is_mdns_name(host) or host in ("0.0.0.0", "::")
 
 
 def resolve_local_addresses(host: str) -> frozenset[str]:

@@ -33,7 +33,7 @@ class ChannelKeeper:
     @contextmanager
     def borrow(self, key: Hashable, create: Callable[[], grpc.Channel]) -> Iterator[grpc.Channel]:
         """Yield the channel that is kept under a key, or else a new one."""
-        with self._lock:
+        with self._lock:  # also while a name is resolved, so that callers share one channel
             channel = self._kept.get(key) or create()
             self._borrowers[channel] += 1
             if self._is_keeping:

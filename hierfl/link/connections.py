@@ -22,6 +22,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.connector import ParentBusy, ParentConnector
 from hierfl.link.frame_writer import BallotAccumulator, FrameWriter, parse_bundle
 from hierfl.link.frames import FrameParser, FrameReader, StepAnswer, WireFrame
+from hierfl.link.host_names import needs_lookup
 from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
 from hierfl.tls.signing import NodeSigner
 
@@ -159,7 +160,10 @@ class ParentConnection:
     async def _run(self) -> None:
         reason: Exception = ParentBusy("the stream ended")
         try:
-            async with self.connector.create_channel(self.limit, grpc.aio) as channel:
+            target = None
+            if self.connector.proxy or needs_lookup(self.connector.address):
+                target = await asyncio.to_thread(self.connector.resolve_target)
+            async with self.connector.create_channel(self.limit, grpc.aio, target) as channel:
                 method = frames.ATTACH_ALL_METHOD if self.is_shared else frames.ATTACH_METHOD
                 await self._read_and_write(
                     channel.stream_stream(method)(metadata=(PACED_METADATA,))

@@ -29,6 +29,7 @@ from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_keeper import ChannelKeeper
 from hierfl.link.channel_options import HEARTBEAT_S, MAX_CALL_BYTES, make_channel_options
+from hierfl.link.host_names import NameNotResolved, resolve_target
 from hierfl.link.proxy import parse_proxy_url, warn_of_unusable_proxy
 from hierfl.link.tls_probe import HANDSHAKE_TIMEOUT_S, is_tls_server
 from hierfl.membership.deadlines import MAX_RETRY_DELAY_S
@@ -66,18 +67,21 @@ class CallCanceller:
         for channel in [*self._channels]:
             channel.close()
 
+    def check(self) -> None:
+        """Raise CallCancelled after `cancel`."""
+        if self._is_cancelled:
+            raise CallCancelled
+
     @contextmanager
     def watch(self, channel: grpc.Channel) -> Iterator[None]:
         """Let `cancel` close a channel during the block; raise CallCancelled after `cancel`."""
         self._channels.append(channel)  # before the check, so that `cancel` cannot miss it
         try:
-            if self._is_cancelled:
-                raise CallCancelled
+            self.check()
             yield
         finally:
             self._channels.remove(channel)
-        if self._is_cancelled:
-            raise CallCancelled
+        self.check()
 
 
 class ConnectorOptions(TypedDict, total=False):
@@ -124,6 +128,7 @@ class ParentConnector:
         server_tls: verifies the parent by its host name, for a child without a certificate.
         model_holders: the fields of `Hello` that say who has a model of an earlier run.
         repeat: the topology's schedule, which limits the pauses between runs.
+        learned_ping_s: see `Hello`.
     """
 
     address: str
@@ -144,6 +149,7 @@ class ParentConnector:
     server_tls: grpc.ChannelCredentials | None = None
     model_holders: dict[str, str] = field(default_factory=dict)
     repeat: Repeat | None = None
+    learned_ping_s: float = 0.0
 
     @property
     def hello_fields(self) -> dict[str, str]:
@@ -153,35 +159,50 @@ class ParentConnector:
 
     def make_hello(self) -> pb.Hello:
         """Return the `Hello` that identifies the child in a call other than a stream."""
-        return frames.build_hello(**self.hello_fields)
+        return frames.build_hello(**self.hello_fields, learned_ping_s=self.learned_ping_s)
 
     def make_brief_hello(self) -> pb.Hello:
         """Return a `Hello` without the 2 kB of fingerprints, which another call has checked."""
-        return frames.build_hello(**self.hello_fields | {"plan": "", "common": ""})
+        hello = self.make_hello()
+        hello.plan = hello.common = ""
+        return hello
 
     def borrow_channel(self) -> AbstractContextManager[grpc.Channel]:
         """Return a context with a blocking channel, which this node's other calls may share."""
         return self.channels.borrow((self.name, self.address), self.create_channel)
 
-    def create_channel(self, limit: int = MAX_CALL_BYTES, api: Any = grpc) -> Any:
-        """Return a new channel of `grpc` or `grpc.aio`, for messages of at most `limit` bytes."""
+    def resolve_target(self) -> str:
+        """Return the gRPC target of the parent or the proxy; see `host_names.resolve_target`."""
+        proxy = parse_proxy_url(self.proxy) if self.server_tls is None else None
+        return resolve_target(proxy.address if proxy else self.address)
+
+    def create_channel(
+        self, limit: int = MAX_CALL_BYTES, api: Any = grpc, target: str | None = None
+    ) -> Any:
+        """Return a new channel of `grpc` or `grpc.aio`, for messages of at most `limit` bytes.
+
+        Without the result of `resolve_target`, this calls it, and so may raise `NameNotResolved`.
+        """
+        target = target or self.resolve_target()
         options = make_channel_options(limit, self.heartbeat, idle_heartbeat=self.idle_heartbeat)
+        if self.credentials is None and target != self.address:
+            # TLS verifies this name, and a forwarder may choose its far end by it.
+            options.append(("grpc.default_authority", self.address))
         if self.server_tls is not None:
-            return api.secure_channel(self.address, self.server_tls, options)
+            return api.secure_channel(target, self.server_tls, options)
         if proxy := parse_proxy_url(self.proxy):
             options += proxy.make_channel_options(self.address)
-            return open_channel(proxy.address, options, self.credentials, api)
-        if self.proxy is not None:
+        elif self.proxy is not None:
             warn_of_unusable_proxy()
-        return open_channel(self.address, options, self.credentials, api)
+        return open_channel(target, options, self.credentials, api)
 
     def is_parent_listening(self) -> bool:
         """Return whether a connection to the parent succeeds within `HANDSHAKE_TIMEOUT_S`."""
-        with self.create_channel() as channel:
-            try:
+        try:
+            with self.create_channel() as channel:
                 channel.unary_unary(frames.PROBE_METHOD)(b"", timeout=HANDSHAKE_TIMEOUT_S)
-            except grpc.RpcError:
-                return False
+        except grpc.RpcError:
+            return False
         return True
 
     def call_with_retries(
@@ -195,19 +216,23 @@ class ParentConnector:
         """
         retry_policy = retry_policy or RetryPolicy(self)
         while True:
-            with self.borrow_channel() as channel, self.canceller.watch(channel):
-                try:
-                    return attempt(channel)
-                except ParentBusy as busy:
-                    retry_policy.failed_attempts = 0
-                    reason = str(busy)
-                except grpc.RpcError as error:
-                    if error.code() == grpc.StatusCode.UNIMPLEMENTED:
-                        raise MethodNotServed(
-                            f"the parent at {self.address} does not implement this RPC"
-                        ) from None
-                    self.channels.discard(channel)
-                    reason = retry_policy.explain_error(error)
+            try:
+                with self.borrow_channel() as channel, self.canceller.watch(channel):
+                    try:
+                        return attempt(channel)
+                    except ParentBusy as busy:
+                        retry_policy.failed_attempts = 0
+                        reason = str(busy)
+                    except grpc.RpcError as error:
+                        if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                            raise MethodNotServed(
+                                f"the parent at {self.address} does not implement this RPC"
+                            ) from None
+                        self.channels.discard(channel)
+                        reason = retry_policy.explain_error(error)
+            except NameNotResolved as error:
+                self.canceller.check()
+                reason = str(error)
             time.sleep(retry_policy.compute_delay(reason))
 
     def make_goodbye_error(self, goodbye: pb.Goodbye) -> Exception:
@@ -264,6 +289,8 @@ class RetryPolicy:
             PeerRefused: if the parent does not admit the child.
             LinkError: if another try would fail, too.
         """
+        if isinstance(error, NameNotResolved):
+            return str(error)
         connector = self.connector
         self.failed_attempts += 1
         code = error.code()

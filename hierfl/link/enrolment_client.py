@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
 
 import grpc
 
@@ -16,6 +16,7 @@ from hierfl.link.connector import MethodNotServed, ParentConnector, RetryPolicy
 from hierfl.link.enrolment import (
     ENROL_METHOD,
 )
+from hierfl.link.host_names import NameNotResolved
 from hierfl.link.paced_calls import call_paced
 from hierfl.membership.child import LinkNews
 from hierfl.process.periodic import PeriodicThread
@@ -101,14 +102,15 @@ class EnrolmentClient(ParentConnector):
 
     def is_parent_ready(self) -> bool:
         """Return whether the parent answers a query at once; it does not without its own parent."""
-        with self.borrow_channel() as channel:
+        request = pb.EnrolRequest(hello=self.make_brief_hello())
+        with suppress(NameNotResolved), self.borrow_channel() as channel:
             try:
-                request = pb.EnrolRequest(hello=self.make_brief_hello())
                 reply = _make_enrol_stub(channel)(request, timeout=QUERY_TIMEOUT_S)
             except grpc.RpcError:
                 self.channels.discard(channel)
-                return False
-        return reply.goodbye.reason not in (frames.RELEASED, frames.BETWEEN_RUNS)
+            else:
+                return reply.goodbye.reason not in (frames.RELEASED, frames.BETWEEN_RUNS)
+        return False
 
     def sit_out(self, reason: str) -> None:
         """Tell the parent that this node takes no part in the run; see `enrol` for errors."""
@@ -123,15 +125,19 @@ class EnrolmentClient(ParentConnector):
         Args:
             progress: returns this node's progress, and that of the nodes below it.
         """
-        with self.borrow_channel() as channel:
-            method = _make_enrol_stub(channel)
-            last: list[tuple[Sequence[bytes], grpc.Future]] = []
+        last: list[tuple[Sequence[bytes], grpc.Future]] = []
+        with ExitStack() as stack:
+
+            @cache  # once it has succeeded; the parent's name may not resolve at first
+            def make_stub() -> grpc.UnaryUnaryMultiCallable:
+                return _make_enrol_stub(stack.enter_context(self.borrow_channel()))
 
             def report() -> None:
                 now = progress()
                 if not last or last[0][0] != now or last[0][1].done():
                     request = pb.EnrolRequest(hello=self.make_brief_hello(), progress=now)
-                    last[:] = [(now, method.future(request))]
+                    with suppress(NameNotResolved):
+                        last[:] = [(now, make_stub().future(request))]
 
             try:
                 with PeriodicThread(report, PROGRESS_POLL_S, "enrolment"):

@@ -78,7 +78,7 @@ def offers_other_model(parent: ChildOptions, node: RoundFollower) -> bool:
     """Return whether a node has the final base of its run, but its parent offers another model."""
     if sha256 := node.hash_final_base():
         connector = ParentConnector(**parent)
-        with connector.create_channel() as channel, suppress(ParentBusy):
+        with suppress(ParentBusy, grpc.RpcError), connector.create_channel() as channel:
             return next(download_model_parts(connector, channel, sha256), None) is not None
     return False
 

@@ -43,7 +43,7 @@ def parse_hub(text: str) -> str:
     """
     bare = text.strip("[]")
     host = f"[{bare}]" if bare.count(":") > 1 else bare
-    hint = "Give the first device's address in your network, such as 192.0.2.20."
+    hint = "Give the first device's name or address in your network, such as pi-1.local."
     if not is_address(f"{host}:{CLOUD_PORT}"):
         raise ConfigError("--hub", "should be an IP address or a host name, without a port", hint)
     if is_loopback(bare) or is_wildcard(bare):
