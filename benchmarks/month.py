@@ -1,10 +1,13 @@
 """Measures a device's IP bytes in a month of nightly runs, with the pumps of examples/alarms.
 
-    python -m benchmarks.month [--pause 1080] [--runs 3]
+    python -m benchmarks.month [--pause 1080] [--runs 3] [--nat 120]
 
 The project is that of `init --metered`, with TLS and `repeat`, and each node is started by its own
 command. The kernel counts some runs in a row, each with the short pause before it. Then the
 schedule becomes daily, and the kernel counts the silence. Needs Linux and root.
+
+With `--nat`, which needs nftables, a firewall forgets the devices' silent connections. The count of
+the silence then lasts until they have hung up, and each later call costs as much as one of these.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from pathlib import Path
 import yaml
 
 from benchmarks._capture import capture_packets, count_connections, count_port_bytes
+from hierfl.membership.idle import MAX_CHECK_DELAY_S
 from hierfl.units import format_bytes
 
 MAKE_DATA = Path(__file__).parents[1] / "examples/alarms/make_data.py"
@@ -51,6 +55,18 @@ def write_project(period_s: int) -> None:
     )
 
 
+def forget_silent_connections(seconds: int) -> None:
+    """In this network namespace, drop the packets of the edge's connections after a silence."""
+    ports = (
+        f"tcp dport {EDGE_PORT} ct state invalid drop; tcp sport {EDGE_PORT} ct state invalid drop;"
+    )
+    rules = f"table ip nat_ {{ chain in_ {{ type filter hook input priority 0; {ports} }}; }}"
+    subprocess.run(["nft", rules], check=True)
+    settings = Path("/proc/sys/net/netfilter")
+    (settings / "nf_conntrack_tcp_loose").write_text("0")
+    (settings / "nf_conntrack_tcp_timeout_established").write_text(str(seconds))
+
+
 def wait_for_run(number: int, limit_s: float) -> float:
     """Wait for the end of a run; return the bytes that it reports for a device."""
     file = Path(f"runs/{number}/summary.json")
@@ -69,11 +85,14 @@ def main() -> None:
     parser.add_argument("--pause", type=float, default=1080, help="seconds; best whole heartbeats")
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--period", type=int, default=180, help="seconds from run to run")
+    parser.add_argument("--nat", type=int, help="seconds after which a NAT forgets")
     asked = parser.parse_args()
     with ExitStack() as stack:
         stack.enter_context(chdir(stack.enter_context(tempfile.TemporaryDirectory())))
         write_project(asked.period)
         packets = stack.enter_context(capture_packets())
+        if asked.nat:
+            forget_silent_connections(asked.nat)
         log = stack.enter_context(open("nodes.log", "wb"))
         nodes = [("cloud", "--out=runs"), ("edge", "--name=hall")]
         for role, option in nodes + [("device", f"--name={name}") for name in DEVICES]:
@@ -95,10 +114,19 @@ def main() -> None:
             handshakes = count_connections(packets, EDGE_PORT) / len(DEVICES)
             nights.append(count_device_bytes())
             print(f"run {number}: {nights[-1]:.0f} B ({reported:.0f} reported), {handshakes:g} TLS")
-        time.sleep(SETTLING_S)
-        packets.clear()
-        time.sleep(asked.pause)
-        day = count_device_bytes() * 86400 / asked.pause
+        if asked.nat:
+            while Path("nodes.log").read_text().count("hanging up for") < len(DEVICES):
+                time.sleep(1)
+            time.sleep(asked.pause)
+            handshakes = count_connections(packets, EDGE_PORT) / len(DEVICES)
+            learning = count_device_bytes()
+            print(f"until a device has hung up: {learning:.0f} B, {handshakes:g} TLS")
+            day = learning * (1 + 86400 / MAX_CHECK_DELAY_S / handshakes)
+        else:
+            time.sleep(SETTLING_S)
+            packets.clear()
+            time.sleep(asked.pause)
+            day = count_device_bytes() * 86400 / asked.pause
         night = sum(nights[1:]) / asked.runs  # the first run has no pause before it
         for label, size in {
             "a night": night,

@@ -30,7 +30,9 @@ from hierfl.link.pause import CALL_AGAIN, SCHEDULE_METHOD
 from hierfl.link.proxy import parse_proxy_url
 from hierfl.link.tls_probe import is_tls_server
 from hierfl.membership import idle
+from hierfl.membership.nat import NatEstimate
 from hierfl.membership.retries import RetrySchedule
+from hierfl.units import format_duration
 
 log = logging.getLogger(__name__)
 
@@ -97,9 +99,19 @@ class _EndlessRetryPolicy(RetryPolicy):
         self._last_line = line
 
 
+@dataclass(frozen=True)
+class _Absence:
+    """The child has hung up, and calls again at a monotonic time, or when these nodes change."""
+
+    until: float
+    nodes: Collection[str]
+
+
 @dataclass
 class RunWaiter:
     """A child's wait at its parent for the next run, on one connection that is nearly silent.
+
+    Behind a NAT that forgets that connection, the child pings more often or hangs up.
 
     Attributes:
         connector: the link; its `patience` is ignored.
@@ -119,6 +131,12 @@ class RunWaiter:
     on_schedule: Callable[[float | None], None] = lambda seconds_left: None
     rows_step: Fraction | int = 1
     is_waiting: bool = field(default=False, init=False)
+    _nat: NatEstimate = field(init=False)
+    _answered_at: float | None = field(default=None, init=False)  # on the open connection
+
+    def __post_init__(self) -> None:
+        heartbeat = self.connector.heartbeat
+        self._nat = NatEstimate((self.connector.idle_heartbeat or heartbeat) / 2, heartbeat / 2)
 
     def wait(self) -> None:
         """Return when the next run begins, and at once if one is going on.
@@ -127,23 +145,36 @@ class RunWaiter:
             PeerRefused: if the parent does not admit this node.
         """
         retries = _EndlessRetryPolicy(self.connector)
-        with self.connector.channels, suppress(MethodNotServed):
-            self.connector.call_with_retries(partial(self._call_parent, retries), retries)
+        call_parent = partial(self._call_parent, retries)
+        with suppress(MethodNotServed):
+            while True:
+                with self.connector.channels:
+                    absence = self.connector.call_with_retries(call_parent, retries)
+                if absence is None:
+                    return
+                while time.monotonic() < absence.until and self._list_names() == absence.nodes:
+                    self.connector.canceller.check()
+                    time.sleep(WAIT_POLL_S)
+                retries.reset_timeout()
+
+    def _list_names(self) -> list[str]:
+        return sorted({self.connector.name, *self.list_nodes()})
 
     def _make_request(self, hello: pb.Hello) -> pb.Waiting:
-        nodes = sorted({self.connector.name, *self.list_nodes()})
-        return pb.Waiting(hello=hello, rows=self.count_rows(), nodes=nodes)
+        return pb.Waiting(hello=hello, rows=self.count_rows(), nodes=self._list_names())
 
-    def _call_parent(self, retries: _EndlessRetryPolicy, channel: grpc.Channel) -> None:
+    def _call_parent(self, retries: _EndlessRetryPolicy, channel: grpc.Channel) -> _Absence | None:
+        self._answered_at = None
         request = self._make_request(self.connector.make_hello())
         request.hello.failed_attempts = retries.failed_attempts
         call = _make_wait_stub(channel).future(request)
         try:
-            self._hold_call(retries, channel, call, request)
+            return self._hold_call(retries, channel, call, request)
         except grpc.RpcError as error:
             name_taken = frames.ALREADY_CONNECTED.format(name=self.connector.name)
             if error.details() in (CALL_AGAIN, frames.RELEASED, frames.NOT_ADMITTING, name_taken):
                 raise ParentBusy(error.details()) from None  # the connection is still good
+            self._learn_from_loss()
             raise
         finally:
             self.is_waiting = False
@@ -154,7 +185,7 @@ class RunWaiter:
         channel: grpc.Channel,
         call: grpc.Future,
         sent: pb.Waiting,
-    ) -> None:
+    ) -> _Absence | None:
         """Wait for the call's reply; meanwhile confirm the connection, and report changes."""
         seconds_left = self._confirm_connection(retries, channel, call)
         connected_at = sent_at = time.monotonic()
@@ -164,6 +195,7 @@ class RunWaiter:
             self.on_connect()
         rows_delay = WAIT_POLL_S
         replaced_call = None
+        may_hang_up = True
         while True:
             if time.monotonic() >= checks_at and not call.done():
                 seconds_left = self._confirm_connection(retries, channel, call)
@@ -171,10 +203,14 @@ class RunWaiter:
                 checks_at = now + idle.compute_check_delay_s(seconds_left, now - connected_at)
             with suppress(grpc.FutureTimeoutError):
                 call.result(WAIT_POLL_S)
-                return
+                return None
             retries.reset_timeout()
             report_admission(self.connector.name)
             retries.log_once(f"waiting for the next run at {self.connector.address}")
+            if may_hang_up and self._nat.prefers_hanging_up(seconds_left):
+                if absence := self._ask_to_hang_up(channel):
+                    return absence
+                may_hang_up = False  # a parent up to 0.5.0 would count this node as lost
             # One interval later, so that the parent never sees this node without an open call.
             if replaced_call is not None:
                 replaced_call.cancel()
@@ -189,6 +225,32 @@ class RunWaiter:
                 sent_at = time.monotonic()
                 rows_delay = min(rows_delay * (1 + is_due), MAX_ROWS_DELAY_S)
 
+    def _learn_from_loss(self) -> None:
+        """After a failed call, shorten the next connection's pings if a NAT seems to forget."""
+        connector = self.connector
+        quiet_s = 0.0 if self._answered_at is None else time.monotonic() - self._answered_at
+        if self._nat.record_loss(quiet_s):
+            connector.learned_ping_s = self._nat.ping_s
+            connector.idle_heartbeat = 2 * self._nat.ping_s
+            log.warning(
+                "silent connections to %s are lost, as behind a NAT that forgets them: %s "
+                "pings every %.0f s, or hangs up if that is cheaper",
+                connector.address,
+                connector.name,
+                self._nat.ping_s,
+            )
+
+    def _ask_to_hang_up(self, channel: grpc.Channel) -> _Absence | None:
+        """Return for how long the parent keeps this node's place without a connection."""
+        request = self._make_request(self.connector.make_brief_hello())
+        request.hangs_up = True
+        reply = _call_schedule(self.connector, channel, request)
+        if not reply.keeps_place:
+            return None
+        seconds = idle.compute_check_delay_s(reply.seconds_left)
+        log.info("hanging up for %s", format_duration(seconds))
+        return _Absence(time.monotonic() + seconds, [*request.nodes])
+
     def _confirm_connection(
         self, retries: _EndlessRetryPolicy, channel: grpc.Channel, call: grpc.Future
     ) -> float | None:
@@ -199,6 +261,7 @@ class RunWaiter:
             if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and not call.done():
                 raise
             return None  # a parent of 0.3.0 or earlier; other errors end the waiting call, too
+        self._answered_at = time.monotonic()
         if seconds_left is not None:
             retries.due_at = time.monotonic() + seconds_left
         self.on_schedule(seconds_left)
@@ -215,12 +278,18 @@ def wait_for_run(
     RunWaiter(ParentConnector(**parent), rows, nodes, on_connect).wait()
 
 
-def _request_schedule(connector: ParentConnector, channel: grpc.Channel) -> float | None:
+def _call_schedule(
+    connector: ParentConnector, channel: grpc.Channel, request: pb.Waiting
+) -> pb.NextRun:
     method = channel.unary_unary(
         SCHEDULE_METHOD, pb.Waiting.SerializeToString, pb.NextRun.FromString
     )
-    timeout = max(SCHEDULE_TIMEOUT_S, connector.heartbeat)
-    reply = method(pb.Waiting(hello=connector.make_brief_hello()), timeout=timeout)
+    reply: pb.NextRun = method(request, timeout=max(SCHEDULE_TIMEOUT_S, connector.heartbeat))
+    return reply
+
+
+def _request_schedule(connector: ParentConnector, channel: grpc.Channel) -> float | None:
+    reply = _call_schedule(connector, channel, pb.Waiting(hello=connector.make_brief_hello()))
     is_known = reply.HasField("seconds_left") and math.isfinite(reply.seconds_left)
     return float(reply.seconds_left) if is_known else None
 
@@ -228,7 +297,7 @@ def _request_schedule(connector: ParentConnector, channel: grpc.Channel) -> floa
 def ask_for_next_run(parent: ChildOptions) -> float | None:
     """Return the seconds until the next run is due; None if the parent does not say."""
     connector = ParentConnector(**parent)
-    with connector.borrow_channel() as channel, suppress(grpc.RpcError):
+    with suppress(grpc.RpcError), connector.borrow_channel() as channel:
         return _request_schedule(connector, channel)
     return None
 

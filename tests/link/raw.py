@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 import time
@@ -111,9 +112,14 @@ class Wire:
     Attributes:
         heard: what has come from those that dialled.
         bytes_per_s: the speed in each direction; None: unlimited.
+        forgets_after_s: the silence after which a connection vanishes, as at a NAT.
     """
 
-    def __init__(self, target: str, bytes_per_s: int | None = None) -> None:
+    def __init__(
+        self, target: str, bytes_per_s: int | None = None, forgets_after_s: float = math.inf
+    ) -> None:
+        self.forgets_after_s = forgets_after_s
+        self._used_at: dict[socket.socket, float] = {}
         self.bytes_per_s = bytes_per_s
         self.target = target
         self.heard = bytearray()
@@ -167,6 +173,10 @@ class Wire:
                 while data := source.recv(1024 if self.bytes_per_s else 1 << 16):
                     if self.bytes_per_s:
                         time.sleep(len(data) / self.bytes_per_s)
+                    now = time.monotonic()
+                    if now - self._used_at.get(source, now) > self.forgets_after_s:
+                        self._silent += [source, sink]
+                    self._used_at[source] = self._used_at[sink] = now
                     heard += data
                     if source not in self._silent:
                         sink.sendall(data)

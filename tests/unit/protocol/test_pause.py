@@ -24,7 +24,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
 from hierfl.link.options import make_child_options, make_idle_options
 from hierfl.link.run_waiter import wait_for_run, wait_for_run_end
-from hierfl.membership import idle
+from hierfl.membership import idle, nat
 from hierfl.rounds.between_runs import hold_children_between_runs
 from hierfl.rounds.missed_model import fetch_parent_model
 from tests.link.raw import Wire
@@ -239,3 +239,46 @@ def test_a_growing_log_is_reported_in_few_calls_on_one_connection(config, monkey
             until(lambda: waiting.count_new_rows() == 300)
         assert wire.heard.count(b"the-process") < 25
         assert wire.heard.count(b"PRI * HTTP/2.0") == wire.heard.count(b'algorithm.lr"') == 1
+
+
+@pytest.fixture
+def forgetful_wire(config, short_delays, monkeypatch):
+    """Yield a wire that forgets a connection after 1.6 s of silence, and the link through it."""
+    monkeypatch.setattr(nat, "NOTICE_S", LIMIT_S)
+    with Wire(config.address_of("east"), forgets_after_s=1.6) as wire:
+        yield wire, {"address": wire.address, "heartbeat": 0.2, "idle_heartbeat": 4.0}
+
+
+@pytest.mark.slow
+def test_behind_a_nat_a_child_pings_more_often_and_says_so(
+    config, forgetful_wire, caplog, monkeypatch
+):
+    monkeypatch.setattr(idle, "MIN_CHECK_DELAY_S", LIMIT_S)
+    config = replace_config_values(config, {"quorum.heartbeat": 0.2})
+    wire, link = forgetful_wire
+    ping = bytes.fromhex("000008060000000000")  # the header of HTTP/2's PING
+    with wait_in_thread(config, link) as has_begun:
+        with hold_children_between_runs(config, "east"):
+            until(lambda: "a NAT that forgets" in caplog.text)
+            until(lambda: wire.heard.rpartition(b"PRI * HTTP/2.0")[2].count(ping) >= 3)
+        assert has_begun.wait(LIMIT_S)
+
+
+@pytest.mark.slow
+def test_behind_a_nat_a_child_hangs_up_keeps_its_place_and_returns_for_the_run(
+    config, forgetful_wire, caplog, monkeypatch
+):
+    caplog.set_level("INFO")
+    monkeypatch.setattr(nat, "RECONNECTION_PINGS", 1)
+    monkeypatch.setattr(idle, "MAX_CHECK_DELAY_S", 5.0)
+    config = replace_config_values(config, {"quorum.heartbeat": 0.2})
+    _, link = forgetful_wire
+    with wait_in_thread(config, link, list_nodes=lambda: ["east-1"]) as has_begun:
+        with hold_children_between_runs(config, "east") as waiting:
+            server = waiting.pause_server
+            server.announce_next_run(3600)
+            until(lambda: "hanging up" in caplog.text and not server._calls)
+            assert waiting.get_names() == {"east-0", "east-1"}
+            server.announce_next_run(0.1)
+            until(lambda: server._calls)
+        assert has_begun.wait(LIMIT_S)
