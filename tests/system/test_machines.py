@@ -292,7 +292,7 @@ def test_four_pis_with_their_own_data(tmp_path: Path, wheel: Path) -> None:
         typed = (line for line in commands(PAGE) if line.startswith(steps))
         found, *deployed = (line.removesuffix(" --ask-sudo") for line in typed)
         hub = lab.machines["pump-1"]
-        found = found.replace("192.0.2.20", hub.address)
+        found = found.replace("pump-1.local", hub.address)  # these machines have no Avahi
         assert lab.hierfl(*shlex.split(found)[1:], cwd=tmp_path).returncode == 0
         hosts = tmp_path / "site/hosts.yaml"
         hosts.write_text(f"ssh_config: {lab.ssh_config}\n{hosts.read_text()}")
