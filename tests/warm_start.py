@@ -60,6 +60,7 @@ def describe_start(environment: Mapping[str, str]) -> list[object]:
     variables = {
         name: value for name, value in environment.items() if name.startswith(STARTUP_VARIABLES)
     }
+    variables.pop("PYTHON", None)  # the programs of releases name their interpreter so
     variables.pop("PYTHONUNBUFFERED", None)  # a fork opens its streams anew
     variables.setdefault("PYTHONPATH", str(ROOT))  # and adds this one folder to its path
     return [
