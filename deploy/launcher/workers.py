@@ -1,8 +1,7 @@
 """Runs the children of a cloud in forked processes, so that `runtime: memory` uses all cores.
 
 A worker inherits the children with their data, and answers the cloud's messages for its share of
-them.
-Nothing else is shared, so the results are the same as in one process.
+them. Nothing else is shared, so the results are the same as in one process.
 """
 
 from __future__ import annotations
@@ -10,6 +9,8 @@ from __future__ import annotations
 import gc
 import logging
 import signal
+import sys
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -77,7 +78,12 @@ class _WorkerProcess:
         self.connection, cloud = context.Pipe()
         arguments = children, cloud, relay, [*others, self.connection]
         self._process = context.Process(target=_serve_cloud_requests, args=arguments, daemon=True)
-        self._process.start()
+        with warnings.catch_warnings():
+            # Python warns because a lock that another thread holds stays locked in the fork. The
+            # other threads here show the run, and a worker uses none of their objects: its events
+            # and log records go through the pipe, and it writes to the plain standard streams.
+            warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)
+            self._process.start()
         # Otherwise this process would keep the worker's end open, and never notice its death.
         cloud.close()
 
@@ -140,6 +146,9 @@ def _serve_cloud_requests(
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the cloud's process, too
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     gc.freeze()  # objects inherited from the cloud's process must not be finalized here
+    # The live view replaces standard error by a stream that takes the lock of its drawing thread.
+    sys.stdout = sys.__stdout__
+    sys.stderr = sys.__stderr__
     relay.send = cloud.send
     # Log records go to the cloud, so that only one process writes to the log.
     to_cloud = SimpleNamespace(put_nowait=cloud.send)

@@ -6,7 +6,10 @@ import json
 import logging
 import os
 import signal
+import sys
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,9 +17,11 @@ from hierfl.cloud.views.base import EdgeProgress, Event, RoundEvaluated, View
 from hierfl.config import Config, load_config
 from hierfl.deploy.launcher import in_process
 from hierfl.deploy.launcher.in_process import count_worker_cores, run_in_memory
+from hierfl.deploy.launcher.workers import WorkerEventRelay, _WorkerProcess
 from hierfl.errors import RunFailed
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.learning.training.node_data import load_all_node_data
+from hierfl.link.frames import WireFrame
 from hierfl.planning.plan import resolve_config
 
 SETS = [
@@ -99,6 +104,28 @@ def test_warnings_of_a_worker_are_logged_here(
     with caplog.at_level(logging.WARNING), pytest.raises(RunFailed):
         run_in_memory(config("algorithm.name=hier-sgd", "algorithm.lr=1e30"), tmp_path, View())
     assert "abstains: its gradient of round" in caplog.text
+
+
+def test_a_worker_can_write_while_a_thread_of_the_cloud_holds_the_terminal(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    terminal = threading.Lock()
+
+    def answer(frame: WireFrame) -> WireFrame:
+        print("an overflow", file=sys.stderr, flush=True)
+        return frame
+
+    stream = SimpleNamespace(write=lambda text: terminal.acquire(), flush=lambda: None)
+    relay = WorkerEventRelay(View())
+    with terminal, monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", stream)
+        worker = _WorkerProcess({"a": SimpleNamespace(answer=answer)}, [], relay)
+    with worker.connection:
+        try:
+            assert worker.call_child("a", WireFrame(b"ballot")) == WireFrame(b"ballot")
+        finally:
+            worker.kill()
+    assert "an overflow" in capfd.readouterr().err
 
 
 def test_the_users_code_is_called_in_one_process(
