@@ -31,6 +31,14 @@ $(1)/$(SCRIPTS)/uv pip install -q --python $(1)/$(SCRIPTS)/python $(2) -c $(3) \
 	  || $(1)/$(SCRIPTS)/python -m pip install -qq --disable-pip-version-check $(2) -c $(3)
 endef
 
+# Makes an environment with another Python: conda-forge's, which comes with a small PyTorch for the
+# CPU, or else this machine's. Arguments: the environment, the version.
+define create_environment
+test -x $(1)/bin/python \
+	  || micromamba create -qy -p $(1) -c conda-forge python=$(2) pip 'pytorch=*=cpu_generic*' torchvision \
+	  || python$(2) -m venv $(1)
+endef
+
 # Versions of Flower, each in its own environment: the oldest, that of constraints.txt, and Flower's
 # development build.
 FLOWERS := 1.41.0 1.42.0 nightly
@@ -40,6 +48,13 @@ FLOWER_TESTS := tests/link tests/unit/flower tests/unit/deploy/flower_app \
 # What `make test-next` runs.
 NEXT_TESTS := tests/link/test_contract.py tests/link/test_flower_compat.py tests/link/test_forks.py \
 	tests/link/test_stock_flower.py tests/unit/test_pinned_hashes.py
+
+# The version of Python for `make test-python`, and its environment.
+OTHER_PYTHON ?= 3.14
+OTHER_ENV := .venv/python-$(OTHER_PYTHON)
+# The quick tests that start a process or a thread, as `make test` has noted them.
+CONCURRENT_TESTS := build/concurrent-tests.txt
+README_TEST := "tests/manual/test_pages.py::test_the_commands_of_a_manual_page_run[typed-README]"
 
 PLATFORM_TESTS := tests/unit/numerics tests/unit/codecs tests/link/test_contract.py \
 	tests/link/test_step_contract.py tests/link/test_golden.py
@@ -57,6 +72,7 @@ BY_FILE := --dist loadfile --no-loadscope-reorder
 RESUMED_PYTEST = $(BIN)/python -m pytest -ra -p tests.progress --progress=build/$@.passed
 
 .PHONY: demo test pytest test-slow test-thorough test-schedules test-platform test-flower \
+	test-python test-python-readme test-python-concurrent \
 	test-lowest test-newest test-next test-macos test-containers test-slurm test-windows \
 	release-check check lint lint-systems docs coverage bench bench-peers proto clean
 
@@ -67,8 +83,27 @@ demo: $(STAMP)
 test: $(STAMP)
 	@$(MAKE) --no-print-directory -j2 lint pytest
 
-pytest: $(STAMP)
-	$(BIN)/python -m pytest -m "$(QUICK)" -n 2 $(BY_FILE)
+pytest $(CONCURRENT_TESTS): $(STAMP)
+	$(BIN)/python -m pytest -m "$(QUICK)" -n 2 $(BY_FILE) \
+	  -p tests.concurrency --note-concurrent=$(CONCURRENT_TESTS)
+
+# On another version of Python: the README's commands, and the quick tests that start a process or a
+# thread. The first ones are seldom busy on more than one core, so both run side by side.
+test-python: $(OTHER_ENV)/installed $(CONCURRENT_TESTS)
+	@$(MAKE) --no-print-directory -j2 -O test-python-readme test-python-concurrent
+
+test-python-readme:
+	$(OTHER_ENV)/bin/python -m pytest $(README_TEST)
+
+test-python-concurrent:
+	$(OTHER_ENV)/bin/python -m pytest -m "$(QUICK)" -n 2 $(BY_FILE) \
+	  -p tests.concurrency --only-concurrent=$(CONCURRENT_TESTS)
+
+.venv/python-%/installed: pyproject.toml constraints.txt $(STAMP)
+	@$(call create_environment,$(@D),$*)
+	@grep -v -E '^(torch|torchvision|uv)==' constraints.txt > $(@D)/constraints.txt
+	@$(call install,$(@D),-e '.[dev]',$(@D)/constraints.txt)
+	@touch $@
 
 # Before a commit: style, types, import contracts, and the tests that take a minute.
 check: lint
@@ -131,14 +166,12 @@ test-lowest test-newest: test-%: .venv/%/installed
 	@test -x .venv/newest/bin/python || $(PYTHON) -m venv .venv/newest
 	@$(BIN)/uv pip install -q --upgrade --python .venv/newest/bin/python -e '.[dev]'
 
-# A part of the tests on Python 3.14 and Flower's development build. Without python3.14, conda-forge has
-# it, and a PyTorch for the CPU, which is small.
+# A part of the tests on Python 3.14 and Flower's development build.
 test-next: .venv/next/installed
 	.venv/next/bin/python -m pytest -m "not slow" $(NEXT_TESTS)
 
 .venv/next/installed: pyproject.toml constraints.txt $(STAMP)
-	@test -x .venv/next/bin/python || python3.14 -m venv .venv/next 2>/dev/null \
-	  || micromamba create -qy -p .venv/next -c conda-forge python=3.14 'pytorch=*=cpu_generic*' torchvision
+	@$(call create_environment,.venv/next,3.14)
 	@grep -v -E '^(flwr|torch|torchvision|uv)==' constraints.txt > .venv/next/constraints.txt
 	@$(call install,.venv/next,-e '.[dev]' ./tests/flower_nightly,.venv/next/constraints.txt)
 	@touch $@

@@ -7,6 +7,10 @@ permissions:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
@@ -15,8 +19,8 @@ jobs:
           fetch-depth: 0  # tests take earlier releases from the history
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      - run: make test
+          python-version: ${{ matrix.python }}
+      - run: make test PYTHON=python
 
   platform:
     strategy:

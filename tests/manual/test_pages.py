@@ -21,11 +21,19 @@ def name_page(page: Path) -> str:
     return "benchmarks" if page == BENCHMARKS else page.stem
 
 
+def mark_typed_page(page: Path) -> list[pytest.MarkDecorator]:
+    """The README's commands start as a user's do, also in `make test-python`."""
+    return [*AS_TYPED, pytest.mark.cold_start] if page.stem == "README" else AS_TYPED
+
+
 @pytest.mark.some(2)
 @pytest.mark.parametrize(
     ("page", "in_a_hurry"),
     [pytest.param(page, True, id=f"short-{name_page(page)}") for page in SHORTENED]
-    + [pytest.param(page, False, id=f"typed-{name_page(page)}", marks=AS_TYPED) for page in MANUAL],
+    + [
+        pytest.param(page, False, id=f"typed-{name_page(page)}", marks=mark_typed_page(page))
+        for page in MANUAL
+    ],
 )
 def test_the_commands_of_a_manual_page_run(page: Path, in_a_hurry: bool, hierfl: Run) -> None:  # noqa: F811
     sys.path.insert(0, str(Path.cwd()))  # as in an interpreter that is started here
