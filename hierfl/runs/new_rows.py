@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -54,6 +55,7 @@ class NewRowCounter:
             and (files := self._snapshot_files()) != self._file_snapshot
         ):
             self._file_snapshot = files
+            cpu_before = _read_children_cpu_seconds()
             try:
                 samples = run_in_subprocess(
                     "hierfl.learning.training.node_data:count_training_samples",
@@ -65,9 +67,10 @@ class NewRowCounter:
                 log.warning("new rows cannot be counted: %s", error.message)
             else:
                 self._new_rows = max(0, samples - self._previous_samples)
-            self._next_count_time = (
-                time.monotonic() + (time.monotonic() - began) / MAX_COUNTING_TIME_SHARE
-            )
+            # Time that was spent waiting for a busy CPU must not delay the next run twenty-fold.
+            now = time.monotonic()
+            cost = _read_children_cpu_seconds() - cpu_before or now - began
+            self._next_count_time = now + cost / MAX_COUNTING_TIME_SHARE
         return self._new_rows
 
     def _snapshot_files(self) -> object:
@@ -82,6 +85,12 @@ class NewRowCounter:
                     file_stat = path.stat()
                     found.append((str(path), file_stat.st_size, file_stat.st_mtime_ns))
         return sorted(found)
+
+
+def _read_children_cpu_seconds() -> float:
+    """Return the CPU time of the child processes that have ended; on Windows, always 0."""
+    times = os.times()
+    return times.children_user + times.children_system
 
 
 def save_sample_count(state: Path, name: str, examples: int, hashes: Hashes | None = None) -> None:
