@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import gc
 import importlib
 import json
@@ -26,7 +25,6 @@ from typing import Any
 from setproctitle import setproctitle
 
 from hierfl.process import fork_server
-from hierfl.process.heap import unfreeze_heap
 from hierfl.process.manager import PRELOADED_MODULES
 from hierfl.process.program import run_python_arguments
 from tests import warm_start
@@ -85,7 +83,9 @@ def main() -> None:
     importlib.import_module("hierfl.learning.runtime.torch_settings").configure_torch()
     fork_server.preload_modules([*PRELOADED_MODULES, *LAUNCHER_MODULES])
     gc.freeze()
-    atexit.register(unfreeze_heap)
+    # After a user's code, a process spends a second on collecting the packages at its exit. What
+    # the user's code has made is not frozen, and is finalized as usual.
+    gc.unfreeze = lambda: None
     set_by_imports = dict(os.environ.items() - initial_environment.items())
 
     request, streams = serve_requests(socket.socket(fileno=int(sys.argv[1])), start)

@@ -17,6 +17,9 @@ from hierfl.process.ports import is_port_listening
 from tests.system.harness import ENVIRONMENT, hierfl, started, summary, wait_gone
 
 PROGRAMS = Path(sys.executable).parent
+ENGINE_PATH = os.pathsep.join(
+    [ENVIRONMENT["PYTHONPATH"], str(Path(__file__).with_name("frozen_heap"))]
+)
 LIMIT_S = 200
 NODES = ["--set", "edges.0.devices=2", "--set", "edges.1.devices=1"]
 TINY = {
@@ -128,7 +131,7 @@ class Engine:
 def engine(home: Path, *sets: str) -> Iterator[Engine]:
     """Bring it up; within the block it is there, afterwards it is seen to be gone."""
     arguments = ["flower", "up", "local", *NODES, *sets, "--home", str(home)]
-    with started(*arguments) as up:
+    with started(*arguments, PYTHONPATH=ENGINE_PATH) as up:
         here = Engine(home, up)
         yield here
         left = here.processes()

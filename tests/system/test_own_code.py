@@ -20,7 +20,7 @@ from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
 from tests.system.harness import ENVIRONMENT, LIMIT_S, hierfl, summary
 
-pytestmark = [pytest.mark.system, pytest.mark.slow]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.cold_start]
 
 
 def test_the_units_nodes_find_the_code_and_the_data(

@@ -12,7 +12,12 @@ import pytest
 from hierfl.process.ports import PortReservations
 from tests.system.harness import ENVIRONMENT, command, started, summary
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.slow,
+    pytest.mark.cold_start,
+    pytest.mark.timeout(600),
+]
 
 WAIT_S = 240
 """Seconds: importing PyTorch within so little memory takes its time."""

@@ -15,6 +15,8 @@ import pytest
 from hierfl.process.manager import ManagedProcess, ProcessManager, ProcessSpec
 from tests.system.harness import wait_until
 
+pytestmark = pytest.mark.cold_start
+
 LIMIT_S = 60.0
 
 

@@ -14,7 +14,10 @@ import pytest
 from hierfl.process.manager import ProcessManager, ProcessSpec
 from tests.unit.process.test_processes import end, script
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks programs")
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks programs"),
+    pytest.mark.cold_start,
+]
 
 PACKAGE = """
 import os
