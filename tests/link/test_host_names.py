@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import socket
 
+import grpc
 import pytest
 
+from hierfl.config import load_config
 from hierfl.errors import LinkError, ParentUnreachable
+from hierfl.flower.scripts.endpoints import wait_for_server
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.host_names import resolve_target
 from hierfl.link.link_grid import LinkGrid
-from tests.link.trees import echoing, heard
+from hierfl.tls.authority import make_certificates
+from hierfl.tls.identity import NodeIdentity
+from tests.link.trees import LIMIT_S, echoing, heard
 
 
 @pytest.fixture
@@ -61,3 +66,15 @@ def test_a_name_that_does_not_resolve_is_an_absent_parent_and_is_named(hosts):
     assert "hub.local does not resolve" in str(echoing(child.address, patience=0.1).join())
     with LinkGrid(child.address, ["a"]) as grid, pytest.raises(LinkError, match="does not resolve"):
         grid.open()
+
+
+def test_a_script_verifies_its_server_by_name_and_not_by_address(hosts, tmp_path):
+    make_certificates(load_config(None), tmp_path / "certs")
+    east = NodeIdentity.from_folder(tmp_path / "certs", "east")
+    hosts["east"] = hosts["west"] = ["127.0.0.1"]
+    tls = grpc.ssl_server_credentials([(east.key, east.certificate)])
+    with LinkGrid("127.0.0.1:0", ["a"], server_tls=tls) as grid:
+        port = grid.open().rpartition(":")[2]
+        assert wait_for_server(f"east:{port}", east.ca, patience=LIMIT_S) is not None
+        with pytest.raises(LinkError, match="not valid for 'west'"):
+            wait_for_server(f"west:{port}", east.ca, patience=LIMIT_S)
