@@ -89,7 +89,7 @@ def make_message(node_id):
 def start_mirror(address):
     app = ClientApp()
     app.query()(lambda message, _: Message(message.content, reply_to=message))
-    return Leaf(LinkClient(address, "a", app, heartbeat=HEARTBEAT_S), "a")
+    return Leaf(LinkClient(address, "a", app, heartbeat=HEARTBEAT_S, patience=LIMIT_S), "a")
 
 
 @pytest.mark.medium
@@ -121,7 +121,8 @@ def test_a_child_that_vanishes_during_a_transfer_is_noticed(short_delays):
         until_missing(grid, "a")
         wire.target = address
         wire.bytes_per_s = None
-        until_missing(grid)
+        (reply,) = grid.send_and_receive([make_message(1)], timeout=LIMIT_S)
+        assert reply.content["x"]["data"] == PAYLOAD
         grid.close()
         assert leaf.join() is None
 
