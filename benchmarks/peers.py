@@ -22,8 +22,9 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
+from tests.ports import reserve_ports
 from tests.system.harness import ENVIRONMENT
-from tests.system.test_accelerate import flower, free_ports, tool, wait_for_port
+from tests.system.test_accelerate import flower, tool, wait_for_port
 
 HERE = Path(__file__).parent
 APP = HERE / "round_trip_app"
@@ -84,7 +85,7 @@ def start_server(
     folder: Path, nodes: int = 2, parameters: int = PARAMETERS, rounds: int = 100
 ) -> list[float]:
     """Measure Flower's deprecated `start_server`, with one stream per client."""
-    (port,) = free_ports(1)
+    (port,) = reserve_ports(1)
     address = f"127.0.0.1:{port}"
     script = str(HERE / "_peer_flower_old.py")
     with ExitStack() as running:

@@ -17,7 +17,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -143,7 +143,8 @@ def fork_watched_child(connection: socket.socket, streams: Streams) -> None:
 
     def kill_at_disconnection() -> None:
         connection.recv(1)
-        os.kill(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):  # the caller also disconnects after the exit code
+            os.kill(pid, signal.SIGKILL)
 
     try:
         for stream in streams:

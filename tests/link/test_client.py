@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing
@@ -36,6 +35,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from tests.link.raw import RawParent
 from tests.link.trees import LIMIT_S, Leaf, echo_app, echoing, say
+from tests.ports import reserve_address
 
 WELCOME = frames.encode_welcome(run="run-7", node_id=5, model="m", max_frame=1000)
 
@@ -227,8 +227,7 @@ def test_progress_that_waits_when_the_stream_ends_is_dropped(
 
 
 def test_an_unreachable_parent_gives_an_error_with_a_hint() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    address = reserve_address()
     error = echoing(address, patience=0.05).join()
     assert type(error) is ParentUnreachable
     assert f"a has no parent at {address}: " in str(error)

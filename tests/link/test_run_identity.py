@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import socket
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +24,7 @@ from hierfl.process.program import RUN_SECRET_VARIABLE
 from hierfl.rounds.between_runs import hold_children_between_runs
 from tests.link.raw import RawChild
 from tests.link.trees import LIMIT_S
+from tests.ports import reserve_ports
 
 PARENT = "garden"
 
@@ -37,8 +37,7 @@ def federation(name: str, port: int) -> Config:
 
 @pytest.fixture
 def port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return int(taken.getsockname()[1])
+    return reserve_ports(1)[0]
 
 
 def hello(child: ChildOptions) -> bytes:
