@@ -23,8 +23,9 @@ from hierfl.deploy.flower_app.strategies import (
     unwrap_strategy,
 )
 from hierfl.errors import RunFailed
-from hierfl.flower.compressed_grid import CompressedGrid
-from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.flat.records import DownlinkRecord
+from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.mod import onebit
 from hierfl.flower.older_messages import (
     convert_from_result,
@@ -34,12 +35,7 @@ from hierfl.flower.older_messages import (
     is_older_request,
 )
 from hierfl.flower.strategy import OneBit
-from hierfl.flower.wire import (
-    CLIPPING_KEYS,
-    DownlinkRecord,
-    get_error_reason,
-    is_train_message,
-)
+from hierfl.flower.wire import CLIPPING_KEYS, get_error_reason, is_train_message
 
 log = logging.getLogger(__name__)
 

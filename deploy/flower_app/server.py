@@ -54,8 +54,8 @@ from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.batching import BatchingGrid
-from hierfl.flower.compressed_grid import CompressedGrid
-from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
 from hierfl.link.options import make_parent_options

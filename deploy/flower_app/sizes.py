@@ -8,7 +8,8 @@ from typing import Any
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from hierfl.flower import wire
-from hierfl.flower.tensors import read_shape_and_dtype
+from hierfl.flower.compression.arrays import read_shape_and_dtype
+from hierfl.flower.compression.flat.records import count_float32_bytes
 
 BYTES_BY_FLOAT_DTYPE = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 """The bytes per element of each floating-point dtype."""
@@ -34,7 +35,7 @@ def compute_float32_payload(content: RecordDict) -> int:
             total += sum(map(_compute_array_float32_bytes, record.values()))
         elif isinstance(record, ConfigRecord):
             total += (
-                wire.count_float32_bytes(record)
+                count_float32_bytes(record)
                 if name.endswith(wire.ONEBIT_RECORD_KEY)  # a bundle puts a number before it
                 else _count_raw_bytes(record)
             )

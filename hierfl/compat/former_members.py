@@ -110,11 +110,11 @@ hierfl.experiments.assign:AssignmentProblem held=count_edge_samples
 hierfl.experiments.table:ExperimentTable figures=json_content
 hierfl.experiments.trials:ExperimentTrial failure=read_failure_reason is_here=needs_this_process summary=read_summary
 hierfl.experiments.trials:TrialRegistry add=add_trials locked=lock_and_load with_others=merge_registered_trials
-hierfl.flower.compression:ModelCompressor encode_whole=encode_whole_model
-hierfl.flower.compression:ReferenceModel arrays=to_array_record down=build_downlink model=strategy_model publish=publish_model rest=uncompressed_arrays value=node_model
-hierfl.flower.predictive_codec:PredictiveCodec last=last_change
-hierfl.flower.tensors:ArrayRecordSchema check=check_record join=build_record of=from_record rest=extract_uncompressed
-hierfl.flower.wire:DownlinkRecord of=from_content specs=parse_codec_specs
+hierfl.flower.compression.flat.compressor:ModelCompressor encode_whole=encode_whole_model
+hierfl.flower.compression.flat.compressor:ReferenceModel arrays=to_array_record down=build_downlink model=strategy_model publish=publish_model rest=uncompressed_arrays value=node_model
+hierfl.flower.compression.flat.predictive_codec:PredictiveCodec last=last_change
+hierfl.flower.compression.flat.tensors:ArrayRecordSchema check=check_record join=build_record of=from_record rest=extract_uncompressed
+hierfl.flower.compression.flat.records:DownlinkRecord of=from_content specs=parse_codec_specs
 hierfl.learning.data.preprocessing:PreparedSamples batch=get_batch name_of=describe_sample number=map_targets take=take_subset
 hierfl.learning.data.readers.array_samples:ArrayFileSamples batch=get_batch name_of=describe_sample take=take_subset
 hierfl.learning.data.readers.column_roles:ColumnRoles differ=files_differ left_out=excluded texts=text_columns words=categorical_columns

@@ -16,8 +16,8 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from hierfl.flower.compressed_grid import CompressedGrid
-from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.older_messages import has_failed_status
 from hierfl.flower.relay.averaging import needs_only_mean

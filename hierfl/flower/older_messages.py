@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
-from hierfl.flower.tensors import read_shape_and_dtype
+from hierfl.flower.compression.arrays import read_shape_and_dtype
 
 OLDER_RECORD_PREFIXES = ("fitins.", "evaluateins.", "getparametersins.", "getpropertiesins.")
 """The names of a request's records begin with one of these."""

@@ -7,8 +7,8 @@ from typing import Any
 
 from hierfl.errors import ConfigError
 from hierfl.flower.batching import BatchingGrid, Instructions
-from hierfl.flower.compression import ModelCompressor
-from hierfl.flower.wire import CodecSpec
+from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.flat.records import CodecSpec
 
 
 class OlderOneBit:

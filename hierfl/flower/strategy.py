@@ -17,14 +17,14 @@ from flwr.serverapp.strategy import (
 )
 
 from hierfl.errors import ConfigError
-from hierfl.flower.compressed_grid import CompressedGrid
-from hierfl.flower.compression import (
+from hierfl.flower.compression.flat.compressor import (
     ModelCompressor,
     make_insufficient_noise_error,
     make_uncompressed_error,
 )
+from hierfl.flower.compression.flat.records import CodecSpec
+from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.older_strategy import OlderOneBit
-from hierfl.flower.wire import CodecSpec
 from hierfl.link.flower_compat import OlderStrategy
 
 CLIENT_SIDE_CLIPPING_STRATEGIES = (

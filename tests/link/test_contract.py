@@ -14,8 +14,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, 
 from flwr.clientapp import ClientApp
 from flwr.common.constant import ErrorCode
 
-from hierfl.flower.compressed_grid import CompressedGrid
-from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.link import flower_compat, frames
 from hierfl.link.exchange import is_missing_reply
 from hierfl.link.flower_compat import count_payload_bytes, frame_to_message

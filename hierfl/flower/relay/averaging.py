@@ -12,8 +12,9 @@ from collections.abc import Iterable
 import numpy as np
 from flwr.app import Array, Message, RecordDict
 
+from hierfl.flower.compression.arrays import FLOAT_DTYPE_NAMES
+from hierfl.flower.compression.flat.tensors import ArrayRecordSchema
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY, has_failed_status
-from hierfl.flower.tensors import FLOAT_DTYPE_NAMES, ArrayRecordSchema
 from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_train_message
 
 AVERAGING_STRATEGIES = frozenset(

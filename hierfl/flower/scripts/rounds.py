@@ -11,7 +11,7 @@ from flwr.app import Message
 
 from hierfl.errors import ConfigError
 from hierfl.flower.batching import BatchingGrid
-from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.compression.flat.compressor import ModelCompressor
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.flower.wire import get_error_reason

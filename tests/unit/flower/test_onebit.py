@@ -24,7 +24,8 @@ from flwr.serverapp.strategy import (
 import hierfl
 from hierfl.codecs import CODECS
 from hierfl.errors import ConfigError
-from hierfl.flower import OneBit, compression, onebit
+from hierfl.flower import OneBit, onebit
+from hierfl.flower.compression.flat import compressor as compression
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from hierfl.codecs import make_codec
 from hierfl.errors import PayloadError
-from hierfl.flower.predictive_codec import PredictiveCodec
+from hierfl.flower.compression.flat.predictive_codec import PredictiveCodec
 from hierfl.numerics.layout import Layout
 
 LAYOUT = Layout(("w", "none", "b"), ((40, 5), (0, 3), (7,)))

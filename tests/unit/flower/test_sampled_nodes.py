@@ -5,7 +5,7 @@ import pytest
 from flwr.app import ArrayRecord, Context, Message, RecordDict
 
 from hierfl.flower import onebit
-from hierfl.flower.compression import ModelCompressor
+from hierfl.flower.compression.flat.compressor import ModelCompressor
 from hierfl.link.flower_compat import MessageSerializer, ensure_task_identity, frame_to_message
 
 

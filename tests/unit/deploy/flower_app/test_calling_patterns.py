@@ -15,9 +15,10 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.errors import ConfigError, RunFailed
-from hierfl.flower import OneBit, compression, onebit
-from hierfl.flower.compressed_grid import CompressedGrid
-from hierfl.flower.compression import ModelCompressor
+from hierfl.flower import OneBit, onebit
+from hierfl.flower.compression.flat import compressor as compression
+from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.link.client import LinkClient
 from hierfl.link.exchange import is_missing_reply
 from hierfl.link.link_grid import LinkGrid

@@ -16,31 +16,29 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.flower import unchanged_arrays
-from hierfl.flower.exact_vectors import (
+from hierfl.flower.compression.flat.exact_vectors import (
     encode_exact_vectors,
     find_exact_vectors,
     insert_exact_vectors,
 )
-from hierfl.flower.predictive_codec import PredictiveCodec
-from hierfl.flower.snapshot import SnapshotCodec
-from hierfl.flower.tensors import ArrayRecordSchema
-from hierfl.flower.wire import (
-    CLIPPING_KEYS,
+from hierfl.flower.compression.flat.predictive_codec import PredictiveCodec
+from hierfl.flower.compression.flat.records import (
     EARLY_ROUND_COUNT,
     EARLY_ROUNDS_CODEC,
     EXACT_VECTORS_KEY,
     HIGH_PRECISION_CODEC,
     IS_CHANGE_KEY,
-    ONEBIT_RECORD_KEY,
     CodecSpec,
     DownlinkRecord,
     compute_model_checksum,
     is_coarse_codec,
     is_codec_error_too_large,
-    is_train_message,
     make_codec_from_spec,
     pop_encoded_update,
 )
+from hierfl.flower.compression.flat.snapshot import SnapshotCodec
+from hierfl.flower.compression.flat.tensors import ArrayRecordSchema
+from hierfl.flower.wire import CLIPPING_KEYS, ONEBIT_RECORD_KEY, is_train_message
 from hierfl.numerics.buffers import Vector
 from hierfl.numerics.rng import make_keyed_generator
 

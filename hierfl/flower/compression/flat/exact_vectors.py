@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hierfl.errors import PayloadError
-from hierfl.flower.tensors import UNCOMPRESSED_NAME_SUFFIXES, ArrayRecordSchema
+from hierfl.flower.compression.flat.tensors import UNCOMPRESSED_NAME_SUFFIXES, ArrayRecordSchema
 from hierfl.numerics.layout import Layout
 
 

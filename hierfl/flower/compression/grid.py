@@ -11,15 +11,9 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from hierfl.errors import ConfigError
-from hierfl.flower.compression import (
-    CompressedRequest,
-    ModelCompressor,
-)
+from hierfl.flower.compression.flat.compressor import CompressedRequest, ModelCompressor
 from hierfl.flower.grid_wrapper import GridWrapper
-from hierfl.flower.wire import (
-    ONEBIT_RECORD_KEY,
-    is_missing_model_reply,
-)
+from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_missing_model_reply
 from hierfl.link.exchange import is_missing_reply, make_missing_reply, resolve_message_ids
 
 MAX_UNANSWERED_PER_NODE = 32

@@ -10,7 +10,6 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from io import BytesIO
 from typing import Any
 
 import numpy as np
@@ -18,12 +17,11 @@ from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
 from hierfl.errors import PayloadError
+from hierfl.flower.compression.arrays import FLOAT_DTYPE_NAMES, read_shape_and_dtype
 from hierfl.numerics.layout import Layout
 
 UNCOMPRESSED_NAME_SUFFIXES = ("running_mean", "running_var")
 """Floating-point arrays whose names end like this are not compressed."""
-
-FLOAT_DTYPE_NAMES = ("float16", "float32", "float64")
 
 
 @dataclass(frozen=True)
@@ -111,24 +109,6 @@ class ArrayRecordSchema:
     def from_json(cls, text: str) -> ArrayRecordSchema:
         """Parse a schema from the JSON that `to_json` has written."""
         return cls(tuple((name, tuple(shape), dtype) for name, shape, dtype in json.loads(text)))
-
-
-def read_shape_and_dtype(array: Array) -> tuple[tuple[int, ...], str]:
-    """Return an array's shape and dtype; Flower's older apps have them only in a .npy header."""
-    if array.dtype:
-        return tuple(array.shape), array.dtype
-    file = BytesIO(array.data[:4096])  # enough for the header
-    try:
-        version = np.lib.format.read_magic(file)
-        read = (
-            np.lib.format.read_array_header_1_0
-            if version == (1, 0)
-            else np.lib.format.read_array_header_2_0
-        )
-        shape, _, dtype = read(file)
-    except ValueError:  # the app has a format of its own
-        return (0,), ""
-    return shape, dtype.name
 
 
 def _cast_array(array: NDArray[Any], dtype: str) -> NDArray[Any]:

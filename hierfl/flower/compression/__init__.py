@@ -1,0 +1,1 @@
+"""How the arrays of Flower's messages travel with `OneBit`."""
