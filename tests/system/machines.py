@@ -167,11 +167,14 @@ class Machine:
         self.host_key = (seed / "etc/lab/host_key.pub").read_text()
         self._cgroup = _cgroups() / netns
         self._cgroup.mkdir()
-        seen = [
-            f"{sys.base_prefix}:/srv/python",
-            f"{Path(np.__file__).parents[1]}:/srv/packages",
-            f"{ROOT}:/srv/hierfl",
-        ]
+        seen = [f"{sys.base_prefix}:/srv/python", f"{ROOT}:/srv/hierfl"]
+        packages = Path(np.__file__).parents[1]
+        if packages.is_relative_to(sys.base_prefix):
+            # conda's PyTorch has relative links to libraries outside the folder of packages.
+            (seed / "srv").mkdir()
+            (seed / "srv/packages").symlink_to("python" / packages.relative_to(sys.base_prefix))
+        else:
+            seen.append(f"{packages}:/srv/packages")
         namespaces = ["unshare", "-m", "-p", "-f", "-i", "-u", "-C", "--kill-child"]
         boot = [*namespaces, str(BOOT), str(mount), str(seed), name, *seen]
         # Into its control group first, so that this is the root of the new ones.
