@@ -21,17 +21,20 @@ import shutil
 import struct
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from io import BytesIO
+from itertools import count
 from pathlib import Path
 
 import numpy as np
 from flwr.app import Message, RecordDict
 
 from hierfl.deploy.flower_app import node_metrics
-from hierfl.errors import RunFailed
+from hierfl.errors import IncompatibleReleaseError, RunFailed
+from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.link import frames
 from hierfl.link.flower_compat import (
     MessageSerializer,
@@ -44,6 +47,8 @@ from hierfl.process.replace_file import replace_file
 
 DIGEST_BYTES = 32
 LENGTH_FIELD_BYTES = 8
+
+LAST_RELEASE_WITH_ENCODED_REPLIES = "0.5.0"
 
 
 @dataclass(frozen=True)
@@ -63,24 +68,31 @@ class ReplyJournal:
     the ServerApp knew and their ids, and the replies: the length of a reply's frame, the frame, and
     its payload. Numbers have 8 bytes, little endian. The journal ends before a damaged file, and
     before an exchange in which the ServerApp sends other messages. So files need not be durable.
+    The files from there on are moved to a subfolder, `unused-1` and so on.
 
     Args:
         folder: the folder of the files; created if it does not exist.
+        release: the release that began the run, if the folder has a journal of an earlier one.
 
     Attributes:
         run: the run's identifier, which does not change when the cloud restarts.
         has_pushes: whether the exchanges of `push_messages` are saved, too. Journals begun by
             release 0.2.0 do not have them.
+        earlier_release: the release that began the journal, if that saved compressed exchanges as
+            they travelled; None: they are saved by `DecodedReplyRecorder`.
+        unused_folder: the subfolder to which this process has moved files; None: it has moved none.
         recalled: the number of exchanges whose replies `recall_replies` has returned.
 
     Raises:
         RunFailed: if the folder cannot be written to.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, release: str = LAST_RELEASE_WITH_ENCODED_REPLIES) -> None:
         self._folder = folder
         self._next_number = 1
         self.recalled = 0
+        self.unused_folder: Path | None = None
+        self._refusal: IncompatibleReleaseError | None = None
         self._prefetched: _JournalEntry | None = None  # entry `_next_number`, once it is read
         self._lock = threading.Lock()
         # A single thread, so that entries are written in order.
@@ -91,6 +103,8 @@ class ReplyJournal:
             is_older = (folder / "run").exists() and not (folder / "seed").exists()
             if not (folder / "run").exists():
                 (folder / "pushes").touch()
+                (folder / "decoded").touch()
+            self.earlier_release = None if (folder / "decoded").exists() else release
             self.has_pushes = (folder / "pushes").exists()
             # `run` is written last: a folder that has it without `seed` is from an earlier release.
             self._secret = "" if is_older else _get_or_create_identifier(folder / "seed")
@@ -134,38 +148,69 @@ class ReplyJournal:
         """Compute `digest_messages` in the background; do not change the messages meanwhile."""
         return self._executor.submit(digest_messages, messages)
 
+    def has_replies(self, request_digest: Future[bytes]) -> bool:
+        """Return whether the next saved exchange has the messages with this digest."""
+        with self._lock:
+            saved = self._read_next_entry()
+        return saved is not None and saved.request_digest == request_digest.result()
+
     def recall_replies(
         self, request_digest: Future[bytes], messages: Sequence[Message] = ()
     ) -> list[Message] | None:
         """Return the saved replies to the next messages; None if there are none.
 
-        If the saved exchange has other messages, the rest of the journal is deleted.
+        If the saved exchange has other messages, the rest of the journal is set aside.
 
         Args:
             request_digest: the result of `start_hashing` for the messages.
-            messages: the messages. Earlier releases sent them without hierfl's own record for
-                edges, so their journals have the digest of the rest.
+            messages: the messages, to recognize the forms in which earlier releases sent them.
+
+        Raises:
+            IncompatibleReleaseError: if an earlier release has saved other compressed messages.
         """
         with self._lock:
             saved = self._read_next_entry()
             if saved is None:
                 return None
+            entries = [saved]
             if (
                 saved.request_digest != request_digest.result()
+                # Earlier releases sent no record for edges.
                 and saved.request_digest != digest_messages(messages, node_metrics.NODE_METRICS_KEY)
+                and not (entries := self._read_entries_by_node(messages))
             ):
-                self._delete_remaining()
+                if self.earlier_release and any(map(_is_compressed, messages)):
+                    self._refusal = self._make_refusal()
+                    raise self._refusal
+                self._set_aside_remaining()
                 return None
-            self._next_number += 1
-            self.recalled += 1
+            self._next_number += len(entries)
+            self.recalled += len(entries)
             self._prefetched = None
-        replies = []
-        file = BytesIO(saved.replies)
-        while length := file.read(LENGTH_FIELD_BYTES):
-            frame = file.read(int.from_bytes(length, "little"))
-            sizes = frames.parse_frame(frame).long_message.sizes
-            replies.append(frame_to_message(WireFrame(frame, [file.read(size) for size in sizes])))
-        return replies
+        return [reply for entry in entries for reply in _parse_replies(entry.replies)]
+
+    def set_aside_remaining(self) -> None:
+        """Take the exchanges that were not replayed out of the journal; they do not fit the run."""
+        with self._lock:
+            self._set_aside_remaining()
+
+    @contextmanager
+    def enforce_refusal(self) -> Iterator[None]:
+        """End a block with the error of `recall_replies`, even if a ServerApp has caught it."""
+        try:
+            yield
+        finally:
+            if self._refusal is not None:
+                raise self._refusal
+
+    def _make_refusal(self) -> IncompatibleReleaseError:
+        return IncompatibleReleaseError(
+            str(self._folder),
+            f"hierfl {self.earlier_release} began this run with compression, and its saved replies "
+            f"do not fit the messages of exchange {self._next_number}; all replies are kept",
+            "Finish the run with the release that ran it last. To train again from that exchange, "
+            f"delete {self._get_entry_path(self._next_number).name} and the files after it.",
+        )
 
     def save_replies(
         self, request_digest: Future[bytes], replies: Sequence[bytes], nodes: Sequence[int]
@@ -213,33 +258,73 @@ class ReplyJournal:
 
     def _read_next_entry(self) -> _JournalEntry | None:
         """Return the next saved exchange; None if there is none, or it is damaged."""
-        if self._prefetched is None:
-            try:
-                data = memoryview(self._get_entry_path(self._next_number).read_bytes())
-            except OSError:
-                return None
-            if data[:DIGEST_BYTES] != hashlib.sha256(data[DIGEST_BYTES:]).digest():
-                self._delete_remaining()
-                return None
-            request_digest, count = struct.unpack_from(f"<{DIGEST_BYTES}sQ", data, DIGEST_BYTES)
-            data = data[2 * DIGEST_BYTES + LENGTH_FIELD_BYTES :]
-            nodes = struct.unpack_from(f"<{count}Q", data)
-            self._prefetched = _JournalEntry(
-                request_digest, [*nodes], data[count * LENGTH_FIELD_BYTES :]
-            )
+        if self._prefetched is None and self._get_entry_path(self._next_number).exists():
+            self._prefetched = _read_entry(self._get_entry_path(self._next_number))
+            if self._prefetched is None:
+                self._set_aside_remaining()
         return self._prefetched
 
-    def _delete_remaining(self) -> None:
-        """Delete the entries that were not replayed yet; they no longer fit the run."""
+    def _read_entries_by_node(self, messages: Sequence[Message]) -> list[_JournalEntry]:
+        """Return the next exchanges if each has one of the messages; otherwise none.
+
+        Up to 0.4.0, Flower's older ServerApps sent each message by itself, in any order.
+        """
+        if self.earlier_release is None:
+            return []
+        numbers = range(self._next_number, self._next_number + len(messages))
+        entries = [*filter(None, map(_read_entry, map(self._get_entry_path, numbers)))]
+        wanted = sorted(digest_messages([one]) for one in messages)
+        return entries if sorted(one.request_digest for one in entries) == wanted else []
+
+    def _set_aside_remaining(self) -> None:
         self._prefetched = None
-        for number in range(self._next_number, self._next_number + self.remaining_exchanges):
-            self._get_entry_path(number).unlink(missing_ok=True)
+        numbers = range(self._next_number, self._next_number + self.remaining_exchanges)
+        if not numbers:
+            return
+        candidates = (self._folder / f"unused-{number}" for number in count(1))
+        self.unused_folder = next(one for one in candidates if not one.exists())
+        try:
+            self.unused_folder.mkdir()
+            # From the end, so that a kill leaves no gap with files after it.
+            for file in map(self._get_entry_path, reversed(numbers)):
+                file.rename(self.unused_folder / file.name)
+        except OSError as error:
+            raise self._make_write_error(error) from None
 
     def _get_entry_path(self, number: int) -> Path:
         return self._folder / f"{number:06}.replies"
 
     def _make_write_error(self, error: OSError) -> RunFailed:
         return RunFailed(f"cannot write to {self._folder}: {error.strerror}")
+
+
+def _read_entry(file: Path) -> _JournalEntry | None:
+    """Return the exchange in a file; None if it cannot be read, or is damaged."""
+    try:
+        data = memoryview(file.read_bytes())
+    except OSError:
+        return None
+    if data[:DIGEST_BYTES] != hashlib.sha256(data[DIGEST_BYTES:]).digest():
+        return None
+    request_digest, node_count = struct.unpack_from(f"<{DIGEST_BYTES}sQ", data, DIGEST_BYTES)
+    data = data[2 * DIGEST_BYTES + LENGTH_FIELD_BYTES :]
+    nodes = struct.unpack_from(f"<{node_count}Q", data)
+    return _JournalEntry(request_digest, [*nodes], data[node_count * LENGTH_FIELD_BYTES :])
+
+
+def _is_compressed(message: Message) -> bool:
+    # A bundle puts a number before the record's name.
+    return any(name.endswith(ONEBIT_RECORD_KEY) for name in message.content)
+
+
+def _parse_replies(data: memoryview) -> list[Message]:
+    replies = []
+    file = BytesIO(data)
+    while length := file.read(LENGTH_FIELD_BYTES):
+        frame = file.read(int.from_bytes(length, "little"))
+        sizes = frames.parse_frame(frame).long_message.sizes
+        replies.append(frame_to_message(WireFrame(frame, [file.read(size) for size in sizes])))
+    return replies
 
 
 def serialize_replies(replies: Sequence[Message]) -> list[bytes]:

@@ -46,6 +46,8 @@ class ResumeNotice:
                 f"exchange {recalled + 1} of the {self._saved_exchanges} that were saved is "
                 "damaged, or the ServerApp sends other messages than before"
             )
+            if unused := self._journal.unused_folder:
+                reason += f". Until the run ends, the replies from there on are kept in {unused}"
         elif not recalled or current_round < self._rounds.earlier_rounds:
             reason = "the replies from there on were not saved"
         else:

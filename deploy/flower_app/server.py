@@ -35,6 +35,7 @@ from hierfl.cloud.views.state import RunState
 from hierfl.cloud.views.summary import format_traffic_lines
 from hierfl.config import CLOUD, Config
 from hierfl.config.node_config import AppNodeConfigs
+from hierfl.config.stored_reading import read_stored_config
 from hierfl.deploy.flower_app.app import (
     AppConfigValue,
     FlowerApp,
@@ -44,6 +45,7 @@ from hierfl.deploy.flower_app.app import (
     load_app_component,
     read_topology_app,
 )
+from hierfl.deploy.flower_app.decoded_replies import DecodedReplyRecorder
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.members import make_exchange_members
 from hierfl.deploy.flower_app.resume_notice import ResumeNotice
@@ -97,7 +99,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     _route_flower_log_to_stdout(keep_copy=launched and not _is_stderr_same_as_stdout())
     keep_freed_memory()
     flower_app = read_topology_app(config)
-    journal = ReplyJournal(out / RunFiles.CHECKPOINTS / "replies")
+    journal = _open_journal(out)
     app = _load_server_app(flower_app, journal)
     wait_for_address(config.cloud.address, report=_print_and_log)
     display_config = state.config
@@ -145,7 +147,12 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         )
         state.handle(Listening(address))
         await_first_children(config, CLOUD, grid, AttendancePolicy.from_config(config, CLOUD))
-        with closing(rounds), interceptor.intercept_strategies():
+        with (
+            closing(rounds),
+            interceptor.intercept_strategies(),
+            DecodedReplyRecorder(grid, journal).intercept_grids(),
+            journal.enforce_refusal(),
+        ):
             node_config = AppNodeConfigs(config).resolve(CLOUD)
             run_app = partial(_run_server_app, app, grid, flower_app.run_config, node_config)
             try:
@@ -164,6 +171,11 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         print(f"the ServerApp's working folder, with the files that it saves: {Path.cwd()}")
     absences = [summary.absences] if summary.absences else []
     print(traffic_text, *format_traffic_lines(summary), *absences, f"results: {out}", sep="\n")
+
+
+def _open_journal(out: Path) -> ReplyJournal:
+    release = read_stored_config(out).get("release", "0.1.0")
+    return ReplyJournal(out / RunFiles.CHECKPOINTS / "replies", str(release))
 
 
 def _load_server_app(flower_app: FlowerApp, journal: ReplyJournal) -> ServerApp:

@@ -7,12 +7,13 @@ import uuid
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from typing import Any
 
-from flwr.app import Message, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 
 from hierfl.deploy.flower_app.attendance import (
     ATTENDANCE_KEY,
@@ -40,6 +41,43 @@ from hierfl.membership.states import MemberStanding
 
 MAX_SHOWN_ERRORS = 3
 """The maximum number of nodes whose errors are shown when a ServerApp fails."""
+
+_ANSWERED_KEY = "hierfl.answered"
+"""In the journal, the record that names the children that have answered, if the replies do not."""
+
+
+@dataclass
+class RecordedCall:
+    """A call of a grid above the `FlowerAppGrid`, which the journal has in place of its exchanges.
+
+    Attributes:
+        is_replayed: whether the journal has the call's replies, so that nothing is sent.
+        nodes: the `known_node_ids` at the call's first exchange.
+        exchanges: its exchanges with the children; a message that is sent again makes a second.
+    """
+
+    is_replayed: bool = False
+    nodes: Sequence[int] = ()
+    exchanges: list[_LiveExchange] = field(default_factory=list)
+
+    def make_attendance_replies(self, request: Message) -> list[Message]:
+        """Return who took part in each exchange, in the form that `replay_exchange` reads."""
+        return [
+            Message(
+                RecordDict(
+                    {
+                        ATTENDANCE_KEY: make_record(one.attendance),
+                        _ANSWERED_KEY: ConfigRecord({"names": [*one.answered]}),
+                    }
+                ),
+                reply_to=request,
+            )
+            for one in self.exchanges
+        ]
+
+
+recorded_call = ContextVar[RecordedCall | None]("recorded_call", default=None)
+"""The `RecordedCall` within which this thread sends."""
 
 
 class FlowerAppGrid(LinkGrid):
@@ -169,18 +207,19 @@ class FlowerAppGrid(LinkGrid):
         journal = self._journal
         if journal is None or (pushed and not journal.has_pushes):
             return _LiveExchange(self, messages, timeout)
+        if (call := recorded_call.get()) is not None:
+            if call.is_replayed:
+                return _SavedExchange(self, messages, [])
+            journal.set_aside_remaining()
+            call.nodes = call.nodes or self.known_node_ids
+            call.exchanges.append(exchange := _LiveExchange(self, messages, timeout))
+            return exchange
         digest = journal.start_hashing(messages)
         saved = journal.recall_replies(digest, messages)
         if saved is not None:
-            attendance = ExchangeAttendance()
-            if saved and saved[-1].has_content() and ATTENDANCE_KEY in saved[-1].content:
-                attendance = pop_record(saved.pop().content, ATTENDANCE_KEY, ExchangeAttendance)
-            answered = [self.names[one.metadata.src_node_id] for one in saved if one.has_content()]
-            self._record_attendance(messages, attendance, answered)
             if pushed:
-                request_ids = (reply.metadata.reply_to_message_id for reply in saved)
-                self._saved_ranks.update(zip(request_ids, count()))
-            return _SavedExchange(self, messages, saved)
+                self._saved_ranks |= rank_replies(saved)
+            return self.replay_exchange(messages, saved)
         save = partial(journal.save_replies, digest, nodes=self.known_node_ids)
         if self.roster.membership.policy.fails_over:
             digest.result()  # the placement, which differs after a restart, must not be hashed
@@ -188,6 +227,22 @@ class FlowerAppGrid(LinkGrid):
         # Hashing must be done before the ServerApp continues, since it may change the messages.
         digest.result()
         return exchange
+
+    def replay_exchange(self, messages: list[Message], saved: list[Message]) -> MessageExchange:
+        """Return an exchange with replies from the journal, and record who took part in it."""
+        replies = [one for one in saved if one.has_error() or ATTENDANCE_KEY not in one.content]
+        notes = [
+            one.content for one in saved if one.has_content() and ATTENDANCE_KEY in one.content
+        ]
+        for note in notes or [RecordDict()]:
+            answered: Any = (
+                note.config_records[_ANSWERED_KEY]["names"]
+                if _ANSWERED_KEY in note
+                else [self.names[one.metadata.src_node_id] for one in replies if one.has_content()]
+            )
+            attendance = pop_record(note, ATTENDANCE_KEY, ExchangeAttendance)
+            self._record_attendance(messages, attendance, answered)
+        return _SavedExchange(self, messages, replies)
 
     def pull_messages(self, *ids: Any, **named: Any) -> list[Message]:
         """See `BaseGrid`; replies from the journal come in the order in which they first arrived.
@@ -285,6 +340,9 @@ class _LiveExchange:
         messages: the messages.
         timeout: seconds after which a quorum ends the exchange, within the grid's own limit.
         save: writes the serialized replies to the journal at the end; None: they are not saved.
+
+    Attributes:
+        attendance: who was absent, once the exchange is over.
     """
 
     def __init__(
@@ -302,6 +360,7 @@ class _LiveExchange:
         self._timeout = min(limits, default=None)
         self._serialized: list[bytes] = []
         self._is_closed = False
+        self.attendance = ExchangeAttendance()
         self._is_training = bool(messages) and all(map(is_train_message, messages))
         node_ids = {message.metadata.dst_node_id for message in messages}
         self._recipients = {name for node_id, name in grid.names.items() if node_id in node_ids}
@@ -345,6 +404,11 @@ class _LiveExchange:
     @property
     def needed_nodes(self) -> Collection[int]:
         return self._stream.needed_nodes
+
+    @property
+    def answered(self) -> Collection[str]:
+        """The children whose replies are no errors."""
+        return self._reports.keys()
 
     def collect(self, *, wait: bool) -> list[Message]:
         grid = self._grid
@@ -468,7 +532,7 @@ class _LiveExchange:
             return
         attendance = self._members.close_exchange(self._reports, self._spared | self._lacks_model)
         absent = dict.fromkeys([*attendance.absent, *self._unreachable])
-        attendance = replace(attendance, absent=tuple(absent))
+        self.attendance = attendance = replace(attendance, absent=tuple(absent))
         grid._record_attendance(self._messages, attendance, self._reports)
         if self._save is not None and attendance != ExchangeAttendance():
             content = RecordDict({ATTENDANCE_KEY: make_record(attendance)})
@@ -500,6 +564,13 @@ class _LiveExchange:
             raise self._grid._make_failed_nodes_error(
                 first, f"{problem}, and a round needs {self._members.minimum}"
             )
+
+
+def rank_replies(saved: Sequence[Message]) -> dict[str, int]:
+    """Return the order in which saved replies had arrived, by the ids of their messages."""
+    # The first of equal ids counts: the notes of attendance come last, and refer to a message too.
+    request_ids = dict.fromkeys(reply.metadata.reply_to_message_id for reply in saved)
+    return dict(zip(request_ids, count()))
 
 
 @contextmanager

@@ -65,8 +65,14 @@ RUN_FORMAT_VERSION = 4
 RECENT_PAST_MODEL_FORMAT = 5
 """The format of a `model.json` whose alarms follow the recent past; its settings have format 4.
 
-0.4.0 would score plain rows with such a model. Runs and models share one series of numbers, so the
-next `RUN_FORMAT_VERSION` is 6, with an upgrade step from 4 that changes nothing.
+0.4.0 would score plain rows with such a model.
+"""
+
+APP_RUN_FORMAT = 6
+"""The format of the run folder of a Flower app; its settings have format 4.
+
+Its journal has compressed replies decoded, which 0.5.0 would delete. Runs and models share one
+series of numbers, so the next `RUN_FORMAT_VERSION` is 7, with steps from 4 that change nothing.
 """
 
 RawConfig = dict[str, Any]
@@ -272,11 +278,13 @@ def upgrade_config(tree: Mapping[str, Any], source: str = "") -> RawConfig:
     )
     if type(stored_format) is not int or stored_format < 1:
         raise ConfigError("format", f"should be the number of a format, got {stored_format!r:.60}")
+    if stored_format == APP_RUN_FORMAT:
+        stored_format = 4
     if stored_format > RUN_FORMAT_VERSION:
         raise IncompatibleReleaseError(
             source,
             f"has format {stored_format} of hierfl {release}; this is hierfl {__version__}, "
-            f"which reads formats up to {RUN_FORMAT_VERSION}",
+            f"which reads formats up to {max(RUN_FORMAT_VERSION, APP_RUN_FORMAT)}",
             f"Install hierfl {release}.",
         )
     if steps := UPGRADE_STEPS[stored_format - 1 :]:
@@ -384,6 +392,16 @@ def drop_invalid_keys(tree: RawConfig, details: Sequence[Mapping[str, Any]]) -> 
 def make_format_header() -> RawConfig:
     """Return the keys `format` and `release`, with which each stored configuration begins."""
     return {"format": RUN_FORMAT_VERSION, "release": __version__}
+
+
+def make_app_run_header(stored: Mapping[str, Any]) -> RawConfig:
+    """Return the first keys of a Flower app's `config.yaml`, given its present content, or {}.
+
+    They describe the journal, so they do not change while the run lasts.
+    """
+    if stored:
+        return {"format": stored.get("format", 1), "release": stored.get("release", "0.1.0")}
+    return make_format_header() | {"format": max(RUN_FORMAT_VERSION, APP_RUN_FORMAT)}
 
 
 def make_model_header(follows_recent_past: bool) -> RawConfig:

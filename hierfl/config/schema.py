@@ -216,9 +216,13 @@ class Config(FormerConfigKeys):
         _check_training(self)
         return self
 
-    def to_yaml(self) -> str:
-        """Return the configuration as YAML with every key; `read_config` is the inverse."""
-        return _dump_yaml(make_format_header() | self._to_raw_config())
+    def to_yaml(self, header: dict[str, Any] | None = None) -> str:
+        """Return the configuration as YAML with every key; `read_config` is the inverse.
+
+        Args:
+            header: the keys `format` and `release`; None: those of this release.
+        """
+        return _dump_yaml((header or make_format_header()) | self._to_raw_config())
 
     def to_public_yaml(self) -> str:
         """Return the YAML of `to_yaml` with `***` in place of secrets, for others to read."""

@@ -17,8 +17,10 @@ from hierfl.checkpoint.store import make_private_folder
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.digest import shared_config_values
+from hierfl.config.formats import make_app_run_header
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.secrets import choose_file_mode, protect_topology_file
+from hierfl.config.stored_reading import read_stored_config
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.file_names import NodeFiles, RunFiles
@@ -243,7 +245,7 @@ def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) ->
 def is_generated_config(file: Path) -> bool:
     """Return whether `claim_run_folder` wrote this configuration file, rather than a user."""
     with suppress(OSError, ConfigError, UnicodeDecodeError):
-        return load_config(file).to_yaml() == file.read_text(encoding="utf-8")
+        return _format_config(load_config(file), file) == file.read_text(encoding="utf-8")
     return False
 
 
@@ -335,8 +337,15 @@ def report_write_errors(folder: Path) -> Iterator[None]:
 
 def _store_config(config: Config, file: Path) -> None:
     """Write a run's config.yaml; it keeps the secrets, which a resumed run needs."""
-    text = make_paths_absolute(config).to_yaml()
+    text = _format_config(make_paths_absolute(config), file)
     replace_file(file, text.encode(), mode=choose_file_mode(config))
+
+
+def _format_config(config: Config, file: Path) -> str:
+    """Return the text of a run's config.yaml, which may exist already."""
+    if config.app is None:
+        return config.to_yaml()
+    return config.to_yaml(make_app_run_header(read_stored_config(file.parent)))
 
 
 def _write_config(config: Config, file: Path, source: Path | None) -> None:

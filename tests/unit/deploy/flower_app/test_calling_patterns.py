@@ -12,6 +12,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, Strategy
 
+from hierfl.deploy.flower_app.decoded_replies import DecodedReplyRecorder
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.errors import ConfigError, RunFailed
@@ -209,6 +210,31 @@ def test_a_restarted_cloud_takes_the_replies_from_its_journal(exchange, tmp_path
     second, second_calls = run()
     assert second == first  # also in the same order
     assert (first_calls, second_calls) == (6, 0)
+
+
+@both_ways
+def test_saved_replies_are_replayed_under_another_wire_format(exchange, tmp_path):
+    def run(codec, values):
+        nodes = Nodes()
+        with (
+            closing(ReplyJournal(tmp_path)) as journal,
+            nodes.connect(app_grid(journal=journal)) as inner,
+            DecodedReplyRecorder(inner, journal).intercept_grids(),
+        ):
+            grid = CompressedGrid(inner, ModelCompressor(codec, codec))
+            rounds = []
+            for value in values:
+                rounds.append(weights_by_node(exchange(grid, train_messages(value))))
+                nodes.forgetful.add("b")  # it gets the next message twice
+        return [[(n, w.tobytes()) for n, w in one.items()] for one in rounds], nodes.calls
+
+    first, _ = run("sign", [1.0, 2.0])
+    second, calls = run({"qsgd": {"bits": 8}}, [1.0, 2.0, 3.0])
+    assert second[:2] == first and calls == 3
+    assert np.allclose(np.frombuffer(dict(second[2])[2], np.float32), 3.02)
+    assert run("sign", [1.0, 2.0, 3.0]) == (second, 0)
+    assert run("sign", [1.0, 7.0])[1] == 3  # another model is noticed
+    assert len([*tmp_path.glob("unused-1/*")]) == 2
 
 
 def test_pushes_leave_the_journal_of_an_earlier_release_as_it_is(tmp_path):

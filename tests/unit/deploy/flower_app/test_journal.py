@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,7 +17,7 @@ from hierfl.deploy.flower_app import node_metrics
 from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
 from hierfl.deploy.flower_app.resume_notice import ResumeNotice
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
-from hierfl.errors import RunFailed
+from hierfl.errors import IncompatibleReleaseError, RunFailed
 from hierfl.link.flower_compat import ensure_task_identity, make_error_reply
 
 ARRAYS = ArrayRecord([np.arange(6, dtype=np.float32)])
@@ -60,6 +60,7 @@ def test_a_second_process_gets_the_same_replies_until_it_asks_for_another(tmp_pa
     assert replies[1].error.reason == "no"
     assert recall(second, 4) is None
     assert second.remaining_exchanges == 0  # what follows belongs to another course of the run
+    assert {file.stem for file in second.unused_folder.iterdir()} == {"000002", "000003"}
     keep(second, 4)
     second.close()
     third = ReplyJournal(tmp_path)
@@ -147,6 +148,35 @@ def test_a_journal_from_before_the_record_for_edges_is_recalled(tmp_path: Path) 
             assert (
                 second.recall_replies(second.start_hashing(messages), messages) is not None
             ) == is_saved
+
+
+def test_exchanges_that_an_earlier_release_saved_by_node_answer_one_batch(tmp_path: Path) -> None:
+    with closing(ReplyJournal(tmp_path)) as first:
+        for message in asked(1, order=-1):
+            replies = serialize_replies([Message(RecordDict(), reply_to=message)])
+            first.save_replies(first.start_hashing([message]), replies, (1, 2))
+        keep(first, 2)
+    (tmp_path / "decoded").unlink()
+    with closing(ReplyJournal(tmp_path, "0.4.0")) as second:
+        recalled = second.recall_replies(second.start_hashing(asked(1)), asked(1))
+        assert [reply.metadata.src_node_id for reply in recalled] == [2, 1]
+        assert recall(second, 2)
+
+
+def test_a_refusal_of_compressed_replies_outlasts_an_app_that_catches_it(tmp_path: Path) -> None:
+    with closing(ReplyJournal(tmp_path)) as first:
+        keep(first, 1)
+    (tmp_path / "decoded").unlink()
+    messages = asked(1)
+    messages[0].content["hierfl.onebit"] = ConfigRecord()
+    with closing(ReplyJournal(tmp_path, "0.4.0")) as second:
+        with (
+            pytest.raises(IncompatibleReleaseError, match=r"hierfl 0\.4\.0 began"),
+            second.enforce_refusal(),
+            suppress(Exception),
+        ):
+            second.recall_replies(second.start_hashing(messages), messages)
+        assert second.remaining_exchanges == 1
 
 
 @pytest.mark.parametrize(

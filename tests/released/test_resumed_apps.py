@@ -1,0 +1,150 @@
+"""A Flower app's run that a real release began is resumed without training its rounds again."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import yaml
+
+from hierfl.config.formats import APP_RUN_FORMAT
+from hierfl.config.stored_reading import read_stored_config
+from tests.released.history import unpack_release
+
+pytestmark = [pytest.mark.system, pytest.mark.slow]
+
+RELEASES = {"0.2.0": "373fd89", "0.4.0": "1aacf4de", "0.5.0": "0a630696"}
+RUN = Path("run")
+JOURNAL = RUN / "checkpoints/replies"
+RESUME = "run --resume --out run"
+
+PROJECT = """
+[project]
+name = "resumed"
+version = "1.0.0"
+[tool.flwr.app]
+publisher = "me"
+[tool.flwr.app.components]
+serverapp = "resumed_app:{prefix}server"
+clientapp = "resumed_app:{prefix}client"
+[tool.flwr.app.config]
+wrapped = {wrapped}
+fraction = {fraction}
+"""
+
+Command = Callable[[str, str], subprocess.CompletedProcess[str]]
+
+
+@pytest.fixture
+def hierfl(tmp_path, tmp_path_factory, monkeypatch) -> Command:
+    """Runs a command with a release, or with the present code ("now")."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(release: str, command: str) -> subprocess.CompletedProcess[str]:
+        python: object = sys.executable
+        environment = dict(os.environ)
+        if release != "now":
+            python = unpack_release(RELEASES[release], tmp_path_factory).python
+            environment.pop("PYTHONPATH", None)
+        arguments = [str(python), "-m", "hierfl", *command.split()]
+        return subprocess.run(
+            arguments, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+
+    return run
+
+
+def begin_run(hierfl: Command, release: str, features: str) -> set[str]:
+    """Leave a run whose cloud was killed after round 5 of 6; return its lines of `models`."""
+    words = features.split()
+    Path("app").mkdir()
+    shutil.copy(Path(__file__).with_name("resumed_app.py"), "app")
+    Path("app/pyproject.toml").write_text(
+        PROJECT.format(
+            prefix="older_" if "older" in words else "",
+            wrapped=str("OneBit" in words).lower(),
+            fraction=0.5 if "sampled" in words else 1.0,
+        )
+    )
+    app: dict[str, object] = {"path": "app"}
+    app |= {"one_bit": True} if "one_bit" in words else {}
+    app |= {"edge_mode": "relay"} if "relay" in words else {}
+    children: list[object] = [{"name": name} for name in "abcd"]
+    if {"edges", "relay"} & {*words}:
+        children = [{"name": "east", "devices": [*"ab"]}, {"name": "west", "devices": [*"cd"]}]
+    tree = {"app": app, "restart": "never", "edges": children}
+    Path("tree.yaml").write_text(yaml.safe_dump(tree))
+    Path("power-cut").touch()
+    output = hierfl(release, "run tree.yaml --out run").stdout
+    Path("power-cut").unlink()
+    assert Path("trained").exists() and take_lines("trained") == {*"12345"}, output
+    return take_lines("models")
+
+
+def take_lines(file: str) -> set[str]:
+    lines = {*Path(file).read_text().splitlines()}
+    Path(file).write_text("")
+    return lines
+
+
+def read_files(folder: Path) -> dict[str, bytes]:
+    return {file.name: file.read_bytes() for file in folder.iterdir()}
+
+
+@pytest.mark.parametrize(
+    ("release", "features"),
+    [
+        ("0.2.0", "OneBit"),
+        ("0.4.0", "sampled edges"),
+        ("0.4.0", "older sampled"),
+        ("0.4.0", "OneBit sampled"),
+        ("0.4.0", "OneBit edges"),
+        ("0.5.0", "older relay"),
+        ("0.5.0", "OneBit sampled"),
+        ("0.5.0", "OneBit older sampled"),
+        ("0.5.0", "one_bit relay"),
+        ("now", "OneBit edges"),
+        ("now", "OneBit older sampled"),
+        ("now", "one_bit sampled relay"),
+    ],
+)
+def test_a_resumed_run_has_its_earlier_models_and_trains_only_the_rest(hierfl, release, features):
+    before = begin_run(hierfl, release, features)
+    resumed = hierfl("now", RESUME)
+    assert resumed.returncode == 0, resumed.stdout
+    # The replies of round 5 may not have reached the disk.
+    assert take_lines("trained") - {"5"} == {"6"}, resumed.stdout
+    if (release, features) != (
+        "0.4.0",
+        "older sampled",
+    ):  # it added floats in their order of arrival
+        assert {line for line in before if line[0] < "5"} <= take_lines("models")
+    assert len((RUN / "metrics.jsonl").read_text().splitlines()) == 6
+
+
+def test_compressed_replies_of_a_release_that_do_not_fit_are_kept_for_it(hierfl):
+    begin_run(hierfl, "0.4.0", "OneBit")
+    saved = read_files(JOURNAL)
+    Path("other-model").touch()
+    refused = hierfl("now", f"{RESUME} --set quorum.heartbeat=9")
+    assert refused.returncode == 2 and "hierfl 0.4.0 began this run" in refused.stdout, (
+        refused.stdout
+    )
+    assert read_files(JOURNAL) == saved and not take_lines("trained")
+    Path("other-model").unlink()
+    finished = hierfl("0.4.0", RESUME)
+    assert finished.returncode == 0 and take_lines("trained") - {"5"} == {"6"}, finished.stdout
+
+
+def test_an_earlier_release_refuses_a_new_run_and_keeps_its_replies(hierfl):
+    begin_run(hierfl, "now", "OneBit")
+    assert read_stored_config(RUN)["format"] == APP_RUN_FORMAT
+    saved = read_files(JOURNAL)
+    refused = hierfl("0.5.0", RESUME)
+    assert refused.returncode == 2 and f"has format {APP_RUN_FORMAT}" in refused.stdout
+    assert read_files(JOURNAL) == saved
