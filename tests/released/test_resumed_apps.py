@@ -115,7 +115,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
 )
 def test_a_resumed_run_has_its_earlier_models_and_trains_only_the_rest(hierfl, release, features):
     before = begin_run(hierfl, release, features)
-    resumed = hierfl("now", RESUME)
+    resumed = hierfl("now", f"{RESUME} --set quorum.heartbeat=9")  # this rewrites config.yaml
     assert resumed.returncode == 0, resumed.stdout
     # The replies of round 5 may not have reached the disk.
     assert take_lines("trained") - {"5"} == {"6"}, resumed.stdout
@@ -131,7 +131,7 @@ def test_compressed_replies_of_a_release_that_do_not_fit_are_kept_for_it(hierfl)
     begin_run(hierfl, "0.4.0", "OneBit")
     saved = read_files(JOURNAL)
     Path("other-model").touch()
-    refused = hierfl("now", f"{RESUME} --set quorum.heartbeat=9")
+    refused = hierfl("now", RESUME)
     assert refused.returncode == 2 and "hierfl 0.4.0 began this run" in refused.stdout, (
         refused.stdout
     )
