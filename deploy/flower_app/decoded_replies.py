@@ -25,7 +25,7 @@ from hierfl.deploy.flower_app.shared_grid import (
     recorded_call,
 )
 from hierfl.deploy.flower_app.strategy_calls import intercept_methods
-from hierfl.flower.compressed_grid import CompressedGrid
+from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.link.exchange import (
     MessageExchange,
     PushedMessages,

@@ -52,6 +52,7 @@ from hierfl.deploy.flower_app.resume_notice import ResumeNotice
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.server_grid import NodesChanged, ServerAppGrid
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
+from hierfl.deploy.flower_app.stored_compression import keep_stored_compression
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
@@ -151,6 +152,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
             closing(rounds),
             interceptor.intercept_strategies(),
             DecodedReplyRecorder(grid, journal).intercept_grids(),
+            keep_stored_compression(journal.earlier_release),
             journal.enforce_refusal(),
         ):
             node_config = AppNodeConfigs(config).resolve(CLOUD)
