@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import zipfile
 from collections.abc import Iterator
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -204,6 +206,14 @@ def wheel(tmp_path: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
+def pin_installed_torch(folder: Path) -> Path:
+    """Write hierfl's constraints with this environment's PyTorch, the only one that the lab has."""
+    pins = re.sub(r"(?m)^torch(vision)?==.*\n", "", (ROOT / "constraints.txt").read_text())
+    pins += "".join(f"{name}=={version(name)}\n" for name in ("torch", "torchvision"))
+    (folder / "constraints.txt").write_text(pins)
+    return folder / "constraints.txt"
+
+
 @pytest.mark.timeout(1800)
 def test_a_package_changes_and_crashes(lab: Lab, tmp_path: Path, wheel: Path) -> None:
     """The wheel goes into venvs for real; what hierfl needs is seen there from this machine's.
@@ -212,7 +222,7 @@ def test_a_package_changes_and_crashes(lab: Lab, tmp_path: Path, wheel: Path) ->
     """
     federation = Federation(lab, tmp_path, CHAIN)
     hub, kitchen, attic = lab.machines.values()
-    package = "--wheel", str(wheel), "--constraints", str(ROOT / "constraints.txt")
+    package = "--wheel", str(wheel), "--constraints", str(pin_installed_torch(tmp_path))
     if shutil.which("sudo"):
         attic.add_user("pi")
         federation.hosts["attic"]["ssh"] = f"pi@{attic.address}"
@@ -296,7 +306,7 @@ def test_four_pis_with_their_own_data(tmp_path: Path, wheel: Path) -> None:
         assert lab.hierfl(*shlex.split(found)[1:], cwd=tmp_path).returncode == 0
         hosts = tmp_path / "site/hosts.yaml"
         hosts.write_text(f"ssh_config: {lab.ssh_config}\n{hosts.read_text()}")
-        package = "--wheel", str(wheel), "--constraints", str(ROOT / "constraints.txt")
+        package = "--wheel", str(wheel), "--constraints", str(pin_installed_torch(tmp_path))
         for line in deployed:
             more = package if "deploy" in line else ()
             done = lab.hierfl(*shlex.split(line)[1:], *more, cwd=tmp_path)
