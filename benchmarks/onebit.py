@@ -1,238 +1,384 @@
-"""Measures the accuracy of a Flower app with one bit per coordinate: tables of docs/results.md.
+"""Measures the accuracy and the bytes of Flower's strategies with compression: docs/results.md.
 
-The nodes run in this process: the app's ClientApp with `hierfl.flower.onebit`, and Flower's
-strategy in `hierfl.flower.OneBit`. The code is the same as on SuperNodes, without sending messages.
-All nodes train for one epoch per round, on random shares of equal size.
+The nodes run in this process, behind Flower's strategies and the same `OneBit` and `onebit()` as on
+SuperNodes. Their shares of the classes are drawn from Dirichlet(0.5). A saving counts the payload
+of both directions, with the first model. `float16` and `int8` round each array of each message.
 
-    python -m benchmarks.onebit --data digits fashion --strategy fedavg fedadam --codec none sign
+    python -m benchmarks.onebit --setting mlp lenet-sampled --method float32 onebit --seeds 1 2
+    python -m benchmarks.onebit --speed
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import logging
 import random
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from itertools import product
+from functools import cache
+from importlib import import_module
 from statistics import mean
 from typing import Any
 
+import numpy as np
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, Strategy
 from torch import Tensor, nn
 
 from hierfl.flower import OneBit, onebit
-from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.learning.data.datasets import load_builtin_dataset
-from hierfl.learning.data.types import ModelShapes
-from hierfl.learning.models.zoo import BUILTIN_MODELS
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
+
+METHODS = ("float32", "float16", "int8", "sign", "onebit")
+"""`sign` is `OneBit` with that codec, and `onebit` is its default."""
+
+REPORTED_ROUNDS = (10, 30)
+TEST_IMAGES = 2000
+CONTROL_PREFIX = "control."
+
+
+def build_mlp() -> nn.Module:
+    """Return a network with one hidden layer, for Fashion-MNIST."""
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10))
+
+
+def build_lenet() -> nn.Module:
+    """Return the network of Flower's first tutorial, for Fashion-MNIST."""
+    return nn.Sequential(
+        *(nn.Conv2d(1, 6, 5), nn.ReLU(), nn.MaxPool2d(2)),
+        *(nn.Conv2d(6, 16, 5), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten()),
+        *(nn.Linear(256, 120), nn.ReLU(), nn.Linear(120, 84), nn.ReLU(), nn.Linear(84, 10)),
+    )
+
+
+def build_batch_norm() -> nn.Module:
+    """Return a convolutional network with BatchNorm, for Fashion-MNIST."""
+    return nn.Sequential(
+        *(nn.Conv2d(1, 16, 4, 4), nn.BatchNorm2d(16), nn.ReLU()),
+        *(nn.Conv2d(16, 32, 3, 2), nn.BatchNorm2d(32), nn.ReLU(), nn.Flatten()),
+        *(nn.Linear(288, 256), nn.ReLU(), nn.Linear(256, 10)),
+    )
+
+
+class UnscaledColumns(nn.Module):
+    """Logistic regression from zero, on pixels in units that span three orders of magnitude."""
+
+    units: Tensor
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("units", 10 ** (3 * torch.rand(784) - 2), persistent=False)
+        self.linear = nn.Linear(784, 10)
+        nn.init.zeros_(self.linear.weight)
+
+    def forward(self, images: Tensor) -> Any:
+        """Return the logits."""
+        return self.linear(images.flatten(1) * self.units)
+
+
+class LowRankAdapter(nn.Module):
+    """A frozen layer plus a product of two thin matrices (LoRA, arXiv 2106.09685)."""
+
+    def __init__(self, frozen: nn.Linear, rank: int = 16) -> None:
+        super().__init__()
+        self.frozen = frozen.requires_grad_(False)
+        self.down = nn.Linear(frozen.in_features, rank, bias=False)
+        self.up = nn.Linear(rank, frozen.out_features, bias=False)
+        nn.init.zeros_(self.up.weight)
+
+    def forward(self, inputs: Tensor) -> Any:
+        """Return the layer's outputs."""
+        return self.frozen(inputs) + self.up(self.down(inputs))
+
+
+def build_lora() -> nn.Module:
+    """Return a network that has learnt transposed images, with adapters; only these are sent."""
+    layers = nn.Linear(784, 256), nn.Linear(256, 256), nn.Linear(256, 10)
+    net = nn.Sequential(nn.Flatten(), layers[0], nn.ReLU(), layers[1], nn.ReLU(), layers[2])
+    images, labels = load_images("train")
+    optimizer = torch.optim.Adam(net.parameters())
+    for batch in torch.arange(50_000, 56_400).split(64):
+        train_step(net, optimizer, images[batch].transpose(2, 3), labels[batch])
+    layers[2].requires_grad_(False)
+    net[1] = LowRankAdapter(layers[0])
+    net[3] = LowRankAdapter(layers[1])
+    return net
+
+
+class PretrainedResNet(nn.Module):
+    """ResNet-18 with the weights of ImageNet; needs the package `timm`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        timm = import_module("timm")
+        self.net = timm.create_model("resnet18.tv_in1k", pretrained=True, num_classes=10)
+
+    def forward(self, images: Tensor) -> Any:
+        """Return the logits."""
+        return self.net(images.expand(-1, 3, -1, -1))
 
 
 @dataclass(frozen=True)
 class Setting:
-    """A data set with its model.
+    """A model with its training: one epoch per round on Fashion-MNIST.
 
     Attributes:
-        data: the data set's name.
-        model: the model's name.
+        build: returns the model.
+        lr: the learning rate of the nodes.
+        optimizer: "sgd" (with momentum 0.9), "adam", or "scaffold" (SGD with control variates).
+        server_lr: that of FedAdam; None: FedAvg.
+        nodes: the number of nodes.
+        fraction: the share of the nodes that train in a round.
         images: the number of training images of all nodes together.
         rounds: the number of rounds.
-        lr: the learning rate of the nodes' SGD with momentum 0.9.
-        batch: its batch size.
-        nodes: the number of nodes.
-        every: the number of rounds between two evaluations.
-        fraction: the share of the nodes that train in a round.
     """
 
-    data: str
-    model: str
-    images: int
-    rounds: int
+    build: Callable[[], nn.Module]
     lr: float
-    batch: int
-    nodes: int = 5
-    every: int = 5
+    optimizer: str = "sgd"
+    server_lr: float | None = None
+    nodes: int = 6
     fraction: float = 1.0
+    images: int = 2400
+    rounds: int = 30
 
 
 SETTINGS = {
-    "digits": Setting("digits", "mlp", 1437, 30, 0.05, 16),
-    "fashion": Setting("fashion-mnist", "cnn", 6000, 20, 0.05, 32),
+    "mlp": Setting(build_mlp, 0.01),
+    "adam-sampled": Setting(build_mlp, 0.002, "adam", nodes=20, fraction=0.3, images=6000),
+    "scaffold": Setting(build_mlp, 0.05, "scaffold"),
+    "lenet-sampled": Setting(build_lenet, 0.02, nodes=10, fraction=0.3, images=5000),
+    "batch-norm": Setting(build_batch_norm, 0.01),
+    "fedadam": Setting(build_mlp, 0.01, server_lr=0.01),
+    "lora": Setting(build_lora, 0.002, "adam"),
+    "unscaled": Setting(UnscaledColumns, 0.001, "adam"),
+    "pretrained": Setting(PretrainedResNet, 0.003, nodes=2, images=256, rounds=10),
 }
-STRATEGIES: dict[str, Callable[[float], Strategy]] = {
-    "fedavg": lambda fraction: FedAvg(fraction_train=fraction, fraction_evaluate=0.0),
-    "fedadam": lambda fraction: FedAdam(fraction_train=fraction, fraction_evaluate=0.0, eta=0.01),
-}
 
 
-class Split:
-    """A data set: the test set, and the nodes' shares of the training set."""
-
-    def __init__(self, setting: Setting, seed: int) -> None:
-        data = load_builtin_dataset(setting.data)
-        assert data.standard is not None
-        self._standard = data.standard
-        inputs, labels = data.train
-        order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(seed))
-        parts = order[: setting.images].tensor_split(setting.nodes)
-        self.train = [(self._floats(inputs[part]), labels[part]) for part in parts]
-        self.test = self._floats(data.test[0]), data.test[1]
-        self.shape = tuple(inputs.shape[1:])
-
-    def _floats(self, images: Tensor) -> Tensor:
-        return (images.float() - self._standard.mean) / self._standard.std
+@cache
+def load_images(part: str) -> tuple[Tensor, Tensor]:
+    """Return the standardized images and the labels of "train" or "test"."""
+    data = load_builtin_dataset("fashion-mnist")
+    assert data.standard is not None
+    images, labels = getattr(data, part)
+    return (images.float() - data.standard.mean) / data.standard.std, labels.long()
 
 
-def make_app(
-    setting: Setting, net: nn.Module, share: tuple[Tensor, Tensor], mods: Any
-) -> ClientApp:
+def draw_shares(setting: Setting, seed: int) -> list[Tensor]:
+    """Return the indices of each node's images."""
+    rng = np.random.default_rng(seed)
+    labels = load_images("train")[1][:50_000].numpy()
+    chances = (rng.dirichlet([0.5] * 10)[labels] for _ in range(setting.nodes))
+    size = setting.images // setting.nodes
+    return [torch.tensor(rng.choice(len(labels), size, p=one / one.sum())) for one in chances]
+
+
+def train_step(
+    net: nn.Module, optimizer: torch.optim.Optimizer, images: Tensor, labels: Tensor
+) -> None:
+    """Take one step on a batch."""
+    optimizer.zero_grad()
+    nn.functional.cross_entropy(net(images), labels).backward()  # type: ignore[no-untyped-call]
+    optimizer.step()
+
+
+def get_sent_state(net: nn.Module) -> dict[str, Tensor]:
+    """Return the `state_dict` without frozen parameters."""
+    frozen = {name for name, one in net.named_parameters() if not one.requires_grad}
+    return {name: one for name, one in net.state_dict().items() if name not in frozen}
+
+
+def make_app(setting: Setting, net: nn.Module, share: Tensor, mods: list[Any]) -> ClientApp:
     """Return a node's app; all nodes use the module `net`, one after the other."""
     app = ClientApp(mods=mods)
-    inputs, labels = share
+    images, labels = (one[share] for one in load_images("train"))
+    trained = {name: one for name, one in net.named_parameters() if one.requires_grad}
+    controls = {name: torch.zeros_like(one) for name, one in trained.items()}
 
     @app.train()
     def train(message: Message, context: Context) -> Message:
-        net.load_state_dict(message.content.array_records["arrays"].to_torch_state_dict())
+        given = message.content.array_records["arrays"].to_torch_state_dict()
+        net.load_state_dict(given, strict=False)
+        net.train()
         number = int(str(message.content.config_records["config"]["server-round"]))
         draws = torch.Generator().manual_seed(1000 * number + context.node_id)
-        optimizer = torch.optim.SGD(net.parameters(), lr=setting.lr, momentum=0.9)
-        for batch in torch.split(torch.randperm(len(labels), generator=draws), setting.batch):
-            optimizer.zero_grad()
-            loss = nn.functional.cross_entropy(net(inputs[batch]), labels[batch])
-            loss.backward()  # type: ignore[no-untyped-call]
-            optimizer.step()
+        momentum = 0.9 if setting.optimizer == "sgd" else 0.0
+        optimizer = (
+            torch.optim.Adam(trained.values(), setting.lr)
+            if setting.optimizer == "adam"
+            else torch.optim.SGD(trained.values(), setting.lr, momentum)
+        )
+        corrected = trained if setting.optimizer == "scaffold" else {}
+        batches = torch.randperm(len(labels), generator=draws).split(32)
+        for batch in batches:
+            train_step(net, optimizer, images[batch], labels[batch])
+            for name, one in corrected.items():
+                one.data -= setting.lr * (given[CONTROL_PREFIX + name] - controls[name])
+        state = get_sent_state(net)
+        for name, one in corrected.items():  # option II of arXiv 1910.06378
+            gradient = (given[name] - one.data) / (len(batches) * setting.lr)
+            state[CONTROL_PREFIX + name] = gradient - given[CONTROL_PREFIX + name]
+            controls[name] += state[CONTROL_PREFIX + name]
         metrics = MetricRecord({"num-examples": len(labels)})
-        content = RecordDict({"arrays": ArrayRecord(net.state_dict()), "metrics": metrics})
+        content = RecordDict({"arrays": ArrayRecord(state), "metrics": metrics})
         return Message(content, reply_to=message)
 
     return app
 
 
-class Sizes:
-    """Counts the payload bytes of a run: arrays, and encoded changes and updates."""
+class Scaffold(FedAvg):
+    """FedAvg that adds up the changes of the control variates; all nodes must take part."""
 
     def __init__(self) -> None:
-        self.total = 0
-        self.whole = 0
+        super().__init__(fraction_evaluate=0.0)
+        self._controls: dict[str, Any] = {}
 
-    def mod(self, message: Message, context: Context, call_next: Any) -> Message:
-        """Count the bytes of a message and its reply."""
-        first = (
-            context.state.config_records.get(ONEBIT_RECORD_KEY) is None
-            and ONEBIT_RECORD_KEY in message.content
-        )
-        size = self._of(message.content)
-        self.whole += size if first else 0
+    def aggregate_train(self, server_round: int, replies: Any) -> Any:
+        """Return the mean of the models, and the sum of the mean changes."""
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        assert arrays is not None
+        for name in [name for name in arrays if name.startswith(CONTROL_PREFIX)]:
+            self._controls[name] = self._controls.get(name, 0) + arrays[name].numpy()
+            arrays[name] = Array(self._controls[name])
+        return arrays, metrics
+
+
+class PlainRounding:
+    """A mod that rounds each array to "float16" or "int8", and counts the bytes that this saves."""
+
+    def __init__(self, dtype: str) -> None:
+        self._dtype = dtype
+        self.saved_bytes = 0
+
+    def __call__(self, message: Message, context: Context, call_next: Any) -> Message:
+        """Round the arrays of a message and of its reply."""
+        self._round(message.content.array_records["arrays"])
         reply: Message = call_next(message, context)
-        self.total += (0 if first else size) + self._of(reply.content)
+        self._round(reply.content.array_records["arrays"])
         return reply
 
-    def _of(self, content: RecordDict) -> int:
-        record: Any = content.config_records.get(ONEBIT_RECORD_KEY, ConfigRecord())
-        payloads = [
-            *record.get("changes", []),
-            record.get("update", b""),
-            record.get("snapshot", b""),
-        ]
-        return sum(map(len, payloads)) + sum(
-            len(array.data)
-            for record in content.array_records.values()
-            for array in record.values()
-        )
+    def _round(self, record: ArrayRecord) -> None:
+        for name, array in list(record.items()):
+            values = array.numpy()
+            if values.dtype.kind == "f" and values.ndim:
+                step = (np.abs(values).max() / 127 or 1) if self._dtype == "int8" else 1
+                levels = np.rint(values / step) if self._dtype == "int8" else values
+                short = levels.astype(self._dtype)
+                record[name] = Array((short.astype(values.dtype) * step).astype(values.dtype))
+                self.saved_bytes += values.nbytes - short.nbytes
 
 
-def run(setting: Setting, strategy: str, codecs: Sequence[Any] | None, seed: int) -> dict[str, Any]:
-    """Run one setting; return the final accuracy in %, and the payload relative to float32."""
-    split = Split(setting, seed)
+def wrap_strategy(strategy: Strategy, method: str) -> Strategy:
+    """Return a strategy with the compression that a method needs at the server."""
+    if method == "sign":
+        return OneBit(strategy, codec="sign")
+    return OneBit(strategy) if method == "onebit" else strategy
+
+
+def make_grid(apps: list[ClientApp]) -> MemoryGrid:
+    """Return a grid with a node for each app."""
+    contexts = [Context(1, number, {}, RecordDict(), {}) for number in range(1, len(apps) + 1)]
+    responders = map(RequestResponder, apps, contexts)
+    return MemoryGrid({f"node-{number}": one for number, one in enumerate(responders)})
+
+
+def run(setting: Setting, method: str, seed: int) -> dict[int, tuple[float, int]]:
+    """Train; return the test accuracy in % and the payload so far, by `REPORTED_ROUNDS`."""
     torch.manual_seed(seed)
     random.seed(seed)  # Flower samples the nodes with it
-    net = BUILTIN_MODELS[setting.model](ModelShapes(split.shape, 10, (10,)))
-    sizes = Sizes()
-    start = ArrayRecord(net.state_dict())
-    mods = [sizes.mod] if codecs is None else [sizes.mod, onebit()]
-    grid = MemoryGrid(
-        {
-            f"n{n}": RequestResponder(
-                make_app(setting, net, share, mods), Context(1, n, {}, RecordDict(), {})
-            )
-            for n, share in enumerate(split.train, 1)
-        }
-    )
-    inner = STRATEGIES[strategy](setting.fraction)
-    whole = inner if codecs is None else OneBit(inner, codec=codecs[0], downlink=codecs[1])
-    curve = []
+    net = setting.build()
+    rounding = PlainRounding(method)
+    mods: list[Any] = [rounding if method in ("float16", "int8") else onebit()]
+    grid = make_grid([make_app(setting, net, one, mods) for one in draw_shares(setting, seed)])
+    first = get_sent_state(net)
+    strategy: Strategy = FedAvg(fraction_train=setting.fraction, fraction_evaluate=0.0)
+    if setting.server_lr is not None:
+        strategy = FedAdam(fraction_evaluate=0.0, eta=setting.server_lr)
+    if setting.optimizer == "scaffold":
+        strategy = Scaffold()
+        first |= {CONTROL_PREFIX + name: torch.zeros_like(one) for name, one in first.items()}
+    images, labels = (one[:TEST_IMAGES] for one in load_images("test"))
+    results = {}
 
     def evaluate(number: int, arrays: ArrayRecord) -> None:
-        if number % setting.every and number != setting.rounds:
-            return
-        net.load_state_dict(arrays.to_torch_state_dict())
-        with torch.no_grad():
-            hits = (net(split.test[0]).argmax(1) == split.test[1]).float().mean().item()
-        curve.append(100 * hits)
+        if number in REPORTED_ROUNDS:
+            net.load_state_dict(arrays.to_torch_state_dict(), strict=False)
+            with torch.no_grad():
+                hits = (net.eval()(images).argmax(1) == labels).float().mean().item()
+            payload = grid.ledger.total("down").payload + grid.ledger.total("up").payload
+            results[number] = 100 * hits, payload - rounding.saved_bytes
 
-    whole.start(grid, start, num_rounds=setting.rounds, evaluate_fn=evaluate)
-    d = sum(parameter.numel() for parameter in net.parameters())
-    rounds = (
-        setting.rounds if codecs is None else setting.rounds - 0.5
-    )  # the first model is not encoded
-    share = sizes.total / (2 * 4 * d * setting.nodes * setting.fraction * rounds)
-    float32 = 4 * d * setting.nodes * setting.fraction * setting.rounds
-    saving = {way: round(float32 / grid.ledger.total(way).payload, 2) for way in ("down", "up")}
-    return {
-        "accuracy": curve[-1],
-        "curve": [round(each, 1) for each in curve],
-        "share": share,
-        "saving": saving,
-    }
+    wrap_strategy(strategy, method).start(
+        grid, ArrayRecord(first), num_rounds=setting.rounds, evaluate_fn=evaluate
+    )
+    return results
 
 
-def spec(text: str) -> Any:
-    """Return a codec's name, or its name and options from JSON."""
-    return json.loads(text) if text.startswith("{") else text
+def print_comparison(name: str, setting: Setting, methods: list[str], seeds: list[int]) -> None:
+    """Print each method's mean accuracy, its difference from float32's, and its saving."""
+    exact = [run(setting, "float32", seed) for seed in seeds]
+    for method in methods:
+        runs = exact if method == "float32" else [run(setting, method, seed) for seed in seeds]
+        cells = []
+        for number in exact[0]:
+            accuracy = mean(one[number][0] for one in runs)
+            gap = accuracy - mean(one[number][0] for one in exact)
+            saving = sum(one[number][1] for one in exact) / sum(one[number][1] for one in runs)
+            cells.append(f"round {number}: {accuracy:5.1f}% {gap:+5.1f} {saving:5.1f}x")
+        print(f"{name:14}{method:8}", *cells, sep="   ", flush=True)
+
+
+def measure_round_seconds(method: str, rounds: int = 4) -> float:
+    """Return the CPU time of a round with two nodes and 11 million parameters, without training."""
+    rng = np.random.default_rng(0)
+    first = [rng.standard_normal((512, 240, 3, 3), np.float32) for _ in range(10)]
+    noise = 0.01 * rng.standard_normal(first[0].shape, np.float32)
+    app = ClientApp(mods=[onebit()])
+
+    @app.train()
+    def train(message: Message, context: Context) -> Message:
+        change = np.roll(noise, int(rng.integers(noise.size)))
+        arrays = [
+            one + change for one in message.content.array_records["arrays"].to_numpy_ndarrays()
+        ]
+        metrics = MetricRecord({"num-examples": 1})
+        content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics})
+        return Message(content, reply_to=message)
+
+    times = []
+    wrap_strategy(FedAvg(fraction_evaluate=0.0), method).start(
+        make_grid([app, app]),
+        ArrayRecord(first),
+        num_rounds=rounds,
+        evaluate_fn=lambda number, arrays: times.append(time.process_time()),
+    )
+    return times[-1] - times[-2]
 
 
 def main() -> None:
-    """Print a line per run, then the means."""
+    """Print a line for each setting and method."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--data", nargs="+", default=[*SETTINGS], choices=[*SETTINGS])
-    parser.add_argument("--strategy", nargs="+", default=[*STRATEGIES], choices=[*STRATEGIES])
-    parser.add_argument("--codec", nargs="+", default=["none", "sign"])
-    parser.add_argument("--downlink", help="the codec of changes; default: that of updates")
-    parser.add_argument(
-        "--rounds", type=int, help="the number of rounds; default: that of the data set"
-    )
-    for option, kind in ("--lr", float), ("--batch", int), ("--nodes", int), ("--every", int):
-        parser.add_argument(option, type=kind, help="in place of that of the data set")
-    parser.add_argument("--fraction", type=float, help="the share of nodes in a round")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    small = [name for name in SETTINGS if name != "pretrained"]
+    parser.add_argument("--setting", nargs="+", default=small, choices=[*SETTINGS])
+    parser.add_argument("--method", nargs="+", default=[*METHODS], choices=METHODS)
+    parser.add_argument("--rounds", type=int, choices=REPORTED_ROUNDS)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2])
+    parser.add_argument("--speed", action="store_true", help="measure a round's CPU time instead")
     chosen = parser.parse_args()
     logging.getLogger("flwr").disabled = True
     torch.set_num_threads(1)
-    means = []
-    for data, strategy, codec in product(chosen.data, chosen.strategy, chosen.codec):
-        codecs = None if codec == "none" else (spec(codec), spec(chosen.downlink or codec))
-        given = {
-            name: getattr(chosen, name)
-            for name in ("rounds", "lr", "batch", "nodes", "every", "fraction")
-        }
-        setting = replace(SETTINGS[data], **{name: x for name, x in given.items() if x})
-        results = [run(setting, strategy, codecs, seed) for seed in chosen.seeds]
-        for seed, result in zip(chosen.seeds, results, strict=True):
-            print(
-                f"{data} {strategy} {codec} seed {seed}: {result['accuracy']:.2f}, payload 1/"
-                f"{1 / result['share']:.1f}  {result['curve']}  "
-                f"saving with the first models: {result['saving']}",
-                flush=True,
-            )
-        accuracy = mean(result["accuracy"] for result in results)
-        means.append(f"{data:8} {strategy:8} {codec:16} {accuracy:6.2f}")
-    print("\n".join(means))
+    if chosen.speed:
+        for method in ("float32", "sign", "onebit"):
+            print(f"{method:8}{measure_round_seconds(method):5.2f} s", flush=True)
+        return
+    for name in chosen.setting:
+        setting = replace(SETTINGS[name], rounds=chosen.rounds or SETTINGS[name].rounds)
+        print_comparison(name, setting, chosen.method, chosen.seeds)
 
 
 if __name__ == "__main__":

@@ -181,6 +181,8 @@ def format_traffic_lines(summary: Summary) -> list[str]:
             ratio = format_compression_ratio(float32_payload, payload)
             line += f"  (float32: {format_bytes(float32_payload)}, {ratio})"
         lines.append(line)
+    if 0 < 2 * sum(sent.values()) < sum(full.values()):
+        lines.append(f"{32 * sum(sent.values()) / sum(full.values()):.2f} bits per coordinate")
     return lines
 
 

@@ -29,7 +29,7 @@ EXAMPLES_BY_NODE = {"first": 1, "second": 3}
 """Each trial node's number of examples, which is also its multiple of `UPDATE_DIRECTION`."""
 
 TRIAL_ROUNDS = 4
-"""Rounds of the trial: `OneBit` reaches one bit in both directions only in the last round."""
+"""Rounds of the trial: the first model is finer than the later ones."""
 
 MAX_BITS_PER_COORDINATE = 2.0
 """The limit of the payload per coordinate: one bit, and room for the scale and a header."""

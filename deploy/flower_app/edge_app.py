@@ -23,9 +23,10 @@ from hierfl.deploy.flower_app.strategies import (
     unwrap_strategy,
 )
 from hierfl.errors import RunFailed
-from hierfl.flower.compression.flat.compressor import ModelCompressor
 from hierfl.flower.compression.flat.records import DownlinkRecord
+from hierfl.flower.compression.formats import make_compressor
 from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.compression.payloads import is_compressed
 from hierfl.flower.mod import onebit
 from hierfl.flower.older_messages import (
     convert_from_result,
@@ -136,7 +137,7 @@ class EdgeClientApp(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         """Handle a message of the cloud.
 
-        If the app compresses its models (`hierfl.flower.OneBit`), the edge uses the same codecs
+        If the app compresses its models (`hierfl.flower.OneBit`), the edge uses the same format
         towards the cloud and towards the devices. Each `OneBit.start` begins with a whole model.
 
         Raises:
@@ -153,7 +154,8 @@ class EdgeClientApp(ClientApp):
             if isinstance(self.strategy, OneBit):
                 self.strategy.forget_model()
             else:
-                self._grid = CompressedGrid(self.grid, ModelCompressor(*down.parse_codec_specs()))
+                codecs = () if is_compressed(message.content) else down.parse_codec_specs()
+                self._grid = CompressedGrid(self.grid, make_compressor(*codecs))
         return onebit()(message, context, self._handle_instruction)
 
     def _handle_instruction(self, message: Message, context: Context) -> Message:

@@ -57,7 +57,7 @@ from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.batching import BatchingGrid
-from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.formats import make_compressor
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
@@ -247,7 +247,7 @@ def _make_app_grid(config: Config, app: ServerApp, grid: Grid) -> Grid:
     """Return a grid with what `app.one_bit` and Flower's older interface need around it."""
     inner = grid
     if config.app is not None and config.app.one_bit:
-        grid = CompressedGrid(grid, ModelCompressor("sign", "sign"))
+        grid = CompressedGrid(grid, make_compressor())
     if not is_legacy_app(app):
         return grid
     if not isinstance(inner, ServerAppGrid):

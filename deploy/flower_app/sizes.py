@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from typing import Any
 
+import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from hierfl.flower import wire
 from hierfl.flower.compression.arrays import read_shape_and_dtype
 from hierfl.flower.compression.flat.records import count_float32_bytes
+from hierfl.flower.compression.payloads import COMPRESSED_STYPE
 
 BYTES_BY_FLOAT_DTYPE = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 """The bytes per element of each floating-point dtype."""
@@ -44,7 +46,16 @@ def compute_float32_payload(content: RecordDict) -> int:
 
 def _compute_array_float32_bytes(array: Array) -> int:
     shape, dtype = read_shape_and_dtype(array)
+    if array.stype == COMPRESSED_STYPE:
+        return _count_float32_element_bytes(dtype) * math.prod(shape)
     return len(array.data) + (4 - BYTES_BY_FLOAT_DTYPE.get(dtype, 4)) * math.prod(shape)
+
+
+def _count_float32_element_bytes(dtype: str) -> int:
+    try:
+        return 4 if dtype in BYTES_BY_FLOAT_DTYPE else np.dtype(dtype).itemsize
+    except (TypeError, ValueError, SyntaxError):  # the app has a format of its own
+        return 0
 
 
 def _count_raw_bytes(record: ConfigRecord) -> int:

@@ -1036,7 +1036,7 @@ hierfl.experiments.trials:values_of hierfl.experiments.trials:list_setting_value
 hierfl.flower.compression:CompressedGrid hierfl.flower.compression.grid:CompressedGrid
 hierfl.flower.compression:Compression hierfl.flower.compression.flat.compressor:ModelCompressor
 hierfl.flower.compression:Reference hierfl.flower.compression.flat.compressor:ReferenceModel
-hierfl.flower.compression:too_little_noise hierfl.flower.compression.flat.compressor:make_insufficient_noise_error
+hierfl.flower.compression:too_little_noise hierfl.flower.compression.refusals:make_insufficient_noise_error
 hierfl.flower.grid hierfl.flower.compression.flat.compressor
 hierfl.flower.grid:CompressedGrid hierfl.flower.compression.grid:CompressedGrid
 hierfl.flower.mod:Handler hierfl.flower.compression.flat.mod:ClientAppHandler

@@ -16,7 +16,7 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.formats import Compressor
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.older_messages import has_failed_status
@@ -56,7 +56,7 @@ class BatchingGrid(GridWrapper):
         self._unsent: list[Message] = []
         _adapt_older_server()
 
-    def start_compressing(self, compressor: ModelCompressor) -> None:
+    def start_compressing(self, compressor: Compressor) -> None:
         """Compress the models of all further messages, unless they are compressed already."""
         if not isinstance(self._grid, CompressedGrid):
             self._grid = CompressedGrid(self._grid, compressor)

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import logging
 from functools import cache
 from typing import Any
 
 from hierfl.errors import ConfigError
 from hierfl.flower.batching import BatchingGrid, Instructions
-from hierfl.flower.compression.flat.compressor import ModelCompressor
 from hierfl.flower.compression.flat.records import CodecSpec
+from hierfl.flower.compression.formats import make_compressor
+
+log = logging.getLogger(__name__)
 
 
 class OlderOneBit:
     """Has all attributes of a strategy, and lets the clients that it selects compress."""
 
     def __init__(
-        self, strategy: Any, *, codec: CodecSpec = "sign", downlink: CodecSpec = "sign"
+        self, strategy: Any, *, codec: CodecSpec | None = None, downlink: CodecSpec | None = None
     ) -> None:
-        compressor = ModelCompressor(codec, downlink)
+        compressor = make_compressor(codec, downlink)
         vars(self).update(strategy=strategy, _compressor=compressor, _wrap=cache(BatchingGrid))
 
     def __getattr__(self, name: str) -> Any:
@@ -37,13 +40,9 @@ class OlderOneBit:
         return self._compress(self.strategy.configure_evaluate(*arguments, **options))
 
     def aggregate_fit(self, server_round: int, *arguments: Any, **options: Any) -> Any:
-        """Aggregate; raise ConfigError if the models have bypassed the clients' proxies."""
-        if server_round > 1 and not self._compressor.has_compressed:  # round 1 may have no model
-            raise ConfigError(
-                "OneBit",
-                "models were sent without compression, as by a workflow such as SecAgg+",
-                "Return the strategy from a server_fn, or run it without OneBit.",
-            )
+        """Aggregate; warn once if the models have bypassed the clients' proxies."""
+        if server_round == 2 and not self._compressor.has_compressed:  # round 1 may have no model
+            log.warning("models are sent without compression, as by a workflow such as SecAgg+")
         return self.strategy.aggregate_fit(server_round, *arguments, **options)
 
     def _compress(self, instructions: Instructions) -> Instructions:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from functools import wraps
 from inspect import ismethod, signature
@@ -17,15 +18,19 @@ from flwr.serverapp.strategy import (
 )
 
 from hierfl.errors import ConfigError
-from hierfl.flower.compression.flat.compressor import (
-    ModelCompressor,
+from hierfl.flower.compression.flat.records import CodecSpec
+from hierfl.flower.compression.formats import make_compressor
+from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.compression.refusals import (
     make_insufficient_noise_error,
     make_uncompressed_error,
 )
-from hierfl.flower.compression.flat.records import CodecSpec
-from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.compression.server_end import ServerEnd
+from hierfl.flower.compression.strategy_messages import StrategyMessages
 from hierfl.flower.older_strategy import OlderOneBit
 from hierfl.link.flower_compat import OlderStrategy
+
+flower_log = logging.getLogger("flwr")  # the log that apps show
 
 CLIENT_SIDE_CLIPPING_STRATEGIES = (
     DifferentialPrivacyClientSideAdaptiveClipping,
@@ -33,20 +38,24 @@ CLIENT_SIDE_CLIPPING_STRATEGIES = (
 )
 """Strategies whose noise assumes a bounded update norm, which error feedback can exceed."""
 
+_NOT_GIVEN: Any = object()
+
 
 class OneBit(Strategy):
     """Runs any Flower strategy with compressed models in both directions.
 
-    The ClientApp needs the mod: `ClientApp(mods=[hierfl.flower.onebit()])`. The wrapped strategy
-    gets whole models as replies: its own model plus each node's decoded update. The first message
-    to a node has the whole model, later ones have the encoded change. Other attributes and methods
-    are those of the wrapped strategy.
+    The ClientApp needs the mod: `ClientApp(mods=[hierfl.flower.onebit()])`. Strategy and
+    app send and get whole arrays, of any number, shape and dtype. Each large array of floats is
+    rounded to a step that suits its change. Other attributes and methods are those of the wrapped
+    strategy.
 
     Args:
         strategy: any strategy of `flwr.serverapp.strategy` or `flwr.server.strategy`.
-        codec: the codec of the nodes' updates: "sign" (one bit per coordinate and a scale per
-            tensor), any other codec of hierfl, your own `module:Class`, or {name: {option: value}}.
-        downlink: the codec of the model's changes, in the same form.
+        codec: instead, a codec for the nodes' updates: "sign" (one bit per coordinate and a scale
+            per tensor), any other codec of hierfl, your own `module:Class`, or
+            {name: {option: value}}. All nodes must then get one model, and return its shapes.
+        downlink: a codec for the model's changes. If only one of the two is given, the other is
+            "sign".
 
     Raises:
         ConfigError: `strategy` is not a Flower strategy, or relies on updates that nodes have
@@ -60,7 +69,11 @@ class OneBit(Strategy):
         return super().__new__(cls)
 
     def __init__(
-        self, strategy: Strategy, *, codec: CodecSpec = "sign", downlink: CodecSpec = "sign"
+        self,
+        strategy: Strategy,
+        *,
+        codec: CodecSpec | None = None,
+        downlink: CodecSpec | None = None,
     ) -> None:
         if not isinstance(strategy, Strategy):
             raise ConfigError(
@@ -105,31 +118,45 @@ class OneBit(Strategy):
 
     def forget_model(self) -> None:
         """Reset the compression: nodes get the whole model again, and drop their residuals."""
-        self._compression = ModelCompressor(*self._codecs)
+        self._compression = make_compressor(*self._codecs)
+        self._messages = StrategyMessages(self._compression)
 
     def start(
-        self, grid: Grid, initial_arrays: ArrayRecord | None = None, *arguments: Any, **options: Any
+        self,
+        grid: Any = _NOT_GIVEN,
+        initial_arrays: Any = _NOT_GIVEN,
+        *arguments: Any,
+        **options: Any,
     ) -> Result:
-        """Run the wrapped strategy's `start` over a compressing grid, beginning with a whole model.
+        """Run the wrapped strategy's `start`, with its own arguments, over a compressing grid.
 
         Raises:
             ConfigError: the strategy has trained without sending a model over `grid`.
         """
         self.forget_model()
-        compressed = CompressedGrid(grid, self._compression)
         start: Callable[..., Result] = self.strategy.start
-        named: dict[str, Any] = {"grid": compressed, "initial_arrays": initial_arrays}
-        if arguments:
-            result = start(compressed, initial_arrays, *arguments, **options)
-        elif isinstance(initial_arrays, ArrayRecord) and {*named} <= {*signature(start).parameters}:
-            result = start(**named, **options)  # it may have them in another order
+
+        def compress(argument: Any) -> Any:
+            is_grid = hasattr(argument, "send_and_receive")
+            return CompressedGrid(argument, self._compression) if is_grid else argument
+
+        arguments = tuple(map(compress, arguments))
+        options = {name: compress(value) for name, value in options.items()}
+        pairs = {"grid": grid, "initial_arrays": initial_arrays}
+        given = {name: compress(value) for name, value in pairs.items() if value is not _NOT_GIVEN}
+        # These two may have come by name or by position, and the strategy may order them otherwise.
+        is_as_named = isinstance(initial_arrays, ArrayRecord) and not isinstance(grid, ArrayRecord)
+        has_names = {*given} <= {*signature(start).parameters}
+        if not arguments and (grid is _NOT_GIVEN or (is_as_named and has_names)):
+            result = start(**given, **options)
         else:
-            arrays = () if initial_arrays is None else (initial_arrays,)
-            result = start(compressed, *arrays, **options)
+            result = start(*given.values(), *arguments, **options)
         has_trained = isinstance(result, Result) and bool(result.train_metrics_clientapp)
         if has_trained and not self._compression.has_compressed:
             name = type(self.strategy).__name__
             raise make_uncompressed_error(f"{name}.start has not used the grid that it was given")
+        if isinstance(self._compression, ServerEnd) and (line := self._compression.describe_bits()):
+            flower_log.info("%s", line)
         return result
 
     def configure_train(
@@ -144,7 +171,7 @@ class OneBit(Strategy):
         messages = self.strategy.configure_train(
             server_round, arrays, config, grid, *arguments, **options
         )
-        return self._compression.compress(messages)
+        return self._messages.compress(messages, grid)
 
     def configure_evaluate(
         self,
@@ -158,7 +185,7 @@ class OneBit(Strategy):
         messages = self.strategy.configure_evaluate(
             server_round, arrays, config, grid, *arguments, **options
         )
-        return self._compression.compress(messages)
+        return self._messages.compress(messages, grid)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message], *arguments: Any, **options: Any
@@ -169,13 +196,13 @@ class OneBit(Strategy):
             ConfigError: a node's ClientApp does not have the mod, or a node was sent a model that
                 `configure_train` has not returned.
         """
-        decoded_replies = self._compression.decompress(replies)
+        decoded_replies = self._messages.decompress(replies)
         return self.strategy.aggregate_train(server_round, decoded_replies, *arguments, **options)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], *arguments: Any, **options: Any
     ) -> MetricRecord | None:
-        decoded_replies = self._compression.decompress(replies)
+        decoded_replies = self._messages.decompress(replies)
         return self.strategy.aggregate_evaluate(
             server_round, decoded_replies, *arguments, **options
         )

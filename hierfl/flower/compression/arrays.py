@@ -1,28 +1,110 @@
-"""Reads and writes the values of Flower's arrays."""
+"""Reads the values and the sizes of Flower's arrays."""
 
 from __future__ import annotations
 
+import math
 from io import BytesIO
+from tokenize import TokenError
+from typing import Any
 
 import numpy as np
-from flwr.app import Array
+from flwr.app import Array, RecordDict
+from numpy.typing import NDArray
 
 FLOAT_DTYPE_NAMES = ("float16", "float32", "float64")
+
+NUMPY_STYPE = "numpy.ndarray"
+"""The `stype` of an array whose data are a .npy file."""
+
+MAX_HEADER_BYTES = 4096
+
+Floats = NDArray[np.floating[Any]]
 
 
 def read_shape_and_dtype(array: Array) -> tuple[tuple[int, ...], str]:
     """Return an array's shape and dtype; Flower's older apps have them only in a .npy header."""
     if array.dtype:
         return tuple(array.shape), array.dtype
-    file = BytesIO(array.data[:4096])  # enough for the header
     try:
-        version = np.lib.format.read_magic(file)
-        read = (
-            np.lib.format.read_array_header_1_0
-            if version == (1, 0)
-            else np.lib.format.read_array_header_2_0
-        )
-        shape, _, dtype = read(file)
+        shape, _, dtype = _read_header(BytesIO(array.data[:MAX_HEADER_BYTES]))
     except ValueError:  # the app has a format of its own
         return (0,), ""
     return shape, dtype.name
+
+
+def read_floats(array: Array) -> Floats | None:
+    """Return a read-only view of an array's values; None unless they are NumPy's floats."""
+    if array.stype != NUMPY_STYPE:
+        return None
+    file = BytesIO(array.data[:MAX_HEADER_BYTES])
+    try:
+        shape, is_fortran, dtype = _read_header(file)
+        if str(dtype) not in FLOAT_DTYPE_NAMES or read_shape_and_dtype(array) != (shape, dtype):
+            return None
+        values = np.frombuffer(array.data, dtype, offset=file.tell())
+        return values.reshape(shape, order="F" if is_fortran else "C")
+    except (ValueError, TypeError):
+        return None
+
+
+def widen_floats(values: Floats) -> Floats:
+    """Return values in C order and in the dtype for calculations, which is at least float32."""
+    return np.ascontiguousarray(values, np.promote_types(values.dtype, np.float32))
+
+
+def narrow_floats(values: Floats, dtype: str) -> Floats:
+    """Undo `widen_floats`; a value that rounding has pushed out of float16 stays finite."""
+    if values.dtype == dtype:
+        return values
+    largest = np.finfo(dtype).max
+    return np.clip(values, -largest, largest).astype(dtype)
+
+
+def compute_rms(values: Floats) -> float:
+    """Return the root of the mean square; it is not finite if a value or a square is not."""
+    flat = values.ravel()
+    with np.errstate(over="ignore", invalid="ignore"):  # einsum, since BLAS would start threads
+        return math.sqrt(float(np.einsum("i,i->", flat, flat)) / flat.size)
+
+
+def is_nearly_equal(values: Floats, other: Floats, tolerance: float) -> bool:
+    """Return whether all values are within a relative tolerance of those of another array."""
+    if (values.shape, values.dtype) != (other.shape, other.dtype):
+        return False
+    with np.errstate(all="ignore"):  # a sample first, since most arrays differ everywhere
+        samples = take_sample(values, 64), take_sample(other, 64)
+        return all(np.allclose(*two, rtol=tolerance, atol=0) for two in (samples, (values, other)))
+
+
+def take_sample(values: Floats, size: int = 4096) -> Floats:
+    """Return about `size` values from all parts of an array, or all of them."""
+    stride = max(1, values.size // size)
+    while math.gcd(stride, values.size) != 1:  # or it would meet only some columns
+        stride += 1
+    return values.flat[::stride]
+
+
+def list_arrays(content: RecordDict) -> dict[str, Array]:
+    """Return the arrays of all ArrayRecords of a message, by "position of the record/name".
+
+    The records' own names differ between training and evaluation in Flower's older interface.
+    """
+    return {
+        f"{position}/{name}": array
+        for position, record in enumerate(content.array_records.values())
+        for name, array in record.items()
+    }
+
+
+def count_coordinates(array: Array) -> int:
+    """Return the number of an array's elements, whether it is compressed or not."""
+    return math.prod(read_shape_and_dtype(array)[0])
+
+
+def _read_header(file: BytesIO) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    try:
+        if np.lib.format.read_magic(file) == (1, 0):
+            return np.lib.format.read_array_header_1_0(file)
+        return np.lib.format.read_array_header_2_0(file)
+    except (SyntaxError, TokenError, TypeError) as error:
+        raise ValueError(error) from None

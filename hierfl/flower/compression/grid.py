@@ -11,7 +11,7 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from hierfl.errors import ConfigError
-from hierfl.flower.compression.flat.compressor import CompressedRequest, ModelCompressor
+from hierfl.flower.compression.formats import Compressor
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_missing_model_reply
 from hierfl.link.exchange import is_missing_reply, make_missing_reply, resolve_message_ids
@@ -34,7 +34,7 @@ class CompressedGrid(GridWrapper):
         compression: encodes the messages and decodes the replies.
     """
 
-    def __init__(self, grid: Grid, compression: ModelCompressor) -> None:
+    def __init__(self, grid: Grid, compression: Compressor) -> None:
         super().__init__(grid)
         self._compression = compression
         # A resent message gets a new id, but the caller only knows the id of the original message.
@@ -104,7 +104,9 @@ class CompressedGrid(GridWrapper):
             current_id = reply.metadata.reply_to_message_id
             first_id = self._original_id_by_resent_id.pop(current_id, current_id)
             pending = self._pending_by_id.get(first_id)
-            if pending is None and reply.has_content() and ONEBIT_RECORD_KEY in reply.content:
+            is_encoded = reply.has_content() and ONEBIT_RECORD_KEY in reply.content
+            # If this grid has compressed nothing, the reply is for another one around it.
+            if pending is None and is_encoded and self._compression.has_compressed:
                 raise ConfigError(
                     "OneBit",
                     f"the reply of node {reply.metadata.src_node_id} cannot be decoded: more than "
@@ -152,9 +154,9 @@ class _PendingCompressedRequest:
     """A compressed message of a `CompressedGrid` that has no reply yet.
 
     Attributes:
-        request: the message that was sent last.
+        request: what the compressor has returned for the message that was sent last.
         original_message: the caller's message, if `request` is a second one for it.
     """
 
-    request: CompressedRequest
+    request: Any
     original_message: Message | None = None

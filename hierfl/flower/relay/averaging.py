@@ -2,18 +2,23 @@
 
 Each reply keeps its weight n_k and its metrics, and gets the edge's mean m in place of its model
 w_k. Since sum(n_k m) = sum(n_k w_k), the strategy's result is the same, and m is sent once.
+Of compressed models, the edge averages the updates, for which it needs no copy of the model.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
 
 import numpy as np
 from flwr.app import Array, Message, RecordDict
 
-from hierfl.flower.compression.arrays import FLOAT_DTYPE_NAMES
-from hierfl.flower.compression.flat.tensors import ArrayRecordSchema
+from hierfl.errors import PayloadError
+from hierfl.flower.compression import payloads
+from hierfl.flower.compression.arrays import Floats, list_arrays, read_floats, read_shape_and_dtype
+from hierfl.flower.compression.payloads import Form
+from hierfl.flower.compression.uplink import RoundedUpdate, average_updates
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY, has_failed_status
 from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_train_message
 
@@ -44,37 +49,123 @@ def describe_edge_work(averages: bool) -> str:
     return "the edges pass on each device's reply"
 
 
-def average_replies(replies: Iterable[Message], weight_key: str) -> None:
-    """Replace the floating-point arrays of trained models by their weighted mean, in place.
+class ReplyAverager:
+    """Averages an edge's replies, and adds the rounding error of a mean to the next one."""
 
-    If the replies are compressed, differ in their arrays or lack a weight, they are left to the
-    strategy. So are integers, which Flower's strategies round in different ways.
-    """
-    contents = [
-        reply.content
-        for reply in replies
-        if reply.has_content() and is_train_message(reply) and not has_failed_status(reply.content)
-    ]
-    if any(ONEBIT_RECORD_KEY in one or len(one.array_records) != 1 for one in contents):
-        return
-    models = [model for content in contents for model in content.array_records.values()]
-    schemas = {*map(ArrayRecordSchema.from_record, models)}
-    weights = [_find_weight(content, weight_key) for content in contents]
-    total = sum(weights)
-    if len(models) < 2 or len(schemas) != 1 or not 0 < total < math.inf:
-        return
-    for name, shape, dtype in schemas.pop().items:
-        if dtype not in FLOAT_DTYPE_NAMES:
-            continue
-        mean = np.zeros(shape)
+    def __init__(self) -> None:
+        self._errors: dict[Hashable, Floats] = {}
+        self._session: object = None
+
+    def average(
+        self, requests: Sequence[Message], replies: Sequence[Message], weight_key: str
+    ) -> None:
+        """Replace the floating-point arrays of trained models by their weighted mean, in place.
+
+        If the replies differ in their arrays or lack a weight, they are left to the strategy. So
+        are integers, which Flower's strategies round in different ways, and the flat format.
+        """
+        contents = [
+            reply.content
+            for reply in replies
+            if reply.has_content()
+            and is_train_message(reply)
+            and not (has_failed_status(reply.content) or payloads.is_flat(reply.content))
+        ]
+        if len(contents) < 2 or any(len(one.array_records) != 1 for one in contents):
+            return
+        models = [model for content in contents for model in content.array_records.values()]
+        schemas = {
+            tuple((name, read_shape_and_dtype(array)) for name, array in model.items())
+            for model in models
+        }
+        weights = [_find_weight(content, weight_key) for content in contents]
+        if len(schemas) != 1 or not 0 < sum(weights) < math.inf:
+            return
+        limit = max(
+            payloads.compute_reply_limit(list_arrays(content).values())
+            for content in {id(one.content): one.content for one in requests}.values()
+        )
         try:
+            for model in models:
+                payloads.check_coordinate_limit(model.values(), limit)
+        except PayloadError:
+            return  # the server names the node
+        session = requests[0].content.config_records.get(ONEBIT_RECORD_KEY)
+        earlier_errors = self._errors if session == self._session else {}
+        self._errors = {}
+        self._session = session
+        for name in list(models[0]):
+            # The means of any groups, each with its replies' weights, add up to the same sum.
+            groups = defaultdict(list)
             for model, weight in zip(models, weights, strict=True):
-                mean += model[name].numpy() * np.float64(weight / total)
-        except (TypeError, ValueError, EOFError):  # the app has a format of its own
-            continue
-        array = Array(mean.astype(dtype))
-        for model in models:
-            model[name] = array
+                if (kind := _find_kind(model[name])) is not None:
+                    groups[name, kind].append((model, weight))
+            for key, members in groups.items():
+                arrays = [(model[name], weight) for model, weight in members]
+                if (mean := self._average_group(key, arrays, earlier_errors.get(key))) is not None:
+                    for model, _ in members:
+                        model[name] = mean
+
+    def _average_group(
+        self, key: Hashable, arrays: Sequence[tuple[Array, float]], error: Floats | None
+    ) -> Array | None:
+        """Return the mean of arrays of one kind; None if they are better sent as they are."""
+        total = sum(weight for _, weight in arrays)
+        if len(arrays) < 2 or not total > 0:
+            return None
+        first = arrays[0][0]
+        shares = [(array, weight / total) for array, weight in arrays]
+        try:
+            if _find_kind(first) == _EXACT:
+                mean = _average_exact_arrays(shares)
+            else:
+                dtype = np.promote_types(first.dtype, np.float32)
+                updates = ((_read_update(array), share) for array, share in shares)
+                if (rounded := average_updates(updates, dtype, error)) is None:
+                    return None
+                update, error = rounded
+                mean = payloads.wrap_payload(first, Form.UPDATE, update.to_bytes())
+        except PayloadError:
+            return None
+        is_compressed = any(array.stype == payloads.COMPRESSED_STYPE for array, _ in arrays)
+        if is_compressed and len(mean.data) > sum(map(len, {one.data for one, _ in arrays})):
+            return None
+        if error is not None:
+            self._errors[key] = error
+        return mean
+
+
+_EXACT = "exact"
+
+
+def _find_kind(array: Array) -> Hashable | None:
+    """Return a key for the arrays with which an array can be averaged; None if there are none."""
+    if array.stype != payloads.COMPRESSED_STYPE:
+        return None if read_floats(array) is None else _EXACT
+    try:
+        form, reader = payloads.open_payload(array)
+        if form == Form.UPDATE:
+            return RoundedUpdate.read_kind(reader)
+    except PayloadError:
+        return None
+    return _EXACT if form == Form.DEFLATED else None
+
+
+def _read_update(array: Array) -> RoundedUpdate:
+    return RoundedUpdate.read(payloads.open_payload(array)[1], tuple(array.shape))
+
+
+def _average_exact_arrays(shares: Sequence[tuple[Array, float]]) -> Array:
+    shape, dtype = read_shape_and_dtype(shares[0][0])
+    mean = np.zeros(shape)
+    for array, share in shares:
+        is_deflated = array.stype == payloads.COMPRESSED_STYPE
+        plain = (
+            payloads.inflate_array(array, payloads.open_payload(array)[1]) if is_deflated else array
+        )
+        with np.errstate(invalid="ignore"):  # infinities of both signs
+            mean += plain.numpy() * np.float64(share)
+    return Array(mean.astype(dtype))
 
 
 def _find_weight(content: RecordDict, weight_key: str) -> float:

@@ -12,11 +12,12 @@ from typing import Any
 from flwr.app import Message
 
 from hierfl.errors import PayloadError, RunFailed
+from hierfl.flower.compression.payloads import is_flat
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.relay import bundle
-from hierfl.flower.relay.averaging import average_replies, describe_edge_work
+from hierfl.flower.relay.averaging import ReplyAverager, describe_edge_work
 from hierfl.flower.relay.reports import DeviceReports
-from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_train_message
+from hierfl.flower.wire import is_train_message
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.exchange import MessageExchange, PushedMessages, resolve_message_ids
 from hierfl.link.flower_compat import set_message_id
@@ -53,6 +54,7 @@ class RelayGrid(GridWrapper):
         self._link = link
         self._pushed = PushedMessages()
         self._announced_line = ""
+        self._averager = ReplyAverager()
 
     @abstractmethod
     def find_routes(self) -> dict[int, int]:
@@ -112,7 +114,7 @@ class RelayGrid(GridWrapper):
         limits = [limit for limit in (timeout, options.get("timeout")) if limit is not None]
         replies = self.send_and_receive(messages, timeout=min(limits, default=None))
         if self.weight_key is not None:
-            average_replies(replies, self.weight_key)
+            self._averager.average(messages, replies, self.weight_key)
         positions = {one.metadata.message_id: position for position, one in enumerate(messages)}
         by_position = {positions[one.metadata.reply_to_message_id]: one for one in replies}
         return Message(bundle.pack_replies(by_position), reply_to=request)
@@ -149,7 +151,7 @@ class RelayGrid(GridWrapper):
             raise RunFailed(f"{edge.name} cannot relay messages", "Upgrade hierfl there.")
         options: dict[str, str | float] = {} if timeout is None else {"timeout": timeout}
         if is_train_message(messages[0]):
-            if self.weight_key is not None and ONEBIT_RECORD_KEY not in messages[0].content:
+            if self.weight_key is not None and not all(is_flat(one.content) for one in messages):
                 options["weight"] = self.weight_key
             if (line := describe_edge_work("weight" in options)) != self._announced_line:
                 self._announced_line = line

@@ -11,7 +11,7 @@ from flwr.app import Message
 
 from hierfl.errors import ConfigError
 from hierfl.flower.batching import BatchingGrid
-from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.flower.wire import get_error_reason
@@ -59,8 +59,9 @@ class ScriptRounds:
         self._always_averages = average_at_edges
         self._is_simulated = is_simulated
         self._batches = BatchingGrid(grid, self._allow_averaging, self._handle_replies)
+        self._compression = ServerEnd()
         if one_bit:
-            self._batches.start_compressing(ModelCompressor("sign", "sign"))
+            self._batches.start_compressing(self._compression)
         self._proxies: dict[int, Any] = {}
         self._lock = threading.Lock()
         grid.announce = flower_log.info
@@ -74,6 +75,8 @@ class ScriptRounds:
         finally:
             for proxy in self._proxies.values():  # the script may use its manager again
                 self._server.client_manager().unregister(proxy)
+        if line := self._compression.describe_bits():
+            flower_log.info("%s", line)
         flower_log.info("the server %s", describe_traffic([self._grid]))
         return history
 

@@ -8,7 +8,7 @@ from flwr.serverapp import strategy as newer
 
 from hierfl.errors import PayloadError
 from hierfl.flower.relay import bundle
-from hierfl.flower.relay.averaging import average_replies, needs_only_mean
+from hierfl.flower.relay.averaging import ReplyAverager, needs_only_mean
 from hierfl.link.flower_compat import count_payload_bytes, ensure_task_identity
 
 
@@ -37,7 +37,7 @@ def test_a_model_is_in_a_bundle_once_and_each_message_keeps_its_own_values():
 def test_averaged_replies_give_flowers_result_with_one_model_on_the_link():
     replies = [make_reply(node, node) for node in range(5)]
     expected, _ = newer.FedAvg().aggregate_train(1, replies)
-    average_replies(replies, "num-examples")
+    ReplyAverager().average(replies, replies, "num-examples")
     packed = bundle.pack_replies(dict(enumerate(replies)))
     assert count_payload_bytes(packed) < 9000
     found, _ = newer.FedAvg().aggregate_train(1, bundle.unpack_replies(packed).values())
@@ -48,7 +48,7 @@ def test_averaged_replies_give_flowers_result_with_one_model_on_the_link():
 @pytest.mark.parametrize(("weight", "size"), [(0, 1000), ([1], 1000), (1, 999)])
 def test_replies_without_a_mean_are_left_to_the_strategy(weight, size):
     replies = [make_reply(1, 0), make_reply(2, weight, size)]
-    average_replies(replies, "num-examples")
+    ReplyAverager().average(replies, replies, "num-examples")
     assert replies[0].content["arrays"] == make_reply(1, 0).content["arrays"]
 
 

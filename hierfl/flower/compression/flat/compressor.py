@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass
 from itertools import count
@@ -21,6 +21,7 @@ from hierfl.flower.compression.flat.exact_vectors import (
     find_exact_vectors,
     insert_exact_vectors,
 )
+from hierfl.flower.compression.flat.fractions import list_fractions, restore_fractions
 from hierfl.flower.compression.flat.predictive_codec import PredictiveCodec
 from hierfl.flower.compression.flat.records import (
     EARLY_ROUND_COUNT,
@@ -38,7 +39,11 @@ from hierfl.flower.compression.flat.records import (
 )
 from hierfl.flower.compression.flat.snapshot import SnapshotCodec
 from hierfl.flower.compression.flat.tensors import ArrayRecordSchema
-from hierfl.flower.wire import CLIPPING_KEYS, ONEBIT_RECORD_KEY, is_train_message
+from hierfl.flower.compression.refusals import (
+    check_clipping,
+    make_missing_mod_error,
+)
+from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_train_message
 from hierfl.numerics.buffers import Vector
 from hierfl.numerics.rng import make_keyed_generator
 
@@ -83,6 +88,7 @@ class ReferenceModel:
         exact_names: the compressed vectors that are also sent as they are in x.
         version: the version of y, from 1.
         takes_changes: see `DownlinkRecord`.
+        fractions: see `list_fractions`.
         session: identifies this model within the process. The value is the same if the ServerApp is
             run again from the beginning.
 
@@ -108,6 +114,7 @@ class ReferenceModel:
         self.exact_names = find_exact_vectors(tensors, self.strategy_model)
         self.version = 1
         self.takes_changes = False
+        self.fractions: dict[str, Any] = {}
         self.session = str(next(_SESSION_COUNTER))
         self._uplink = uplink
         self._downlink = downlink
@@ -124,7 +131,8 @@ class ReferenceModel:
         model = insert_exact_vectors(
             self.tensors.layout, self.exact_names, self.node_model, self._encode_exact_vectors()
         )
-        return self.tensors.build_record(model, self.uncompressed_arrays)
+        arrays = self.tensors.build_record(model, self.uncompressed_arrays)
+        return restore_fractions(arrays, self.fractions)
 
     def _encode_exact_vectors(self) -> bytes:
         return encode_exact_vectors(self.tensors.layout, self.exact_names, self.strategy_model)
@@ -247,7 +255,7 @@ class ReferenceModel:
         arrays = self.uncompressed_arrays
         if is_whole:
             arrays = self.tensors.build_record(self.node_model, arrays)
-        return down.to_config_record(), arrays
+        return ConfigRecord({**down.to_config_record(), **self.fractions}), arrays
 
 
 @dataclass(frozen=True)
@@ -276,7 +284,14 @@ class ModelCompressor:
     Args:
         codec: the codec of the nodes' updates.
         downlink: the codec of the model's changes.
+
+    Attributes:
+        reference_class: the class of the server's copy of the nodes' model.
+        sends_fractions: False rounds the arrays that are integers in the first model.
     """
+
+    reference_class = ReferenceModel
+    sends_fractions = True
 
     def __init__(self, codec: CodecSpec, downlink: CodecSpec) -> None:
         self._codec = codec
@@ -291,44 +306,6 @@ class ModelCompressor:
         """Whether any message with a model has been compressed so far."""
         return self._reference is not None
 
-    def compress(self, messages: Iterable[Message]) -> list[Message]:
-        """Replace the model in each message by its encoded change, and return the messages.
-
-        A node that cannot apply the change gets the whole model; see `encode_requests`.
-        """
-        messages = list(messages)
-        self.encode_requests(messages)
-        return messages
-
-    def decompress(self, replies: Iterable[Message]) -> list[Message]:
-        """Decode the reply to each node's latest message; leave out earlier and malformed ones.
-
-        Raises:
-            ConfigError: a node's ClientApp does not have the mod, or a node was sent a model that
-                has not passed `compress`.
-        """
-        decoded = []
-        for reply in replies:
-            node = reply.metadata.src_node_id
-            request = self._latest_request_by_node.get(node)
-            if request is not None and _is_reply_to(reply, request.message):
-                if self.decode_reply(reply, request):
-                    decoded.append(reply)
-            elif not (
-                reply.has_content() and is_train_message(reply) and reply.content.array_records
-            ):
-                decoded.append(reply)
-            elif ONEBIT_RECORD_KEY in reply.content:
-                log.warning(
-                    "the reply of node %d is left out: the node has since received a later model",
-                    node,
-                )
-            else:
-                raise make_uncompressed_error(
-                    f"node {node} was sent a model that OneBit.configure_train has not returned"
-                )
-        return decoded
-
     def encode_requests(self, messages: Sequence[Message]) -> list[CompressedRequest]:
         """Replace each message's model by its change; nodes at one version share the content.
 
@@ -342,13 +319,13 @@ class ModelCompressor:
         with_model = [message for message in messages if _has_model(message)]
         if not with_model:
             return []
-        configs = [config for one in with_model for config in one.content.config_records.values()]
-        if any(key in config for config in configs for key in CLIPPING_KEYS):
-            raise make_insufficient_noise_error("the differential privacy of this strategy")
+        check_clipping(with_model)
         arrays = _get_common_model(with_model)
         if self._reference is None:
-            self._reference = ReferenceModel(arrays, self._codec, self._downlink)
+            self._reference = self.reference_class(arrays, self._codec, self._downlink)
         self._reference.publish_model(arrays)
+        if self.sends_fractions:
+            self._reference.fractions = list_fractions(arrays, self._reference.uncompressed_arrays)
         nodes = [message.metadata.dst_node_id for message in with_model]
         self._reference.prepare_downlinks([*map(self._version_by_node.get, nodes)])
         # A copy: a reply must be decoded against the model that its request had.
@@ -412,11 +389,7 @@ class ModelCompressor:
         record: Any = content.get(ONEBIT_RECORD_KEY, {})
         update = pop_encoded_update(content, self._codec)
         if update is None:
-            raise ConfigError(
-                "ClientApp",
-                f"node {node} replied with an uncompressed model",
-                "Add the mod to client_app.py: ClientApp(mods=[hierfl.flower.onebit()]).",
-            )
+            raise make_missing_mod_error(f"node {node} replied with an uncompressed model")
         key, payload, spec = update
         is_change = record.get(IS_CHANGE_KEY) is True
         try:
@@ -430,7 +403,7 @@ class ModelCompressor:
                 else reference.strategy_model + change,
                 record.get(EXACT_VECTORS_KEY, b""),
             )
-            content[key] = reference.tensors.build_record(model, rest)
+            content[key] = restore_fractions(reference.tensors.build_record(model, rest), record)
         except (PayloadError, KeyError, ValueError) as error:
             log.warning("the reply of node %d is left out: %s", node, error)
             return False
@@ -445,31 +418,6 @@ def _has_model(message: Message) -> bool:
     return ONEBIT_RECORD_KEY not in message.content and any(array.data for array in model.values())
 
 
-def _is_reply_to(reply: Message, request: Message) -> bool:
-    """Return whether a reply may answer a request; a request without an id matches any reply."""
-    return request.metadata.message_id in ("", reply.metadata.reply_to_message_id)
-
-
-def make_uncompressed_error(cause: str) -> ConfigError:
-    """Return the error for models that bypassed `OneBit` and were sent uncompressed."""
-    return ConfigError(
-        "OneBit",
-        f"models were sent without compression: {cause}",
-        "Send them over the grid that the strategy's start gets as its argument, or send the\n"
-        "messages that OneBit.configure_train returns.",
-    )
-
-
-def make_insufficient_noise_error(kind: str) -> ConfigError:
-    """Return the error for differential privacy that relies on nodes clipping their updates."""
-    return ConfigError(
-        "OneBit",
-        f"the noise of {kind} would be too small: nodes clip their updates, but error feedback "
-        "makes them longer again",
-        "Let the server clip (DifferentialPrivacyServerSide...), without the mod for clipping.",
-    )
-
-
 def _get_common_model(messages: Sequence[Message]) -> ArrayRecord:
     """Return the model that all messages have.
 
@@ -482,6 +430,6 @@ def _get_common_model(messages: Sequence[Message]) -> ArrayRecord:
         raise ConfigError(
             "OneBit",
             "the strategy sends different models to the nodes in one round",
-            "Changes are encoded for all nodes together. Run this strategy without OneBit.",
+            "Leave out `codec` and `downlink`, and upgrade hierfl on all nodes.",
         )
     return first

@@ -15,6 +15,7 @@ from hierfl.codecs import AnyCodec, encode
 from hierfl.errors import PayloadError
 from hierfl.flower import unchanged_arrays
 from hierfl.flower.compression.flat.exact_vectors import encode_exact_vectors, insert_exact_vectors
+from hierfl.flower.compression.flat.fractions import list_fractions, restore_fractions
 from hierfl.flower.compression.flat.predictive_codec import PredictiveCodec
 from hierfl.flower.compression.flat.records import (
     EARLY_ROUNDS_CODEC,
@@ -67,7 +68,7 @@ def run_flat_mod(message: Message, context: Context, call_next: ClientAppHandler
     downlink = DownlinkRecord.from_content(message.content)
     if downlink is None:
         return call_next(message, context)
-    del message.content[ONEBIT_RECORD_KEY]
+    record = message.content.pop(ONEBIT_RECORD_KEY)
     key, arrays = next(iter(message.content.array_records.items()))
     try:
         node = _apply_downlink(downlink, ArrayRecord({**arrays}), context)
@@ -81,6 +82,7 @@ def run_flat_mod(message: Message, context: Context, call_next: ClientAppHandler
     # the reply has other arrays and fails. Otherwise it would silently skip the update.
     arrays.clear()
     arrays.update(node.tensors.build_record(given, node.uncompressed_arrays))
+    restore_fractions(arrays, record)
     is_train_request = is_train_message(message)
     sent = unchanged_arrays.copy_request_arrays(message) if downlink.finest else {}
     reply = call_next(message, context)
@@ -213,6 +215,8 @@ def _compress_reply(
         state[residual_key] = ArrayRecord({"x": Array(residual)})
     content[key] = node.tensors.extract_uncompressed(arrays)
     content[ONEBIT_RECORD_KEY] = make_uplink_record(key, payload, spec, update.size)
+    fractions = list_fractions(arrays, content.array_records[key])
+    content.config_records[ONEBIT_RECORD_KEY].update(fractions)
     if exact:
         content.config_records[ONEBIT_RECORD_KEY][EXACT_VECTORS_KEY] = exact
     if is_change:

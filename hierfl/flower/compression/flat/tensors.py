@@ -64,7 +64,7 @@ class ArrayRecordSchema:
     def extract_uncompressed(self, record: ArrayRecord) -> ArrayRecord:
         """Return a record's arrays that are not compressed, in the dtypes of this schema.
 
-        A strategy's average of integers is a float64; it is rounded to an integer again.
+        A strategy's average of integers is a float64; it is rounded, see `list_fractions`.
         """
         whole = [
             (name, dtype) for name, _, dtype in self.items if not _is_compressible(name, dtype)

@@ -12,7 +12,7 @@ from hierfl.flower import OneBit, onebit
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
-from tests.unit.flower.test_onebit import _quiet  # noqa: F401
+from tests.unit.flower.flat.test_onebit import _quiet  # noqa: F401
 
 SPREADS = np.array([500, 30, 4, 1, 0.1, 0.02], np.float32)
 FIRST = [np.zeros(6, "f4"), np.ones(6, "f4"), np.ones((6, 400), "f4")]

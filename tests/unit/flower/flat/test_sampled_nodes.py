@@ -6,6 +6,7 @@ from flwr.app import ArrayRecord, Context, Message, RecordDict
 
 from hierfl.flower import onebit
 from hierfl.flower.compression.flat.compressor import ModelCompressor
+from hierfl.flower.compression.strategy_messages import StrategyMessages
 from hierfl.link.flower_compat import MessageSerializer, ensure_task_identity, frame_to_message
 
 
@@ -15,7 +16,7 @@ def test_no_message_exceeds_float32_and_later_rounds_need_about_8_bits(sample, n
     rng = np.random.default_rng(0)
     model = [rng.normal(size=8192).astype("f4"), rng.normal(0, 1e-3, 2048).astype("f4")]
     float32 = sum(len(array.data) for array in ArrayRecord(model).values())
-    compressor = ModelCompressor("sign", "sign")
+    compressor = StrategyMessages(ModelCompressor("sign", "sign"))
     contexts = [Context(1, node, {}, RecordDict(), {}) for node in range(nodes)]
 
     def check_model(message, context):

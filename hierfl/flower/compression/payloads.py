@@ -1,0 +1,163 @@
+"""How compressed arrays stand in a message.
+
+A compressed array keeps its place, name, shape and dtype. Its `stype` is `COMPRESSED_STYPE`, and
+its data begin with a byte of `Form`. A ConfigRecord marks the message.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Mapping
+from enum import IntEnum
+from hashlib import sha256
+from typing import TypeVar
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+
+from hierfl.errors import PayloadError
+from hierfl.flower.compression.arrays import (
+    FLOAT_DTYPE_NAMES,
+    MAX_HEADER_BYTES,
+    NUMPY_STYPE,
+    count_coordinates,
+    read_floats,
+    read_shape_and_dtype,
+)
+from hierfl.flower.compression.entropy import PayloadReader, pack_block
+from hierfl.flower.wire import ONEBIT_RECORD_KEY
+
+COMPRESSED_STYPE = "hierfl.compressed"
+
+FORMAT = 2
+"""The number of this format; the flat format has none."""
+
+LACKS_ARRAYS_REASON = "this node needs the whole arrays"
+"""Begins the reason of an error reply. A node that knows only the flat format gives another."""
+
+VERSION_BYTES = 8
+"""The length of the hash that names an array as a node holds it."""
+
+MAX_REQUEST_COORDINATES = 2**30
+"""The most coordinates in the compressed arrays of a request; further arrays travel as they are."""
+
+MAX_AXES = 32
+
+_Held = TypeVar("_Held")
+
+
+class Form(IntEnum):
+    """What follows the first byte of a compressed array."""
+
+    HELD = 0  # in a request: the version of the array that the node holds in this place
+    LEVELS = 1  # in a request: the new version, and a `RoundedArray`
+    LEVEL_CHANGES = 2  # in a request: the held version, then the same, relative to that version
+    DEFLATED = 3  # a block with the array's own data
+    RETURNED = 4  # in a reply: the position of an equal array of the request, as int32
+    UPDATE = 5  # in a reply: a `RoundedUpdate`
+
+
+def make_request_record(session: str) -> ConfigRecord:
+    """Return the record that marks a request.
+
+    To a node of a release up to 0.5.0, it is a record of the flat format for a model that the node
+    lacks. Such a node says so without calling its app, and then gets the flat format.
+    """
+    flat = {"version": 1, "whole": False, "last": b"", "checksum": 0, "codecs": '["sign","sign"]'}
+    record = ConfigRecord({"format": FORMAT, "session": f"{FORMAT}.{session}", "changes": []})
+    record.update(flat)  # type: ignore[arg-type]
+    return record
+
+
+def make_reply_record() -> ConfigRecord:
+    """Return the record that marks a reply."""
+    return ConfigRecord({"format": FORMAT})
+
+
+def is_compressed(content: RecordDict) -> bool:
+    """Return whether a request or a reply has this format."""
+    record = content.config_records.get(ONEBIT_RECORD_KEY)
+    return record is not None and record.get("format") == FORMAT
+
+
+def is_flat(content: RecordDict) -> bool:
+    """Return whether a request or a reply has the flat format."""
+    return ONEBIT_RECORD_KEY in content and not is_compressed(content)
+
+
+def wrap_payload(original: Array, form: Form, *parts: bytes) -> Array:
+    """Return the compressed array that stands for another."""
+    shape, dtype = read_shape_and_dtype(original)
+    return Array(dtype, shape, COMPRESSED_STYPE, b"".join([bytes([form]), *parts]))
+
+
+def open_payload(array: Array) -> tuple[int, PayloadReader]:
+    """Return the form of a compressed array and a reader of the rest; else raise PayloadError."""
+    reader = PayloadReader(array.data)
+    (form,) = reader.read_fields("<B")
+    has_shape = 0 < len(array.shape) <= MAX_AXES and min(array.shape) > 0
+    if _is_expanded(array) and not (has_shape and array.dtype in FLOAT_DTYPE_NAMES):
+        raise PayloadError("a compressed array has an impossible shape or dtype")
+    return form, reader
+
+
+def deflate_array(array: Array) -> Array:
+    """Return an array of floats compressed without loss, or itself if that is no shorter."""
+    block = pack_block(array.data, zlib.Z_DEFAULT_STRATEGY)
+    return wrap_payload(array, Form.DEFLATED, block) if len(block) < len(array.data) else array
+
+
+def inflate_array(array: Array, reader: PayloadReader) -> Array:
+    """Undo `deflate_array`; raise PayloadError if the array is malformed."""
+    size = count_coordinates(array) * np.dtype(array.dtype).itemsize + MAX_HEADER_BYTES
+    data = reader.read_block(size, may_be_shorter=True)
+    inflated = Array(array.dtype, tuple(array.shape), NUMPY_STYPE, data)
+    if read_floats(inflated) is None:
+        raise PayloadError("an array differs from its shape or dtype")
+    return inflated
+
+
+def compute_reply_limit(request: Iterable[Array]) -> int:
+    """Return the most coordinates in the compressed arrays of the reply to a request's arrays.
+
+    A node sends further arrays as they are, so a few bytes cannot claim the receiver's memory.
+    """
+    return 4 * sum(map(count_coordinates, request)) + 2**22
+
+
+def check_coordinate_limit(arrays: Iterable[Array], limit: int) -> None:
+    """Raise PayloadError if decoding a message's arrays would make more coordinates than that."""
+    count = sum(abs(count_coordinates(array)) for array in arrays if _is_expanded(array))
+    if count > limit:
+        raise PayloadError(f"the compressed arrays have {count:,} coordinates, more than {limit:,}")
+
+
+def hash_array(array: Array) -> bytes:
+    """Return the version of an array that travels without loss."""
+    digest = sha256(repr((*read_shape_and_dtype(array), array.stype)).encode())
+    digest.update(array.data)
+    return digest.digest()[:VERSION_BYTES]
+
+
+def merge_held(earlier: Mapping[str, _Held], received: Mapping[str, _Held]) -> dict[str, _Held]:
+    """Return what a node holds after a request: its arrays, and up to as many earlier ones.
+
+    An evaluation often has fewer arrays than the training before and after it.
+    """
+    others = [(place, one) for place, one in earlier.items() if place not in received]
+    return dict([*received.items(), *others[: len(received)]])
+
+
+def replace_arrays(content: RecordDict, arrays: Iterable[Array]) -> RecordDict:
+    """Return a copy of a content with other arrays, given in the order of `list_arrays`."""
+    rest = iter(arrays)
+    replaced = RecordDict({**content})
+    for key, record in content.array_records.items():
+        replaced[key] = ArrayRecord({name: next(rest) for name in record})
+    return replaced
+
+
+def _is_expanded(array: Array) -> bool:
+    """Return whether decoding an array makes new values, and not only refers to another array."""
+    references = (bytes([Form.HELD]), bytes([Form.RETURNED]))
+    return array.stype == COMPRESSED_STYPE and array.data[:1] not in references

@@ -1,0 +1,46 @@
+"""The errors of both formats of compression."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from flwr.app import Message
+
+from hierfl.errors import ConfigError
+from hierfl.flower.wire import CLIPPING_KEYS
+
+
+def check_clipping(messages: Iterable[Message]) -> None:
+    """Raise ConfigError if messages ask nodes to clip their updates for differential privacy."""
+    configs = [config for one in messages for config in one.content.config_records.values()]
+    if any(key in config for config in configs for key in CLIPPING_KEYS):
+        raise make_insufficient_noise_error("the differential privacy of this strategy")
+
+
+def make_missing_mod_error(problem: str) -> ConfigError:
+    """Return the error for a ClientApp without `onebit()`."""
+    return ConfigError(
+        "ClientApp",
+        problem,
+        "Add the mod to client_app.py, as the first: ClientApp(mods=[hierfl.flower.onebit()]).",
+    )
+
+
+def make_uncompressed_error(cause: str) -> ConfigError:
+    """Return the error for models that bypassed `OneBit` and were sent uncompressed."""
+    return ConfigError(
+        "OneBit",
+        f"models were sent without compression: {cause}",
+        "Send them over the grid that the strategy's start gets as its argument, or send the\n"
+        "messages that OneBit.configure_train returns.",
+    )
+
+
+def make_insufficient_noise_error(kind: str) -> ConfigError:
+    """Return the error for differential privacy that relies on nodes clipping their updates."""
+    return ConfigError(
+        "OneBit",
+        f"the noise of {kind} would be too small: nodes clip their updates, but error feedback "
+        "makes them longer again",
+        "Let the server clip (DifferentialPrivacyServerSide...), without the mod for clipping.",
+    )

@@ -1,0 +1,228 @@
+"""The rule for one array on its way from a node.
+
+The node rounds the array's difference from an array that it has received, or the array itself, and
+adds the rounding error to its next reply (error feedback, Karimireddy et al. 2019, arXiv
+1901.09847). So the sum of a node's replies stays true, which control variates need.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hierfl.flower.compression.arrays import Floats, compute_rms, take_sample, widen_floats
+from hierfl.flower.compression.entropy import (
+    Integers,
+    PayloadReader,
+    narrow_integers,
+    pack_block,
+    pack_integers,
+    read_integers,
+)
+from hierfl.flower.compression.steps import MAX_LEVEL, MIN_STEP, Scale, Steps, fold_shape
+
+STEP_PER_CHANGE = 1.5
+"""The step, relative to the root mean square of the difference."""
+
+MAX_RELATIVE_STEP = 3 / 4
+"""The largest step, relative to the values. It is that of gradients and other changes."""
+
+MAX_UPDATE_SHARE = 1 / 2
+"""A difference below this share of the values shows that they were trained from the base."""
+
+MAX_ERROR_PER_CHANGE = 4.0
+"""A larger earlier error is dropped, or one wild reply would spoil those after it."""
+
+NO_BASE = -1
+
+
+class UpdateKind(NamedTuple):
+    """What the levels of an update mean. Updates of one kind can be averaged.
+
+    Attributes:
+        base: the position of the request's array from which they are the difference, or `NO_BASE`.
+        is_trained: whether the receiver adds them to its own exact array, and not to the rounded
+            one that it has sent. So the downlink's rounding never enters the strategy's model.
+        is_non_negative: whether the array has no value below zero.
+    """
+
+    base: int
+    is_trained: bool
+    is_non_negative: bool
+
+
+@dataclass(frozen=True)
+class RoundedUpdate:
+    """An array as a node sends it.
+
+    Attributes:
+        kind: the meaning of the levels.
+        levels: the difference in steps, in the array's shape.
+        steps: the steps.
+        zeroed: bool, in the array's shape: the values that have become zero; None: none has.
+    """
+
+    kind: UpdateKind
+    levels: Integers
+    steps: Steps
+    zeroed: NDArray[np.bool_] | None
+
+    def restore_difference(self, dtype: np.dtype[np.floating]) -> Floats:
+        """Return the rounded difference, in float32 or float64."""
+        folded = self.levels.reshape(fold_shape(self.levels.shape)).astype(dtype)
+        with np.errstate(over="ignore"):  # only with a peer's malformed levels
+            folded *= self.steps.expand(dtype)
+        return folded.reshape(self.levels.shape)
+
+    def to_bytes(self) -> bytes:
+        """Return the payload: the kind, whether `zeroed` follows, the steps and the levels."""
+        head = struct.pack("<i???", *self.kind, self.zeroed is not None)
+        zeroed = b"" if self.zeroed is None else pack_block(np.packbits(self.zeroed).tobytes())
+        return head + zeroed + self.steps.to_bytes() + pack_integers(self.levels)
+
+    @staticmethod
+    def read_kind(reader: PayloadReader) -> UpdateKind:
+        """Read only the beginning of a payload; raise PayloadError if it is too short."""
+        return UpdateKind(*reader.read_fields("<i??"))
+
+    @classmethod
+    def read(cls, reader: PayloadReader, shape: tuple[int, ...]) -> RoundedUpdate:
+        """Read what `to_bytes` has written; raise PayloadError if it is malformed."""
+        size = math.prod(shape)
+        kind = cls.read_kind(reader)
+        zeroed = None
+        if reader.read_fields("<?")[0]:
+            bits = np.frombuffer(reader.read_block((size + 7) // 8), np.uint8)
+            zeroed = np.unpackbits(bits, count=size).view(bool).reshape(shape)
+        steps = Steps.read(reader, shape)
+        return cls(kind, read_integers(reader, size).reshape(shape), steps, zeroed)
+
+
+def round_update(
+    values: Floats, base: Floats | None, position: int, error: Floats | None
+) -> tuple[RoundedUpdate, Floats] | None:
+    """Round an array of a reply; return it with its error, or None if it must travel as it is.
+
+    Args:
+        values: the array.
+        base: a received array of the same shape; it is used if it is nearer than zero is.
+        position: the position of `base` among the request's arrays.
+        error: the error of the last reply, if there is one.
+    """
+    values = widen_floats(values)
+    size = compute_rms(values)
+    if not 0 < size < math.inf:
+        return None
+    with np.errstate(over="ignore", invalid="ignore"):
+        base = None if base is None else base.astype(values.dtype, copy=False)
+        difference = values if base is None else values - base
+    distance = compute_rms(difference)
+    if not distance < size:
+        base = None
+        difference = values
+        distance = size
+    scale = Scale.measure(values, is_model=base is not None)
+    wanted = _add_error(difference, distance, error)
+    limit = min(MAX_RELATIVE_STEP * scale.magnitude, scale.max_step)
+    steps = scale.make_steps(min(STEP_PER_CHANGE * compute_rms(wanted), limit) or limit)
+    if steps is None or (found := _find_levels(wanted, steps)) is None:
+        return None
+    kind = UpdateKind(
+        NO_BASE if base is None else position,
+        distance < MAX_UPDATE_SHARE * size,
+        scale.is_non_negative,
+    )
+    zeroed = None if base is None or values.all() else (values == 0) & (base != 0)
+    update = RoundedUpdate(kind, *found, zeroed if zeroed is not None and zeroed.any() else None)
+    if scale.is_non_negative:
+        update = _keep_positive(update, values, base)
+    left = update.restore_difference(values.dtype)
+    np.subtract(wanted, left, out=left)
+    if update.zeroed is not None:
+        left[update.zeroed] = 0
+    return update, left
+
+
+def average_updates(
+    updates: Iterable[tuple[RoundedUpdate, float]],
+    dtype: np.dtype[np.floating],
+    error: Floats | None,
+) -> tuple[RoundedUpdate, Floats] | None:
+    """Round the mean of updates of one kind, at least as finely as any of them; see `round_update`.
+
+    Args:
+        updates: at least one update, each with its share; the shares add up to 1.
+        dtype: float32 or float64, in which the mean is calculated.
+        error: the error of the last mean, if there is one.
+    """
+    pairs = iter(updates)
+    first, share = next(pairs)
+    mean = first.restore_difference(dtype) * dtype.type(share)
+    steps = first.steps
+    zeroed = first.zeroed
+    for update, share in pairs:
+        mean += update.restore_difference(dtype) * dtype.type(share)
+        steps = Steps(
+            min(steps.step, update.steps.step),
+            np.maximum(steps.rows, update.steps.rows),
+            np.maximum(steps.columns, update.steps.columns),
+        )
+        zeroed = None if zeroed is None or update.zeroed is None else zeroed & update.zeroed
+    distance = compute_rms(mean)
+    if not math.isfinite(distance):
+        return None
+    wanted = _add_error(mean, distance, error)
+    # The error of a mean is not averaged out by those of other nodes, so its step is finer.
+    finer = min(steps.step, STEP_PER_CHANGE * compute_rms(wanted) or steps.step) / 1.5
+    if (found := _find_levels(wanted, replace(steps, step=max(finer, 2 * MIN_STEP)))) is None:
+        return None
+    result = RoundedUpdate(first.kind, *found, zeroed)
+    left = wanted - result.restore_difference(dtype)
+    if zeroed is not None:
+        left[zeroed] = 0
+    return result, left
+
+
+def _add_error(difference: Floats, distance: float, error: Floats | None) -> Floats:
+    """Return a difference plus the earlier error, except in values that have not changed."""
+    if error is None or error.shape != difference.shape:
+        return difference
+    if not compute_rms(error) <= MAX_ERROR_PER_CHANGE * distance:
+        return difference
+    wanted: Floats = np.multiply(error, difference != 0, dtype=difference.dtype)
+    wanted += difference
+    return wanted
+
+
+def _find_levels(wanted: Floats, steps: Steps) -> tuple[Integers, Steps] | None:
+    """Return the nearest levels with their steps; None if they are too large."""
+    with np.errstate(over="ignore"):
+        levels = wanted.reshape(fold_shape(wanted.shape)) / steps.expand(wanted.dtype)
+    if not max(levels.max(), -levels.min()) < MAX_LEVEL:
+        return None
+    # One step of Lloyd's algorithm. If all values move equally far, they are then exact.
+    sample = take_sample(levels).astype(np.float64)
+    nearest = np.rint(sample)
+    if nearest.any():
+        factor = float((sample * nearest).sum() / (nearest * nearest).sum())
+        if MIN_STEP <= steps.step * factor <= 1 / MIN_STEP:
+            steps = replace(steps, step=steps.step * factor)
+            levels /= factor
+    return narrow_integers(np.rint(levels, out=levels)).reshape(wanted.shape), steps
+
+
+def _keep_positive(update: RoundedUpdate, values: Floats, base: Floats | None) -> RoundedUpdate:
+    """Raise the levels of positive values that rounding would turn into zero or less."""
+    folded = fold_shape(values.shape)
+    start = 0.0 if base is None else base.reshape(folded)
+    lowest = np.floor(-start / update.steps.expand(values.dtype) + 0.001) + 1
+    levels = update.levels.reshape(folded)
+    is_lost = (values.reshape(folded) > 0) & (levels < lowest) & (values != base).reshape(folded)
+    raised = np.where(is_lost, np.minimum(lowest, 2 * MAX_LEVEL), levels)
+    return replace(update, levels=narrow_integers(raised).reshape(values.shape))
