@@ -101,7 +101,7 @@ def build_lora() -> nn.Module:
     net = nn.Sequential(nn.Flatten(), layers[0], nn.ReLU(), layers[1], nn.ReLU(), layers[2])
     images, labels = load_images("train")
     optimizer = torch.optim.Adam(net.parameters())
-    for batch in torch.arange(50_000, 56_400).split(64):
+    for batch in torch.split(torch.arange(50_000, 56_400), 64):
         train_step(net, optimizer, images[batch].transpose(2, 3), labels[batch])
     layers[2].requires_grad_(False)
     net[1] = LowRankAdapter(layers[0])
@@ -214,7 +214,7 @@ def make_app(setting: Setting, net: nn.Module, share: Tensor, mods: list[Any]) -
             else torch.optim.SGD(trained.values(), setting.lr, momentum)
         )
         corrected = trained if setting.optimizer == "scaffold" else {}
-        batches = torch.randperm(len(labels), generator=draws).split(32)
+        batches = torch.split(torch.randperm(len(labels), generator=draws), 32)
         for batch in batches:
             train_step(net, optimizer, images[batch], labels[batch])
             for name, one in corrected.items():

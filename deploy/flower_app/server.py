@@ -101,7 +101,8 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     keep_freed_memory()
     flower_app = read_topology_app(config)
     journal = _open_journal(out)
-    app = _load_server_app(flower_app, journal)
+    with keep_stored_compression(journal.earlier_release):  # `OneBit` may be made on import
+        app = _load_server_app(flower_app, journal)
     wait_for_address(config.cloud.address, report=_print_and_log)
     display_config = state.config
     tree = config.tree

@@ -6,14 +6,14 @@ send the same bytes again.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord
 
-from hierfl.flower.compression.flat import compressor
-from hierfl.flower.compression.flat.compressor import ReferenceModel
+from hierfl.flower.compression.flat.compressor import ModelCompressor, ReferenceModel
+from hierfl.flower.compression.formats import use_flat_format
 
 RELEASES_WITHOUT_SNAPSHOTS = ("0.1.", "0.2.", "0.3.", "0.4.")
 
@@ -40,12 +40,15 @@ class ReferenceModelWithoutSnapshots(ReferenceModel):
         return record, arrays
 
 
-@contextmanager
-def keep_stored_compression(release: str | None) -> Iterator[None]:
-    """Compress as an earlier release until the context ends; None: as in a new run."""
-    if release is not None and release.startswith(RELEASES_WITHOUT_SNAPSHOTS):
-        vars(compressor)["ReferenceModel"] = ReferenceModelWithoutSnapshots
-    try:
-        yield
-    finally:
-        vars(compressor)["ReferenceModel"] = ReferenceModel
+class ModelCompressorWithoutSnapshots(ModelCompressor):
+    """The server's end of releases up to 0.4.0."""
+
+    reference_class = ReferenceModelWithoutSnapshots
+
+
+def keep_stored_compression(release: str | None) -> AbstractContextManager[None]:
+    """Let new compressors be those of an earlier release until the context ends; None: do not."""
+    if release is None:
+        return nullcontext()
+    is_oldest = release.startswith(RELEASES_WITHOUT_SNAPSHOTS)
+    return use_flat_format(ModelCompressorWithoutSnapshots if is_oldest else ModelCompressor)

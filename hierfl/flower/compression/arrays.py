@@ -39,7 +39,10 @@ def read_floats(array: Array) -> Floats | None:
     file = BytesIO(array.data[:MAX_HEADER_BYTES])
     try:
         shape, is_fortran, dtype = _read_header(file)
-        if str(dtype) not in FLOAT_DTYPE_NAMES or read_shape_and_dtype(array) != (shape, dtype):
+        if str(dtype) not in FLOAT_DTYPE_NAMES or read_shape_and_dtype(array) != (
+            shape,
+            dtype.name,
+        ):
             return None
         values = np.frombuffer(array.data, dtype, offset=file.tell())
         return values.reshape(shape, order="F" if is_fortran else "C")

@@ -146,7 +146,8 @@ class CompressedGrid(GridWrapper):
         """Return the second message for a node that lacks the model."""
         pending.original_message = pending.request.message
         pending.request = self._compression.encode_whole_model(pending.request)
-        return pending.request.message
+        message: Message = pending.request.message
+        return message
 
 
 @dataclass

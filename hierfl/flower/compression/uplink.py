@@ -122,23 +122,26 @@ def round_update(
     with np.errstate(over="ignore", invalid="ignore"):
         base = None if base is None else base.astype(values.dtype, copy=False)
         difference = values if base is None else values - base
-    distance = compute_rms(difference)
+        is_kept = None if base is None or values.all() else values != 0
+        # Values that become zero are sent exactly, so they must not coarsen the others' step.
+        distance = compute_rms(difference if is_kept is None else difference * is_kept)
     if not distance < size:
-        base = None
+        base = is_kept = None
         difference = values
         distance = size
     scale = Scale.measure(values, is_model=base is not None)
     wanted = _add_error(difference, distance, error)
     limit = min(MAX_RELATIVE_STEP * scale.magnitude, scale.max_step)
-    steps = scale.make_steps(min(STEP_PER_CHANGE * compute_rms(wanted), limit) or limit)
+    change = compute_rms(wanted if is_kept is None else wanted * is_kept)
+    steps = scale.make_steps(min(STEP_PER_CHANGE * change, limit) or limit)
     if steps is None or (found := _find_levels(wanted, steps)) is None:
         return None
     kind = UpdateKind(
         NO_BASE if base is None else position,
-        distance < MAX_UPDATE_SHARE * size,
+        base is not None and (distance < MAX_UPDATE_SHARE * size or _has_grown_from(values, base)),
         scale.is_non_negative,
     )
-    zeroed = None if base is None or values.all() else (values == 0) & (base != 0)
+    zeroed = None if is_kept is None else ~is_kept & (base != 0)
     update = RoundedUpdate(kind, *found, zeroed if zeroed is not None and zeroed.any() else None)
     if scale.is_non_negative:
         update = _keep_positive(update, values, base)
@@ -187,6 +190,12 @@ def average_updates(
     if zeroed is not None:
         left[zeroed] = 0
     return result, left
+
+
+def _has_grown_from(values: Floats, base: Floats) -> bool:
+    """Return whether values contain nearly all of a base, as in the first rounds from zero."""
+    new, old = (take_sample(one).astype(np.float64) for one in (values, base))
+    return bool((new * old).sum() >= 0.9 * (old * old).sum())
 
 
 def _add_error(difference: Floats, distance: float, error: Floats | None) -> Floats:

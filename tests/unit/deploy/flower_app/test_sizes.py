@@ -13,6 +13,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from hierfl.deploy.flower_app.sizes import compute_float32_payload
 from hierfl.flower import OneBit, onebit
+from hierfl.flower.compression.payloads import COMPRESSED_STYPE
 from hierfl.link.flower_compat import count_payload_bytes
 from hierfl.link.memory_grid import MemoryGrid
 from tests.unit.deploy.flower_app.test_edge_app import flat
@@ -38,8 +39,19 @@ def older(array: np.ndarray) -> Array:
         (older(np.zeros(N, np.float32)), 0),
         (older(np.zeros(N)), -4 * N),
         (Array(dtype="", shape=(), stype="own", data=b"trees"), 0),
+        (Array("float64", (N,), COMPRESSED_STYPE, b"12"), 4 * N - 2),
     ],
-    ids=["float32", "float64", "float16", "bytes", "integers", "older", "older64", "own"],
+    ids=[
+        "float32",
+        "float64",
+        "float16",
+        "bytes",
+        "integers",
+        "older",
+        "older64",
+        "own",
+        "rounded",
+    ],
 )
 def test_only_floats_of_another_size_differ(array: Array, more: int) -> None:
     config = ConfigRecord({"model": b"text", "parts": [b"a", b"bc"], "lr": 0.1})
@@ -62,7 +74,7 @@ def test_a_compressed_model_counts_as_a_whole_one() -> None:
 
     arrays = ArrayRecord([np.zeros(N, np.float32)])
     grid = Seen(flat(2, [onebit()]).children)
-    OneBit(FedAvg(fraction_evaluate=0.0)).start(grid, arrays, 3)
+    OneBit(FedAvg(fraction_evaluate=0.0), codec="sign").start(grid, arrays, 3)
     (first, up), *later = sizes
     assert up == 4 * N and 4 * N <= first < 4 * N + 200  # the whole model, with NumPy's header
     assert later == [[4 * N, 4 * N]] * 2

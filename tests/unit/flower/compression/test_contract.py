@@ -69,8 +69,8 @@ def test_any_arrays_arrive_with_their_shapes_dtypes_zeros_and_signs(data):
     model = data.draw(st.lists(arrays(), min_size=1, max_size=2))
     for _ in range(3):
         models = {0: model, 1: data.draw(st.sampled_from([model, model[::-1]]))}
-        for index in models:
-            replies[index] = [data.draw(arrays(one) | arrays()) for one in models[index]]
+        for index, sent in models.items():
+            replies[index] = [data.draw(arrays(one) | arrays()) for one in sent]
         if data.draw(st.booleans()):
             federation.contexts[0].state = RecordDict()  # a restart
         returned = federation.exchange(models)

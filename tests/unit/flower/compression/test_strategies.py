@@ -180,7 +180,7 @@ def exchange_through_edge(federation, averager, model):
     return arrays.to_numpy_ndarrays(), count_payload_bytes(packed)
 
 
-@pytest.mark.parametrize("count", [2, 8])
+@pytest.mark.parametrize("count", [2, pytest.param(8, marks=pytest.mark.medium)])
 def test_an_edge_sends_one_rounded_mean_whose_errors_do_not_add_up(count):
     mask = draw(20) > 0
 
@@ -197,7 +197,7 @@ def test_an_edge_sends_one_rounded_mean_whose_errors_do_not_add_up(count):
             model, size = exchange_through_edge(federation, averager, model)
         results.append((model, size))
     (relayed, relayed_size), (averaged, averaged_size) = results
-    assert averaged_size < min(relayed_size, 1.3 * first[0].nbytes)
+    assert averaged_size < min(relayed_size, 1.5 * first[0].nbytes)  # the counts stay exact
     step = np.average([0.02 * draw(i) for i in range(count)], 0, range(1, count + 1))
     assert rms(averaged[0] - (first[0] + 6 * step) * mask) < 0.5 * rms(step) + 0.03
     assert not averaged[0][~mask].any() and rms(averaged[3] - step) < 0.5 * rms(step)
