@@ -70,7 +70,7 @@ def scripts(tmp_path):
 @pytest.mark.slow
 def test_with_an_edge_scripts_have_flowers_result(scripts):
     output, one_bit = scripts.train(scripts.start_edge())
-    assert "pass on each device's reply" in output
+    assert "the edges average" in output and "bits per coordinate" in output
     scripts.edit("server.py", ", one_bit=True", "")
     output, exact = scripts.train(scripts.start_edge())
     assert "the edges average" in output and "Traceback" not in output

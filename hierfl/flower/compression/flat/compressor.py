@@ -290,7 +290,7 @@ class ModelCompressor:
         sends_fractions: False rounds the arrays that are integers in the first model.
     """
 
-    reference_class = ReferenceModel
+    reference_class: type[ReferenceModel] = ReferenceModel
     sends_fractions = True
 
     def __init__(self, codec: CodecSpec, downlink: CodecSpec) -> None:
