@@ -9,7 +9,7 @@ import zlib
 from pathlib import Path
 
 import numpy as np
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.common import ndarrays_to_parameters
@@ -74,12 +74,19 @@ def evaluate(message, context):
 @server.main()
 def main(grid, context):
     strategy = FedAvg(fraction_train=context.run_config["fraction"], min_train_nodes=1)
-    wrap(strategy, context).start(
-        grid,
-        ArrayRecord(make_model()),
-        ROUNDS,
-        evaluate_fn=lambda number, arrays: observe_model(number, arrays.to_numpy_ndarrays()),
-    )
+    strategy = wrap(strategy, context)
+    arrays = ArrayRecord(make_model())
+
+    def observe(number, arrays):
+        observe_model(number, arrays.to_numpy_ndarrays())
+
+    if not context.run_config["own-loop"]:
+        strategy.start(grid, arrays, ROUNDS, evaluate_fn=observe)
+        return
+    for number in range(1, ROUNDS + 1):
+        messages = strategy.configure_train(number, arrays, ConfigRecord(), grid)
+        arrays, _ = strategy.aggregate_train(number, grid.send_and_receive(messages))
+        observe(number, arrays)
 
 
 class OlderClient(NumPyClient):

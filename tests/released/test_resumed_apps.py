@@ -34,6 +34,7 @@ serverapp = "resumed_app:{prefix}server"
 clientapp = "resumed_app:{prefix}client"
 [tool.flwr.app.config]
 wrapped = {wrapped}
+own-loop = {own_loop}
 fraction = {fraction}
 """
 
@@ -68,6 +69,7 @@ def begin_run(hierfl: Command, release: str, features: str) -> set[str]:
         PROJECT.format(
             prefix="older_" if "older" in words else "",
             wrapped=str("OneBit" in words).lower(),
+            own_loop=str("loop" in words).lower(),
             fraction=0.5 if "sampled" in words else 1.0,
         )
     )
@@ -99,7 +101,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
 @pytest.mark.parametrize(
     ("release", "features"),
     [
-        ("0.2.0", "OneBit"),
+        ("0.2.0", "OneBit loop"),
         ("0.4.0", "sampled edges"),
         ("0.4.0", "older sampled"),
         ("0.4.0", "OneBit sampled"),
@@ -109,6 +111,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
         ("0.5.0", "OneBit older sampled"),
         ("0.5.0", "one_bit relay"),
         ("now", "OneBit edges"),
+        ("now", "OneBit loop sampled"),
         ("now", "OneBit older sampled"),
         ("now", "one_bit sampled relay"),
     ],
