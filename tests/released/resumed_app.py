@@ -47,6 +47,7 @@ def train_model(model, server_round, context):
 def observe_model(server_round, model):
     note("models", server_round, zlib.crc32(b"".join(one.tobytes() for one in model)))
     if server_round == ROUNDS - 1 and Path("power-cut").exists():
+        Path("power-cut").unlink()
         os.kill(os.getpid(), signal.SIGKILL)
 
 

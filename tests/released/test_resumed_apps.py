@@ -60,8 +60,8 @@ def hierfl(tmp_path, tmp_path_factory, monkeypatch) -> Command:
     return run
 
 
-def begin_run(hierfl: Command, release: str, features: str) -> set[str]:
-    """Leave a run whose cloud was killed after round 5 of 6; return its lines of `models`."""
+def write_topology(features: str) -> None:
+    """Write `tree.yaml` and an app whose cloud is killed once, after round 5 of 6."""
     words = features.split()
     Path("app").mkdir()
     shutil.copy(Path(__file__).with_name("resumed_app.py"), "app")
@@ -82,8 +82,12 @@ def begin_run(hierfl: Command, release: str, features: str) -> set[str]:
     tree = {"app": app, "restart": "never", "edges": children}
     Path("tree.yaml").write_text(yaml.safe_dump(tree))
     Path("power-cut").touch()
+
+
+def begin_run(hierfl: Command, release: str, features: str) -> set[str]:
+    """Leave a run whose cloud was killed; return its lines of `models`."""
+    write_topology(features)
     output = hierfl(release, "run tree.yaml --out run").stdout
-    Path("power-cut").unlink()
     assert Path("trained").exists() and take_lines("trained") == {*"12345"}, output
     return take_lines("models")
 
@@ -101,7 +105,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
 @pytest.mark.parametrize(
     ("release", "features"),
     [
-        ("0.2.0", "OneBit loop"),
+        ("0.2.0", "OneBit"),
         ("0.4.0", "sampled edges"),
         ("0.4.0", "older sampled"),
         ("0.4.0", "OneBit sampled"),
@@ -128,6 +132,14 @@ def test_a_resumed_run_has_its_earlier_models_and_trains_only_the_rest(hierfl, r
     ):  # it added floats in their order of arrival
         assert {line for line in before if line[0] < "5"} <= take_lines("models")
     assert len((RUN / "metrics.jsonl").read_text().splitlines()) == 6
+
+
+def test_a_restarted_cloud_goes_on_with_nodes_that_have_kept_their_arrays(hierfl):
+    write_topology("OneBit relay")
+    done = hierfl("now", "run tree.yaml --out run --set restart=always")
+    assert done.returncode == 0 and "the run continues" in done.stdout, done.stdout
+    trained = Path("trained").read_text().split()
+    assert [trained.count(number) for number in "12346"] == [4] * 5
 
 
 def test_compressed_replies_of_a_release_that_do_not_fit_are_kept_for_it(hierfl):
