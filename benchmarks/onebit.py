@@ -115,7 +115,7 @@ class PretrainedResNet(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         timm = import_module("timm")
-        self.net = timm.create_model("resnet18.tv_in1k", pretrained=True, num_classes=10)
+        self.net = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
 
     def forward(self, images: Tensor) -> Any:
         """Return the logits."""
@@ -156,7 +156,7 @@ SETTINGS = {
     "fedadam": Setting(build_mlp, 0.01, server_lr=0.01),
     "lora": Setting(build_lora, 0.002, "adam"),
     "unscaled": Setting(UnscaledColumns, 0.001, "adam"),
-    "pretrained": Setting(PretrainedResNet, 0.003, nodes=2, images=256, rounds=10),
+    "pretrained": Setting(PretrainedResNet, 0.0003, "adam", nodes=2, images=256, rounds=10),
 }
 
 

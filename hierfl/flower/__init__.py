@@ -1,10 +1,10 @@
-"""Edges and one bit per coordinate for Flower code.
+"""Edges and compression for Flower code.
 
 A script changes its import, and may pass `one_bit=True` to `start_server` or `start_simulation`:
 
     import hierfl.flower as fl
 
-An app changes two lines for one bit:
+An app changes two lines for compression:
 
     app = ClientApp(mods=[hierfl.flower.onebit()])                # client_app.py
     strategy = hierfl.flower.OneBit(FedAvg(fraction_train=1.0))   # server_app.py

@@ -1,1 +1,1 @@
-"""FedAvg on scikit-learn's digits, one bit per coordinate in both directions."""
+"""FedAvg on scikit-learn's digits, compressed in both directions."""

@@ -35,6 +35,9 @@ MAX_KNOWN_NODES = 2**16
 SECURE_AGGREGATION_KEY = "secaggplus_configs"
 """The record of Flower's SecAgg and SecAgg+, whose mods need the plain arrays."""
 
+_UNREADABLE_REASONS = (payloads.COMPRESSED_STYPE, "pickled")
+"""In the errors of `Array.numpy` and of the older interface's `np.load` for a compressed array."""
+
 _SESSION_COUNTER = count()
 _NOTHING_HELD: dict[str, bytes] = {}
 
@@ -95,6 +98,7 @@ class ServerEnd:
         # What a node holds; or, until it has answered, the serial of its latest request.
         self._held_by_node: dict[int, dict[str, bytes] | int] = {}
         self._serial = 0
+        self._has_decoded = False
         self._flat = ModelCompressor("sign", "sign")
         self._flat_nodes: set[int] = set()
 
@@ -233,7 +237,7 @@ class ServerEnd:
             if is_missing_model_reply(reply):
                 if payloads.LACKS_ARRAYS_REASON not in reason:
                     self._flat_nodes.add(node)
-            elif payloads.COMPRESSED_STYPE in reason:  # Flower's `Array.numpy` names the stype
+            elif not self._has_decoded and any(words in reason for words in _UNREADABLE_REASONS):
                 raise make_missing_mod_error(f"node {node} cannot read a compressed model")
             return True
         if not payloads.is_compressed(reply.content):
@@ -248,6 +252,7 @@ class ServerEnd:
         except PayloadError as error:
             log.warning("the reply of node %d is left out: %s", node, error)
             return False
+        self._has_decoded = True
         self.up.add(reply.content)
         reply.content = payloads.replace_arrays(reply.content, decoded)
         del reply.content[ONEBIT_RECORD_KEY]

@@ -29,6 +29,9 @@ MIN_SLICE_SIZE = 8
 
 MAX_HALVINGS = 40
 
+SKIPPED_HALVINGS_OF_CHANGES = 2
+"""The rows of a gradient differ much more than those of a model, and its errors are fed back."""
+
 MAX_LEVEL = 2**22
 """The most steps in a value; up to here, float32 calculates with levels exactly."""
 
@@ -138,7 +141,8 @@ class Scale:
             if is_model and max(values.shape) * MIN_SLICE_SIZE > values.size:
                 # No slices show the scales. For normal values, this is about the mean.
                 magnitude = min(magnitude, 8 * float(sample[sample.size // 10]))
-        halvings = (_count_halvings(by_row), _count_halvings(by_column))
+        slack = 0 if is_model else SKIPPED_HALVINGS_OF_CHANGES
+        halvings = (_count_halvings(by_row, slack), _count_halvings(by_column, slack))
         return cls(magnitude, *halvings, is_non_negative, max_step)
 
     def make_steps(self, step: float) -> Steps | None:
@@ -146,13 +150,13 @@ class Scale:
         return Steps(step, self.rows, self.columns) if MIN_STEP <= step <= 1 / MIN_STEP else None
 
 
-def _count_halvings(magnitudes: Floats) -> NDArray[np.uint8]:
+def _count_halvings(magnitudes: Floats, slack: int) -> NDArray[np.uint8]:
     """Return how often the slices' typical magnitude can be halved before it is below each."""
     if magnitudes.size < 2:
         return np.zeros(1, np.uint8)
     with np.errstate(all="ignore"):
         halvings = np.log2(compute_rms(magnitudes.astype(np.float64)) / magnitudes)
     counts: NDArray[np.uint8] = (
-        np.where(np.isfinite(halvings), halvings, 0).clip(0, MAX_HALVINGS).astype(np.uint8)
+        np.where(np.isfinite(halvings), halvings - slack, 0).clip(0, MAX_HALVINGS).astype(np.uint8)
     )
     return counts

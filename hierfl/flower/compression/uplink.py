@@ -31,7 +31,7 @@ STEP_PER_CHANGE = 1.5
 """The step, relative to the root mean square of the difference."""
 
 MAX_RELATIVE_STEP = 3 / 4
-"""The largest step, relative to the values. It is that of gradients and other changes."""
+"""The largest step, relative to the values. It is the step of gradients and other changes."""
 
 MAX_UPDATE_SHARE = 1 / 2
 """A difference below this share of the values shows that they were trained from the base."""
@@ -131,7 +131,7 @@ def round_update(
         distance = size
     scale = Scale.measure(values, is_model=base is not None)
     wanted = _add_error(difference, distance, error)
-    limit = min(MAX_RELATIVE_STEP * scale.magnitude, scale.max_step)
+    limit = min(MAX_RELATIVE_STEP * (size if base is None else scale.magnitude), scale.max_step)
     change = compute_rms(wanted if is_kept is None else wanted * is_kept)
     steps = scale.make_steps(min(STEP_PER_CHANGE * change, limit) or limit)
     if steps is None or (found := _find_levels(wanted, steps)) is None:

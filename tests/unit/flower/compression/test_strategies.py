@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.clientapp.mod import LocalDpMod
+from flwr.common import bytes_to_ndarray
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideFixedClipping,
     DifferentialPrivacyServerSideFixedClipping,
@@ -118,6 +119,14 @@ def test_an_app_without_the_mod_is_told_to_add_it(size):
     with pytest.raises(ConfigError, match="compressed model") as caught:
         federation.exchange([draw(0, (size,))])
     assert "onebit()" in caught.value.hint
+
+
+def test_an_app_of_the_older_interface_without_the_mod_is_told_to_add_it():
+    def load(message, context, call_next):
+        bytes_to_ndarray(message.content["arrays"]["0"].data)
+
+    with pytest.raises(ConfigError, match="cannot read a compressed model"):
+        Federation(None, mods=lambda index: [load]).exchange([draw(0)])
 
 
 @pytest.mark.parametrize("options", [{}, {"codec": "sign"}])
