@@ -156,7 +156,7 @@ SETTINGS = {
     "fedadam": Setting(build_mlp, 0.01, server_lr=0.01),
     "lora": Setting(build_lora, 0.002, "adam"),
     "unscaled": Setting(UnscaledColumns, 0.001, "adam"),
-    "pretrained": Setting(PretrainedResNet, 0.0003, "adam", nodes=2, images=256, rounds=10),
+    "pretrained": Setting(PretrainedResNet, 0.002, "adam", nodes=2, images=256, rounds=10),
 }
 
 

@@ -93,7 +93,7 @@ def run(
         ),
     ] = None,
     one_bit: Annotated[
-        bool, typer.Option("--one-bit", help="Compress the models to about two bits per coordinate.")
+        bool, typer.Option("--one-bit", help="Compress the models to a few bits per coordinate.")
     ] = False,
     process_count: Annotated[
         int | None,
