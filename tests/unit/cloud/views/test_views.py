@@ -183,6 +183,7 @@ def test_the_traffic_of_a_flower_app_has_a_line_per_link() -> None:
         "edge up        600 kB  (float32: 6.40 MB, 11x)",
         "edge down      840 kB  (float32: 7.04 MB, 8.4x)",
         "total         6.24 MB  (float32: 167 MB, 27x)",
+        "1.20 bits per coordinate",
     ]
 
 
