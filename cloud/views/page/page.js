@@ -44,7 +44,7 @@ const plural = (n, what) => n.toLocaleString("en") + " " + what + (n === 1 ? "" 
 const clock = at => new Date(at * 1000).toLocaleTimeString("en-GB");
 function figure(name, value) {
   if (value === null || value === undefined) return "-";
-  return name.endsWith("accuracy") ? (100 * value).toFixed(2) + " %" : value && Math.abs(value) < 1e-3 ? value.toExponential(2) : Number(value.toPrecision(4)).toString();
+  return name.endsWith("accuracy") ? (100 * value).toFixed(2) + " %" : value && Math.abs(value) < 1e-3 ? value.toExponential(3) : Number(value.toPrecision(4)).toString();
 }
 const total = by => Object.values(by || {}).reduce((sum, n) => sum + n, 0);
 const times = (full, sent) => sent ? (full / sent >= 9.95 ? Math.round(full / sent) : (full / sent).toFixed(1)) + "x" : "-";
