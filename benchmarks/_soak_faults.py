@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import cycle, islice
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import psutil
 
-from benchmarks._soak_nodes import handle, living, send
+from benchmarks._soak_nodes import find_process, living, send
 from benchmarks._wires import Wire
 
 KINDS = {"kill": 0.12, "restart": 0.08, "stop": 0.4, "disconnect": 0.4}
@@ -89,10 +92,10 @@ class FaultInjector:
         if node is None:
             self._count(fault, False)
             return
-        with handle(node) as process:
-            self._count(fault, process is not None and await self._signal(fault, process))
+        process = find_process(node)
+        self._count(fault, process is not None and await self._signal(fault, process))
 
-    async def _signal(self, fault: Fault, process: int) -> bool:
+    async def _signal(self, fault: Fault, process: psutil.Process) -> bool:
         match fault.kind:
             case "kill":
                 return send(process, signal.SIGKILL)
@@ -116,16 +119,12 @@ class FaultInjector:
             self.missed += 1
 
 
-async def ends(process: int, limit: float) -> bool:
-    """Wait up to `limit` seconds for the end of a process, given as a pidfd."""
-    loop = asyncio.get_running_loop()
-    ended = asyncio.Event()
-    loop.add_reader(process, ended.set)
-    try:
-        async with asyncio.timeout(limit):
-            await ended.wait()
-    except TimeoutError:
-        return False
-    finally:
-        loop.remove_reader(process)
+async def ends(process: psutil.Process, limit: float) -> bool:
+    """Wait up to `limit` seconds for the end of a process."""
+    deadline = time.monotonic() + limit
+    with suppress(psutil.NoSuchProcess):
+        while process.status() != psutil.STATUS_ZOMBIE:
+            if time.monotonic() >= deadline:
+                return False
+            await asyncio.sleep(0.02)
     return True

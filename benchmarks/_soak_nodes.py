@@ -6,11 +6,12 @@ import os
 import signal
 import statistics
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
+
+import psutil
 
 SETTLED_S = 60.0
 """The age in seconds from which a process's memory should be constant."""
@@ -38,25 +39,19 @@ def living(out: Path) -> list[Node]:
     return found
 
 
-@contextmanager
-def handle(node: Node) -> Iterator[int | None]:
-    """Open a pidfd, so that signals cannot reach another process; yield None if it has ended."""
+def find_process(node: Node) -> psutil.Process | None:
+    """Return a node's process, whose signals cannot reach a later one; None if it has ended."""
     try:
-        descriptor = os.pidfd_open(node.pid)
-    except ProcessLookupError:
-        yield None
-        return
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
+        return psutil.Process(node.pid)
+    except psutil.NoSuchProcess:
+        return None
 
 
-def send(descriptor: int, number: signal.Signals) -> bool:
+def send(process: psutil.Process, number: signal.Signals) -> bool:
     """Send a signal; return whether the process still exists."""
     try:
-        signal.pidfd_send_signal(descriptor, number)
-    except ProcessLookupError:
+        process.send_signal(number)
+    except psutil.NoSuchProcess:
         return False
     return True
 

@@ -43,7 +43,7 @@ from benchmarks._soak_faults import (
     schedule,
 )
 from benchmarks._soak_folder import ENVIRONMENT, faults, last_round, metrics, undisturbed
-from benchmarks._soak_nodes import Life, Node, handle, living, sample, send
+from benchmarks._soak_nodes import Life, Node, find_process, living, sample, send
 from benchmarks._soak_report import Findings, broken, table
 from benchmarks._wires import Wire
 from hierfl.checkpoint.state import Checkpoint
@@ -197,10 +197,10 @@ async def orphans(out: Path) -> list[Node]:
     limit = time.monotonic() + GOODBYE_S
     left = []
     for node in living(out):
-        with handle(node) as process:
-            if process and not await ends(process, max(0.0, limit - time.monotonic())):
-                left.append(node)
-                send(process, signal.SIGKILL)
+        process = find_process(node)
+        if process and not await ends(process, max(0.0, limit - time.monotonic())):
+            left.append(node)
+            send(process, signal.SIGKILL)
     return left
 
 
