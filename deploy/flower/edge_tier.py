@@ -47,10 +47,10 @@ from hierfl.deploy.flower.tier_settings import (
     EdgeTierSettings,
 )
 from hierfl.deploy.flower_app.app import iter_app_modules, load_app_component
-from hierfl.deploy.flower_app.edge_app import EdgeClientApp
-from hierfl.deploy.flower_app.edge_strategy import create_edge_strategy
-from hierfl.deploy.flower_app.strategies import check_sources_for_per_node_dp
 from hierfl.errors import HierflError, RunFailed, sanitize_peer_message
+from hierfl.flower.edges.edge_app import EdgeClientApp
+from hierfl.flower.edges.edge_strategy import create_edge_strategy
+from hierfl.flower.strategy_checks import check_sources_for_per_node_dp
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import (
     frame_to_message,

@@ -16,18 +16,18 @@ from hierfl.deploy.flower_app.app import (
     read_topology_app,
     route_flower_log_to_node,
 )
-from hierfl.deploy.flower_app.edge_app import EdgeClientApp
-from hierfl.deploy.flower_app.edge_strategy import create_edge_strategy
 from hierfl.deploy.flower_app.members import make_exchange_members
 from hierfl.deploy.flower_app.reporting_app import ReportingClientApp
 from hierfl.deploy.flower_app.rounds import find_server_round
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
-from hierfl.deploy.flower_app.strategies import check_dp_sample_size
 from hierfl.deploy.flower_app.topology_relay import TopologyRelay
 from hierfl.edge.shell import EdgeShell
 from hierfl.errors import ConfigError
-from hierfl.flower.relay.bundle import unpack_replies
-from hierfl.flower.relay.reports import DeviceReporter
+from hierfl.flower.edges.bundle import unpack_replies
+from hierfl.flower.edges.edge_app import EdgeClientApp
+from hierfl.flower.edges.edge_strategy import create_edge_strategy
+from hierfl.flower.edges.reports import DeviceReporter
+from hierfl.flower.strategy_checks import check_dp_sample_size
 from hierfl.flower.wire import is_train_message
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address

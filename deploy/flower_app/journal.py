@@ -32,8 +32,8 @@ from pathlib import Path
 import numpy as np
 from flwr.app import Message, RecordDict
 
-from hierfl.deploy.flower_app import node_metrics
 from hierfl.errors import IncompatibleReleaseError, RunFailed
+from hierfl.flower.edges import node_metrics
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.link import frames
 from hierfl.link.flower_compat import (

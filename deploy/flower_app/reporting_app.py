@@ -17,10 +17,10 @@ from hierfl.deploy.flower_app.attendance import (
     make_record,
     pop_record,
 )
-from hierfl.deploy.flower_app.edge_app import EdgeClientApp
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.errors import TooFewMembers
-from hierfl.flower.relay.bundle import is_bundle
+from hierfl.flower.edges.bundle import is_bundle
+from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.link.exchange import NO_REPLY_ERROR_CODE
 
 

@@ -33,9 +33,9 @@ from hierfl.cloud.views.base import (
 from hierfl.config import CLOUD, Tree
 from hierfl.deploy.flower_app.attendance import ExchangeAttendance, RoundAttendance
 from hierfl.deploy.flower_app.sizes import count_array_elements
-from hierfl.deploy.flower_app.strategies import DEFAULT_WEIGHT_KEY
 from hierfl.file_names import RunFiles
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
+from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
 from hierfl.link.traffic import NO_FAULTS, FaultCounts, TrafficLedger
 from hierfl.planning.forecast import TrafficForecast

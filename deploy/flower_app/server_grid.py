@@ -9,9 +9,9 @@ from typing import Any
 
 from hierfl.config import Config
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
-from hierfl.deploy.flower_app.strategies import RELAY_OPTION
 from hierfl.deploy.flower_app.topology_relay import TopologyRelay
 from hierfl.flower.grid_wrapper import GridWrapper
+from hierfl.flower.strategy_checks import RELAY_OPTION
 
 LISTINGS_BEFORE_HINT = 10
 """A ServerApp that asks for its nodes this often before its first message is waiting for more."""

@@ -31,7 +31,7 @@ from hierfl.deploy.flower_app.sizes import compute_float32_payload
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import PayloadError, RunFailed, TooFewMembers
 from hierfl.flower import unchanged_arrays
-from hierfl.flower.relay import bundle
+from hierfl.flower.edges import bundle
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply, is_train_message
 from hierfl.link.exchange import MessageExchange, is_missing_reply
 from hierfl.link.flower_compat import set_message_id

@@ -16,9 +16,9 @@ from typing import Any, Protocol
 from flwr.app import Message
 from flwr.serverapp.strategy import Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg, Strategy
 
-from hierfl.deploy.flower_app import node_metrics
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
-from hierfl.deploy.flower_app.strategies import (
+from hierfl.flower.edges import node_metrics
+from hierfl.flower.strategy_checks import (
     RELAY_OPTION,
     cap_min_nodes,
     check_dp_sample_size,
@@ -26,9 +26,9 @@ from hierfl.deploy.flower_app.strategies import (
     get_weight_key,
     lower_min_nodes,
     needs_device_replies,
+    needs_only_mean,
     unwrap_strategy,
 )
-from hierfl.flower.relay.averaging import needs_only_mean
 from hierfl.link.flower_compat import OlderStrategy
 
 StrategyMethod = Callable[..., Any]

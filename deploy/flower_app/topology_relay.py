@@ -11,7 +11,7 @@ from hierfl.config import Tree
 from hierfl.deploy.flower_app.app import assign_node_ids
 from hierfl.deploy.flower_app.members import POLL_S
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
-from hierfl.flower.relay.grid import RelayGrid
+from hierfl.flower.edges.relay_grid import RelayGrid
 from hierfl.link.exchange import MessageExchange
 
 _ROUTE_BASE = 1 << 32

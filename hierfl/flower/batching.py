@@ -20,7 +20,7 @@ from hierfl.flower.compression.formats import Compressor
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.older_messages import has_failed_status
-from hierfl.flower.relay.averaging import needs_only_mean
+from hierfl.flower.strategy_checks import needs_only_mean
 from hierfl.flower.wire import get_error_reason
 from hierfl.link.exchange import make_missing_reply
 from hierfl.link.flower_compat import older_records, older_server

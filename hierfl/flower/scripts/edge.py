@@ -9,7 +9,7 @@ from typing import Any
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
-from hierfl.flower.relay.reports import DeviceReporter
+from hierfl.flower.edges.reports import DeviceReporter
 from hierfl.flower.scripts.endpoints import make_server_tls, wait_for_server
 from hierfl.flower.scripts.open_grid import OpenGrid, draw_node_id
 from hierfl.flower.scripts.rounds import describe_traffic

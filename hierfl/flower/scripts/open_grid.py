@@ -7,7 +7,7 @@ import secrets
 import sys
 from typing import Any
 
-from hierfl.flower.relay.grid import RelayGrid
+from hierfl.flower.edges.relay_grid import RelayGrid
 from hierfl.link.admission import AdmissionRefused
 from hierfl.link.link_grid import LinkGrid
 from hierfl.process.file_limits import raise_open_file_limit

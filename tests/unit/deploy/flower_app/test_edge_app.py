@@ -10,11 +10,11 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, 
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 
-from hierfl.deploy.flower_app.edge_app import EdgeClientApp
-from hierfl.deploy.flower_app.edge_strategy import create_edge_strategy
-from hierfl.deploy.flower_app.strategies import DEFAULT_WEIGHT_KEY
 from hierfl.errors import ConfigError
 from hierfl.flower import OneBit, onebit
+from hierfl.flower.edges.edge_app import EdgeClientApp
+from hierfl.flower.edges.edge_strategy import create_edge_strategy
+from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 

@@ -13,11 +13,11 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from hierfl.deploy.flower_app import node_metrics
 from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
 from hierfl.deploy.flower_app.resume_notice import ResumeNotice
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.errors import IncompatibleReleaseError, RunFailed
+from hierfl.flower.edges import node_metrics
 from hierfl.link.flower_compat import ensure_task_identity, make_error_reply
 
 ARRAYS = ArrayRecord([np.arange(6, dtype=np.float32)])

@@ -22,14 +22,14 @@ from flwr.serverapp.strategy import (
 )
 
 from hierfl.deploy.flower_app.client import DeviceClientApp
-from hierfl.deploy.flower_app.edge_app import EdgeClientApp
-from hierfl.deploy.flower_app.edge_strategy import create_edge_strategy
-from hierfl.deploy.flower_app.node_metrics import NODE_METRICS_KEY
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
-from hierfl.deploy.flower_app.strategies import DEFAULT_WEIGHT_KEY, check_sources_for_per_node_dp
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import ConfigError
 from hierfl.flower import OneBit, onebit
+from hierfl.flower.edges.edge_app import EdgeClientApp
+from hierfl.flower.edges.edge_strategy import create_edge_strategy
+from hierfl.flower.edges.node_metrics import NODE_METRICS_KEY
+from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY, check_sources_for_per_node_dp
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 from tests.unit.deploy.flower_app.test_edge_app import SEEN, at_edge, context, flat, tree, vector

@@ -13,10 +13,10 @@ from flwr.app import Message
 
 from hierfl.errors import PayloadError, RunFailed
 from hierfl.flower.compression.payloads import is_flat
+from hierfl.flower.edges import bundle
+from hierfl.flower.edges.averaging import ReplyAverager, describe_edge_work
+from hierfl.flower.edges.reports import DeviceReports
 from hierfl.flower.grid_wrapper import GridWrapper
-from hierfl.flower.relay import bundle
-from hierfl.flower.relay.averaging import ReplyAverager, describe_edge_work
-from hierfl.flower.relay.reports import DeviceReports
 from hierfl.flower.wire import is_train_message
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.exchange import MessageExchange, PushedMessages, resolve_message_ids

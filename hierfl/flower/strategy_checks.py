@@ -86,6 +86,26 @@ def get_weight_key(strategy: Strategy) -> str:
     return next(filter(None, names), DEFAULT_WEIGHT_KEY)
 
 
+AVERAGING_STRATEGIES = frozenset(
+    {"FedAvg", "FedAvgM", "FedAdagrad", "FedAdam", "FedYogi", "FaultTolerantFedAvg"}
+)
+"""Flower's classes, of both interfaces, whose methods use only the weighted mean of the models."""
+
+
+def needs_only_mean(strategy: object) -> bool:
+    """Return whether all code of a strategy that sees the models is known to average them."""
+    functions = [
+        getattr(strategy, name)
+        for name in ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
+        if hasattr(strategy, name)
+    ]
+    owners = {getattr(one, "__qualname__", "").partition(".")[0] for one in functions}
+    if aggregate_metrics := getattr(strategy, "train_metrics_aggr_fn", None):
+        functions.append(aggregate_metrics)  # it gets whole replies
+    packages = {str(getattr(one, "__module__", "")).partition(".")[0] for one in functions}
+    return packages == {"flwr"} and owners <= AVERAGING_STRATEGIES
+
+
 EDGE_SAFE_DP_STRATEGY = DifferentialPrivacyClientSideFixedClipping
 """The only DP strategy that works with edges, since its nodes clip their own updates."""
 

@@ -11,12 +11,12 @@ from flwr.serverapp.strategy import (
     Strategy,
 )
 
-from hierfl.deploy.flower_app.strategies import (
+from hierfl.errors import ConfigError
+from hierfl.flower.strategy_checks import (
     cap_min_nodes,
     check_dp_sample_size,
     unwrap_strategy,
 )
-from hierfl.errors import ConfigError
 from hierfl.loader import import_object
 
 EDGE_STRATEGY_KEY = "app.edge_strategy"

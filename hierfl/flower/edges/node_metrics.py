@@ -15,7 +15,7 @@ from itertools import product
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
 
-from hierfl.deploy.flower_app.strategies import get_weight_key, unwrap_strategy
+from hierfl.flower.strategy_checks import get_weight_key, unwrap_strategy
 
 NODE_METRICS_KEY = "hierfl.metrics"
 """The record with which the cloud asks for the nodes' metrics, and an edge returns them.

@@ -7,8 +7,9 @@ from flwr.server import strategy as older
 from flwr.serverapp import strategy as newer
 
 from hierfl.errors import PayloadError
-from hierfl.flower.relay import bundle
-from hierfl.flower.relay.averaging import ReplyAverager, needs_only_mean
+from hierfl.flower.edges import bundle
+from hierfl.flower.edges.averaging import ReplyAverager
+from hierfl.flower.strategy_checks import needs_only_mean
 from hierfl.link.flower_compat import count_payload_bytes, ensure_task_identity
 
 

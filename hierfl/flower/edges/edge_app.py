@@ -12,21 +12,15 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from hierfl.deploy.flower_app import node_metrics
-from hierfl.deploy.flower_app.reply_checks import (
-    find_invalid_replies,
-)
-from hierfl.deploy.flower_app.strategies import (
-    RELAY_OPTION,
-    get_weight_key,
-    lower_min_nodes,
-    unwrap_strategy,
-)
 from hierfl.errors import RunFailed
 from hierfl.flower.compression.flat.records import DownlinkRecord
 from hierfl.flower.compression.formats import make_compressor
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.payloads import is_compressed
+from hierfl.flower.edges import node_metrics
+from hierfl.flower.edges.reply_checks import (
+    find_invalid_replies,
+)
 from hierfl.flower.mod import onebit
 from hierfl.flower.older_messages import (
     convert_from_result,
@@ -36,6 +30,12 @@ from hierfl.flower.older_messages import (
     is_older_request,
 )
 from hierfl.flower.strategy import OneBit
+from hierfl.flower.strategy_checks import (
+    RELAY_OPTION,
+    get_weight_key,
+    lower_min_nodes,
+    unwrap_strategy,
+)
 from hierfl.flower.wire import CLIPPING_KEYS, get_error_reason, is_train_message
 
 log = logging.getLogger(__name__)

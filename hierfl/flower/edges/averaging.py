@@ -22,25 +22,6 @@ from hierfl.flower.compression.uplink import RoundedUpdate, average_updates
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY, has_failed_status
 from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_train_message
 
-AVERAGING_STRATEGIES = frozenset(
-    {"FedAvg", "FedAvgM", "FedAdagrad", "FedAdam", "FedYogi", "FaultTolerantFedAvg"}
-)
-"""Flower's classes, of both interfaces, whose methods use only the weighted mean of the models."""
-
-
-def needs_only_mean(strategy: object) -> bool:
-    """Return whether all code of a strategy that sees the models is known to average them."""
-    functions = [
-        getattr(strategy, name)
-        for name in ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
-        if hasattr(strategy, name)
-    ]
-    owners = {getattr(one, "__qualname__", "").partition(".")[0] for one in functions}
-    if aggregate_metrics := getattr(strategy, "train_metrics_aggr_fn", None):
-        functions.append(aggregate_metrics)  # it gets whole replies
-    packages = {str(getattr(one, "__module__", "")).partition(".")[0] for one in functions}
-    return packages == {"flwr"} and owners <= AVERAGING_STRATEGIES
-
 
 def describe_edge_work(averages: bool) -> str:
     """Return the line that tells the user what the edges do with the replies of a training."""

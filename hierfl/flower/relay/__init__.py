@@ -1,1 +1,0 @@
-"""Edges that a Flower app does not notice: the server addresses devices, and edges relay."""
