@@ -50,7 +50,11 @@ from hierfl.deploy.flower_app.app import iter_app_modules, load_app_component
 from hierfl.errors import HierflError, RunFailed, sanitize_peer_message
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import create_edge_strategy
-from hierfl.flower.strategy_checks import check_sources_for_per_node_dp
+from hierfl.flower.strategy_checks import (
+    PER_MODEL_STRATEGY_NAMES,
+    check_sources_for_per_node_dp,
+    find_names_in_sources,
+)
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import (
     frame_to_message,
@@ -127,9 +131,15 @@ def _start_edge_run(
 ) -> int:
     """Submit the app to the edge's own SuperLink; return the run id."""
     strategy_module = folder.joinpath(*(tier.edge_strategy or "").partition(":")[0].split("."))
-    check_sources_for_per_node_dp(
-        file for file in iter_app_modules(folder) if file.with_suffix("") != strategy_module
-    )
+    files = [file for file in iter_app_modules(folder) if file.with_suffix("") != strategy_module]
+    check_sources_for_per_node_dp(files)
+    if not tier.edge_strategy:
+        for place, name in find_names_in_sources(files, PER_MODEL_STRATEGY_NAMES):
+            print(
+                f"warning: {name} ({place}) gets each edge's mean, not its devices' models; to "
+                "replace that, too, set edge-strategy in [tool.hierfl]",
+                flush=True,
+            )
     edges = node.get_config_number("edges")
     parent = str(node.config.get("parent", CLOUD))
     cluster = EdgeRunSettings(

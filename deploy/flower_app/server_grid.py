@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+
+from flwr.app import Message
 
 from hierfl.config import Config
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.topology_relay import TopologyRelay
+from hierfl.flower.edges.further_records import describe_left_out, pop_left_out_names
 from hierfl.flower.grid_wrapper import GridWrapper
-from hierfl.flower.strategy_checks import RELAY_OPTION
+from hierfl.flower.strategy_checks import RELAY_OPTION, describe_refused_averaging
 
 LISTINGS_BEFORE_HINT = 10
 """A ServerApp that asks for its nodes this often before its first message is waiting for more."""
@@ -47,6 +50,7 @@ class ServerAppGrid(GridWrapper):
             config.tree.most_rounds
         )
         self._listing_count = 0
+        self._left_out: set[str] = set()  # what has been warned of
         self.allow_averaging(False)
 
     def __getattr__(self, name: str) -> Any:
@@ -77,6 +81,27 @@ class ServerAppGrid(GridWrapper):
         tracker = self._link.round_tracker
         averages = is_allowed or self._always_averages
         self.relay.weight_key = tracker.weight_key if averages and tracker else None
+
+    def refuse_averaging(self, kind: str) -> None:
+        """Treat `edge_mode: average` as `relay`, since the named strategy needs each model."""
+        if self._always_averages:
+            self._always_averages = False
+            self._report(describe_refused_averaging(kind))
+
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> list[Message]:
+        return self._warn_of_left_out(super().send_and_receive(messages, timeout=timeout))
+
+    def pull_messages(self, *ids: Any, **options: Any) -> list[Message]:
+        return self._warn_of_left_out(super().pull_messages(*ids, **options))
+
+    def _warn_of_left_out(self, replies: Iterable[Message]) -> list[Message]:
+        replies = list(replies)
+        if names := pop_left_out_names(replies) - self._left_out:
+            self._left_out |= names
+            self._report(f"{describe_left_out(names)}. To get each reply, use {RELAY_OPTION}.")
+        return replies
 
     def hold_nodes(self) -> AbstractContextManager[int]:
         """See `FlowerAppGrid.hold_nodes`."""

@@ -14,7 +14,7 @@ from inspect import signature
 from typing import Any, Protocol
 
 from flwr.app import Message
-from flwr.serverapp.strategy import Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg, Strategy
+from flwr.serverapp.strategy import Strategy
 
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.flower.edges import node_metrics
@@ -23,6 +23,7 @@ from hierfl.flower.strategy_checks import (
     cap_min_nodes,
     check_dp_sample_size,
     check_dp_with_edges,
+    find_per_model_strategy,
     get_weight_key,
     lower_min_nodes,
     needs_device_replies,
@@ -36,9 +37,6 @@ StrategyMethod = Callable[..., Any]
 
 CONFIGURE_METHODS = ("configure_train", "configure_fit", "configure_evaluate")
 AGGREGATE_METHODS = ("aggregate_train", "aggregate_fit", "aggregate_evaluate")
-
-NON_AVERAGING_STRATEGIES = (Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg)
-"""Strategies that need each node's model: an edge's average would hide a faulty node."""
 
 AVERAGED_METRICS_WARNING = "in which the model and every metric are the average of its nodes'"
 RELAY_HINT = f"With {RELAY_OPTION}, it sees each device."
@@ -60,6 +58,9 @@ class EdgeModeChooser(Protocol):
 
     def allow_averaging(self, is_allowed: bool) -> None:
         """Say whether only the mean of the next replies' models is needed."""
+
+    def refuse_averaging(self, kind: str) -> None:
+        """Say that the strategy of this name needs each model, whatever the topology says."""
 
 
 @dataclass
@@ -139,6 +140,8 @@ class StrategyInterceptor:
         if self._sees_edges and not is_older:
             node_metrics.request_node_metrics(strategy, requests)
         if self.edge_mode is not None:
+            if kind := find_per_model_strategy(strategy):
+                self.edge_mode.refuse_averaging(kind)
             # A loop of the app's own could look at the replies before the strategy gets them.
             is_known = strategy is self._looping_strategy and needs_only_mean(strategy)
             self.edge_mode.allow_averaging(is_known)
@@ -168,10 +171,10 @@ class StrategyInterceptor:
     def _check_with_edges(self, strategy: Strategy) -> None:
         """Refuse privacy that edges would weaken; warn of code that will see only averages."""
         check_dp_with_edges(strategy, self.edge_rounds, self.edge_strategy)
+        if not self.edge_strategy and (kind := find_per_model_strategy(strategy)):
+            self._warn_once(kind, AVERAGED_MODELS_WARNING)
         for layer in unwrap_strategy(strategy):
             kind = type(layer).__name__
-            if isinstance(layer, NON_AVERAGING_STRATEGIES) and not self.edge_strategy:
-                self._warn_once(kind, AVERAGED_MODELS_WARNING)
             for name in ("fraction_train", "fraction_fit", "fraction_evaluate"):
                 if 0 < (vars(layer).get(name) or 0) < 1:
                     self._warn_once(kind, f"which asks all its devices: {name} samples edges")

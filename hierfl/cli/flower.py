@@ -176,22 +176,54 @@ def edge(
     key: Annotated[
         Path | None, _make_pem_option("--ssl-keyfile", "The private key of --ssl-certfile.")
     ] = None,
+    edge_rounds: Annotated[
+        int | None,
+        make_count_option(
+            "Rounds with the clients per round of the server, which then sees one client.", "K"
+        ),
+    ] = None,
+    edge_strategy: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODULE:ATTR",
+            help="The strategy of these rounds, for example flwr.server.strategy:FedMedian."
+            " Default: FedAvg.",
+        ),
+    ] = None,
+    min_clients: Annotated[
+        int, make_count_option("Wait for this many clients before taking part in a run.")
+    ] = 1,
+    round_timeout: Annotated[
+        float | None,
+        typer.Option(
+            min=0.001,
+            metavar="SECONDS",
+            help="Go on without a client after this time. Default: that of hierfl's start_server.",
+        ),
+    ] = None,
+    stay: Annotated[bool, typer.Option("--stay", help="Serve one run after another.")] = False,
 ) -> None:
     """Run an edge between scripts that call hierfl.flower's start_server and start_client.
 
     Example: hierfl flower edge --listen 0.0.0.0:8081 --server 192.0.2.1:8080
+
+    Example: hierfl flower edge --listen 0.0.0.0:8081 --server 192.0.2.1:8080 --edge-rounds 3
     """
     if (certificate is None) != (key is None):
         raise ConfigError(
             "--ssl-certfile", "it belongs with --ssl-keyfile", "Give both, or neither."
         )
     from hierfl.cli.roles import setup_node_logging
-    from hierfl.flower.scripts.edge import run_script_edge
+    from hierfl.flower.edges.cluster import EdgeSettings
+    from hierfl.flower.edges.edge_strategy import load_edge_strategy
+    from hierfl.flower.scripts.edge import STRATEGY_OPTION, run_script_edge
 
     setup_node_logging()
     silence_flower_log()
     pair = (certificate.read_bytes(), key.read_bytes()) if certificate and key else None
-    run_script_edge(listen, server, root_certificates, pair)
+    strategy = None if edge_strategy is None else load_edge_strategy(edge_strategy, STRATEGY_OPTION)
+    settings = EdgeSettings(edge_rounds, strategy, min_clients, round_timeout)
+    run_script_edge(listen, server, root_certificates, pair, settings, stays=stay)
 
 
 @up.command("local")

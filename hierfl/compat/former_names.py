@@ -649,6 +649,7 @@ hierfl.deploy.flower_app.edge_strategy hierfl.flower.edges.edge_strategy
 hierfl.deploy.flower_app.node_metrics hierfl.flower.edges.node_metrics
 hierfl.deploy.flower_app.reply_checks hierfl.flower.edges.reply_checks
 hierfl.deploy.flower_app.strategies hierfl.flower.strategy_checks
+hierfl.deploy.flower_app.strategy_calls:NON_AVERAGING_STRATEGIES hierfl.flower.strategy_checks:NON_AVERAGING_STRATEGIES
 hierfl.deploy.launcher.in_process:GridOf hierfl.deploy.launcher.in_process:GridFactory
 hierfl.deploy.launcher.in_process:Recorder hierfl.deploy.launcher.in_process:RoundRecorder
 hierfl.deploy.launcher.in_process:run_loaded hierfl.deploy.launcher.in_process:run_with_loaded_data
@@ -901,7 +902,7 @@ hierfl.deploy.stock_app.strategies:weight_of hierfl.flower.strategy_checks:get_w
 hierfl.deploy.stock_app.strategy_calls:Method hierfl.deploy.flower_app.strategy_calls:StrategyMethod
 hierfl.deploy.stock_app.strategy_calls:OF_METRICS hierfl.deploy.flower_app.strategy_calls:AVERAGED_METRICS_WARNING
 hierfl.deploy.stock_app.strategy_calls:OF_MODELS hierfl.deploy.flower_app.strategy_calls:AVERAGED_MODELS_WARNING
-hierfl.deploy.stock_app.strategy_calls:SELECTING hierfl.deploy.flower_app.strategy_calls:NON_AVERAGING_STRATEGIES
+hierfl.deploy.stock_app.strategy_calls:SELECTING hierfl.flower.strategy_checks:NON_AVERAGING_STRATEGIES
 hierfl.deploy.stock_app.strategy_calls:StrategyCalls hierfl.deploy.flower_app.strategy_calls:StrategyInterceptor
 hierfl.deploy.stock_app.strategy_calls:wrapped hierfl.deploy.flower_app.strategy_calls:intercept_methods
 hierfl.deploy.testbed.build:IPV6 hierfl.deploy.testbed.build:IPV6_INTERFACES_FILE

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
+from typing import Any
+
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from hierfl.flower.compression.arrays import read_shape_and_dtype
@@ -12,7 +16,8 @@ OLDER_RECORD_PREFIXES = ("fitins.", "evaluateins.", "getparametersins.", "getpro
 OLDER_WEIGHT_KEY = "num_examples"
 """The metric that is the weight of a reply."""
 
-_OWN_METRIC_PREFIX = "metrics."  # keeps the app's metric `loss` apart from the result's loss
+OWN_METRIC_PREFIX = "metrics."
+"""Keeps the app's metric `loss` apart from the result's loss."""
 
 
 def is_older_request(message: Message) -> bool:
@@ -35,30 +40,72 @@ def describe_arrays(record: ArrayRecord) -> ArrayRecord:
     return described
 
 
-def convert_from_result(result: RecordDict, weight_key: str) -> RecordDict:
-    """Return a `FitRes` or an `EvaluateRes` with one MetricRecord, which has all its numbers."""
-    metrics = MetricRecord()
-    for record in result.metric_records.values():
-        metrics.update(record)
-    metrics[weight_key] = metrics.pop(OLDER_WEIGHT_KEY, 0)
-    for name in ("fitres.metrics", "evaluateres.metrics"):
-        for key, value in result.config_records.get(name, ConfigRecord()).items():
-            if isinstance(value, int | float):
-                metrics[_OWN_METRIC_PREFIX + key] = float(value)
-    arrays = {name: describe_arrays(record) for name, record in result.array_records.items()}
-    return RecordDict({**arrays, "metrics": metrics})
+def find_result_metrics(content: RecordDict) -> ConfigRecord | None:
+    """Return the `metrics` of a `FitRes` or an `EvaluateRes`; None for another reply."""
+    records = content.config_records
+    return records.get("fitres.metrics", records.get("evaluateres.metrics"))
 
 
-def convert_to_result(content: RecordDict, weight_key: str) -> RecordDict:
-    """Undo `convert_from_result`: return a `FitRes` if there are arrays, else an `EvaluateRes`."""
+def convert_from_results(results: Sequence[RecordDict], weight_key: str) -> list[RecordDict]:
+    """Return each `FitRes` or `EvaluateRes` with one MetricRecord, as Flower's FedAvg needs it.
+
+    That record has the numbers that all results have. The original `metrics` stay beside it.
+    """
+    numbers = [_select_numbers(result) for result in results]
+    common = [key for key in (numbers[0] if numbers else ()) if all(key in one for one in numbers)]
+    converted = []
+    for result, own in zip(results, numbers, strict=True):
+        metrics = MetricRecord()
+        for record in result.metric_records.values():
+            metrics.update(record)
+        metrics[weight_key] = metrics.pop(OLDER_WEIGHT_KEY, 0)
+        metrics.update({OWN_METRIC_PREFIX + key: float(own[key]) for key in common})
+        arrays = {name: describe_arrays(record) for name, record in result.array_records.items()}
+        converted.append(RecordDict({**arrays, **result.config_records, "metrics": metrics}))
+    return converted
+
+
+def convert_to_result(
+    content: RecordDict, replies: Sequence[RecordDict], weight_key: str
+) -> RecordDict:
+    """Return an aggregate as a `FitRes` if it has arrays, else as an `EvaluateRes`.
+
+    Args:
+        content: the aggregate of `replies`.
+        replies: from `convert_from_results`. A number that only some have is averaged over these.
+        weight_key: the metric with the number of examples.
+    """
     kind = "fitres" if content.array_records else "evaluateres"
-    metrics = dict(content.metric_records["metrics"])
+    metrics: dict[str, Any] = dict(content.metric_records["metrics"])
     result = RecordDict({**content.array_records})
     result[f"{kind}.status"] = ConfigRecord({"code": 0, "message": "Success"})
     result[f"{kind}.num_examples"] = MetricRecord({OLDER_WEIGHT_KEY: metrics.pop(weight_key)})
     if "loss" in metrics:
         result[f"{kind}.loss"] = MetricRecord({"loss": metrics.pop("loss")})
-    result[f"{kind}.metrics"] = ConfigRecord(
-        {key.removeprefix(_OWN_METRIC_PREFIX): value for key, value in metrics.items()}
-    )
+    own = _average_numbers(replies, weight_key)
+    for key, value in metrics.items():
+        name = key.removeprefix(OWN_METRIC_PREFIX)
+        if not (name in own and isinstance(value, float) and math.isclose(value, own[name])):
+            own[name] = value
+    result[f"{kind}.metrics"] = ConfigRecord(own)
     return result
+
+
+def _select_numbers(result: RecordDict) -> dict[str, float]:
+    metrics = find_result_metrics(result) or ConfigRecord()
+    return {key: value for key, value in metrics.items() if isinstance(value, int | float)}
+
+
+def _average_numbers(replies: Sequence[RecordDict], weight_key: str) -> dict[str, Any]:
+    """Return the weighted mean of each number; one on which all agree keeps its type."""
+    found: dict[str, list[tuple[float, Any]]] = {}
+    for reply in replies:
+        for key, value in _select_numbers(reply).items():
+            found.setdefault(key, []).append((value, reply.metric_records["metrics"][weight_key]))
+    means = {}
+    for key, pairs in found.items():
+        if len({value for value, _ in pairs}) == 1:
+            means[key] = pairs[0][0]
+        elif total := sum(weight for _, weight in pairs):
+            means[key] = sum(value * weight for value, weight in pairs) / total
+    return means

@@ -8,6 +8,7 @@ from hierfl.errors import ConfigError
 from hierfl.flower.scripts.endpoints import make_server_tls
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.flower.scripts.rounds import ScriptRounds, flower_log, make_server
+from hierfl.flower.scripts.stopping import close_when_stopped
 from hierfl.link.flower_compat import import_older_module
 
 
@@ -35,7 +36,8 @@ def start_server(
         certificates: for TLS, the CA's certificate, the server's certificate and its key, as PEM.
         one_bit: whether models are compressed in both directions, as by `OneBit`.
         average_at_edges: says that the strategy needs only the weighted mean of the models, so that
-            edges may average them. Flower's own averaging strategies are recognized without it.
+            edges may average them. Flower's own averaging strategies are recognized without it,
+            and for those that need each model, such as FedMedian, it is ignored with a warning.
 
     Raises:
         ConfigError: if an argument cannot work.
@@ -46,7 +48,7 @@ def start_server(
     server, config = make_server(server, config, strategy, client_manager)
     tls = make_server_tls(server_address, certificates[1:] if certificates else None)
     grid = OpenGrid(server_address, server_tls=tls)
-    with grid.link:
+    with close_when_stopped(grid.link):
         flower_log.info("hierfl listens at %s, config: %s", grid.link.open(), config)
         rounds = ScriptRounds(grid, server, one_bit=one_bit, average_at_edges=average_at_edges)
         return rounds.run(config)

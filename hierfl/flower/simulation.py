@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 import math
+import operator
 import os
 import secrets
 import subprocess
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from typing import Any
+from numbers import Integral
+from typing import Any, cast
 
 import cloudpickle
 
 from hierfl.errors import ConfigError, HierflError, RunFailed
+from hierfl.flower.edges.cluster import EdgeSettings
+from hierfl.flower.edges.edge_strategy import (
+    copy_edge_strategy,
+    load_edge_strategy,
+    make_edge_strategy,
+)
 from hierfl.flower.scripts.edge import ScriptEdge
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.flower.scripts.rounds import ScriptRounds, describe_traffic, flower_log, make_server
+from hierfl.flower.scripts.stopping import close_when_stopped
 from hierfl.flower.scripts.worker import EXIT_TIMEOUT_S, WorkerTask, send_task, start_worker
+from hierfl.flower.strategy_checks import check_dp_sample_size, lower_min_nodes
 from hierfl.link.flower_compat import import_older_module
 from hierfl.link.loop import LinkLoop
 from hierfl.process.resources import count_usable_cores
@@ -44,7 +55,9 @@ def start_simulation(
     actor_scheduling: object = "DEFAULT",
     one_bit: bool = False,
     average_at_edges: bool = False,
-    edges: int = 0,
+    edges: int | Sequence[Sequence[int]] = 0,
+    edge_rounds: int | None = None,
+    edge_strategy: Any = None,
 ) -> Any:
     """Train with clients that share a few processes of this machine; return Flower's `History`.
 
@@ -65,7 +78,12 @@ def start_simulation(
         actor_scheduling: concerns only Ray.
         one_bit: see `start_server`.
         average_at_edges: see `start_server`.
-        edges: the number of edges, among which the clients are divided in order.
+        edges: the number of edges, among which the clients are divided in order; or the partition
+            ids of each edge's clients, as in `[[0, 2], [1, 3, 4]]`.
+        edge_rounds: the rounds of each edge with its clients per round of the server. With this or
+            `edge_strategy`, the server's clients are the edges, whose ids count from 0.
+        edge_strategy: the edges' strategy, of either interface: an object, of which each edge gets
+            a copy, a class, a function that returns one, or `module:attribute`. None: FedAvg.
 
     Raises:
         ConfigError: if an argument cannot work.
@@ -82,9 +100,13 @@ def start_simulation(
             raise ConfigError(name, "hierfl runs num_clients clients here, without Ray", "Omit it.")
     if num_clients < 1:
         raise ConfigError("num_clients", "it should be at least 1")
-    if not 0 <= edges <= num_clients:
-        raise ConfigError("edges", f"it should be between 0 and {num_clients}, the clients")
+    clusters = _assign_clients(edges, num_clients)
+    settings = _plan_edges(clusters, edge_rounds, edge_strategy)
+    has_cluster_clients = any(one.runs_strategy for one in settings)
     server, config = make_server(server, config, strategy, client_manager)
+    node_count = len(clusters) if has_cluster_clients else num_clients
+    if has_cluster_clients:
+        check_dp_sample_size(server.strategy, node_count)
     environments = _plan_workers(client_resources or {}, ray_init_args)[:num_clients]
     token = secrets.token_hex(16)
     with ExitStack() as stack:
@@ -93,26 +115,31 @@ def start_simulation(
         function = _pickle("client_fn", client_fn)
         options = {"loop": stack.enter_context(LinkLoop()), "token": token}
         threads = stack.enter_context(ExitStack())  # the edges end after the server's goodbye
-        grid = _SimulationGrid(workers, edges or num_clients, **options)
-        address = stack.enter_context(grid.link).open()
-        edge_grids = [
-            OpenGrid(LOOPBACK, math.ceil(num_clients / edges), **options) for _ in range(edges)
-        ]
-        parents = [one.link.open() for one in edge_grids] or [address]
-        for edge_grid in edge_grids:
-            edge = ScriptEdge(edge_grid, address, **options)
+        grid = _SimulationGrid(workers, len(clusters) or num_clients, **options)
+        stack.enter_context(close_when_stopped(grid.link))
+        address = grid.link.open()
+        edge_grids = [OpenGrid(LOOPBACK, len(cluster), **options) for cluster in clusters]
+        parents = dict.fromkeys(range(num_clients), address)
+        for index, edge_grid in enumerate(edge_grids):
+            parents.update(dict.fromkeys(clusters[index], edge_grid.link.open()))
+            edge = ScriptEdge(edge_grid, address, settings[index], index, **options)
             thread = threading.Thread(target=_serve_edge, args=[edge], name="edge", daemon=True)
             thread.start()
             threads.callback(thread.join, EXIT_TIMEOUT_S)
         for index, worker in enumerate(workers):
             partitions = range(index, num_clients, len(workers))
-            addresses = {one: parents[one * len(parents) // num_clients] for one in partitions}
+            addresses = {one: parents[one] for one in partitions}
             send_task(worker, WorkerTask(addresses, num_clients, token, setup, function))
-        grid.wait_for_clients(num_clients)
+        grid.wait_for_clients(node_count, edge_grids or [grid])
+        if has_cluster_clients:
+            minima = stack.enter_context(lower_min_nodes(server.strategy, node_count))
+            if minima:
+                line = f"{', '.join(minima)} are reduced to {node_count}, the number of edges"
+                flower_log.warning("warning: %s", line)
         history = ScriptRounds(
             grid, server, one_bit=one_bit, average_at_edges=average_at_edges, is_simulated=True
         ).run(config)
-    if edges:
+    if clusters:
         flower_log.info("the edges %s", describe_traffic(edge_grids))
     return history
 
@@ -125,21 +152,70 @@ class _SimulationGrid(OpenGrid):
     ) -> None:
         super().__init__(LOOPBACK, capacity, **options)
         self._workers = workers
-        self._client_count = 0
+        self._client_grids: Sequence[OpenGrid] = ()
 
-    def wait_for_clients(self, count: int) -> None:
-        self._client_count = count
-        while len(self.find_connected_devices()) < count:
+    def wait_for_clients(self, node_count: int, client_grids: Sequence[OpenGrid]) -> None:
+        """Wait until the server has this many nodes; `client_grids` are the clients' parents."""
+        self._client_grids = client_grids
+        self._wait_until(lambda: len(self.find_connected_devices()) >= node_count)
+
+    def send_and_receive(self, *arguments: Any, **options: Any) -> Any:
+        replies = super().send_and_receive(*arguments, **options)
+        self._wait_until(lambda: not any(one.link.missing() for one in self._client_grids))
+        return replies
+
+    def _wait_until(self, is_ready: Callable[[], bool]) -> None:
+        while not is_ready():
             for worker in self._workers:
                 if (code := worker.poll()) is not None:
                     hint = "If it ran out of memory, raise num_cpus in client_resources."
                     raise RunFailed(f"a process of clients has ended with the code {code}", hint)
             time.sleep(STARTUP_POLL_S)
 
-    def send_and_receive(self, *arguments: Any, **options: Any) -> Any:
-        replies = super().send_and_receive(*arguments, **options)
-        self.wait_for_clients(self._client_count)
-        return replies
+
+def _assign_clients(edges: int | Sequence[Sequence[int]], count: int) -> list[list[int]]:
+    """Return the partition ids of each edge's clients; raise ConfigError if `edges` is wrong."""
+    hint = "Give the number of edges, or the clients of each, as in [[0, 2], [1, 3]]."
+    if isinstance(edges, Integral):
+        number = int(edges)
+        if not 0 <= number <= count:
+            raise ConfigError("edges", f"it should be between 0 and {count}, the clients")
+        clusters: list[list[int]] = [[] for _ in range(number)]
+        for client in range(count if number else 0):
+            clusters[client * number // count].append(client)
+        return clusters
+    try:
+        clusters = [[*map(operator.index, cluster)] for cluster in cast(Any, edges)]
+    except TypeError:
+        raise ConfigError("edges", "it is neither a number nor lists of numbers", hint) from None
+    if not all(clusters):
+        raise ConfigError("edges", f"edge {clusters.index([])} has no client", hint)
+    times = Counter(client for cluster in clusters for client in cluster)
+    for client in (*times, *range(count)):
+        if not 0 <= client < count:
+            raise ConfigError("edges", f"it has {client}, but the clients are 0 to {count - 1}")
+        if times[client] != 1:
+            raise ConfigError("edges", f"it has client {client} {times[client]} times, not once")
+    return clusters
+
+
+def _plan_edges(clusters: list[list[int]], rounds: int | None, source: Any) -> list[EdgeSettings]:
+    """Return the settings of each edge, with a strategy of its own."""
+    key = "edge_strategy"
+    for name, value in {"edge_rounds": rounds, key: source}.items():
+        if value is not None and not clusters:
+            raise ConfigError(name, "there are no edges", "Give `edges` with it.")
+    if rounds is not None and not (isinstance(rounds, Integral) and rounds >= 1):
+        raise ConfigError("edge_rounds", "it should be a whole number, at least 1")
+    if isinstance(source, str):
+        source = load_edge_strategy(source, key)
+    settings = []
+    for cluster in clusters:
+        own = None
+        if source is not None:
+            own = make_edge_strategy(copy_edge_strategy(source, key), len(cluster), key)
+        settings.append(EdgeSettings(rounds, own, min_clients=len(cluster)))
+    return settings
 
 
 def _plan_workers(each: Mapping[str, float], total: Mapping[str, Any]) -> list[dict[str, str]]:

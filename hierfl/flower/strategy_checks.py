@@ -8,14 +8,20 @@ for the mean of fewer updates, or of larger updates, so such setups are refused.
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from flwr.serverapp.strategy import (
+    Bulyan,
     DifferentialPrivacyClientSideFixedClipping,
+    FedMedian,
+    FedTrimmedAvg,
     FedXgbBagging,
     FedXgbCyclic,
+    MultiKrum,
+    QFedAvg,
     Strategy,
 )
 
@@ -55,7 +61,7 @@ def cap_min_nodes(strategy: Strategy | OlderStrategy, children: int) -> list[str
 
 
 @contextmanager
-def lower_min_nodes(strategy: Strategy, children: int) -> Iterator[list[str]]:
+def lower_min_nodes(strategy: Strategy | OlderStrategy, children: int) -> Iterator[list[str]]:
     """Apply `cap_min_nodes` within the block, since the minimums also set the size of samples."""
     minimums = [
         (layer, name, getattr(layer, name))
@@ -70,7 +76,7 @@ def lower_min_nodes(strategy: Strategy, children: int) -> Iterator[list[str]]:
             setattr(layer, name, value)
 
 
-def unwrap_strategy(strategy: Strategy | OlderStrategy) -> list[object]:
+def unwrap_strategy(strategy: Strategy | OlderStrategy) -> list[Any]:
     """Return a strategy and the strategies that it wraps, as in Flower's differential privacy."""
     found: list[object] = [strategy]
     # The list grows during the loop, so wrappers are followed to any depth.
@@ -104,6 +110,41 @@ def needs_only_mean(strategy: object) -> bool:
         functions.append(aggregate_metrics)  # it gets whole replies
     packages = {str(getattr(one, "__module__", "")).partition(".")[0] for one in functions}
     return packages == {"flwr"} and owners <= AVERAGING_STRATEGIES
+
+
+NON_AVERAGING_STRATEGIES = (Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg)
+"""Strategies that need each node's model: an edge's average would hide a faulty node."""
+
+PER_MODEL_STRATEGY_NAMES = frozenset(
+    {
+        *(one.__name__ for one in NON_AVERAGING_STRATEGIES),
+        "Krum",
+        "FedXgbNnAvg",
+        "DifferentialPrivacyServerSideAdaptiveClipping",
+        "DifferentialPrivacyServerSideFixedClipping",
+    }
+)
+"""Flower's classes, of both interfaces, whose result changes if they get means for models."""
+
+
+def find_per_model_strategy(strategy: Strategy | OlderStrategy) -> str | None:
+    """Return the name of a strategy's layer that is known to need each model; None if none is."""
+    for layer in unwrap_strategy(strategy):
+        for base in type(layer).__mro__:
+            if base.__name__ in PER_MODEL_STRATEGY_NAMES and base.__module__.startswith("flwr."):
+                return type(layer).__name__
+    return None
+
+
+def describe_refused_averaging(kind: str) -> str:
+    """Return the warning for a strategy of `find_per_model_strategy` with averaging edges."""
+    return f"warning: {kind} needs each node's own model, so the edges do not average"
+
+
+def get_min_nodes(strategy: Strategy | OlderStrategy) -> int:
+    """Return the most nodes that a strategy waits for."""
+    layers = unwrap_strategy(strategy)
+    return max(getattr(layer, name, 0) or 0 for layer in layers for name in MIN_NODES_ATTRIBUTES)
 
 
 EDGE_SAFE_DP_STRATEGY = DifferentialPrivacyClientSideFixedClipping
@@ -173,13 +214,21 @@ def check_sources_for_per_node_dp(files: Iterable[Path]) -> None:
     On Flower's engine, hierfl does not run in the ServerApp's process and cannot inspect its
     strategy, so the edges search the app's source code instead.
     """
+    for place, name in find_names_in_sources(files, PER_NODE_DP_STRATEGY_NAMES):
+        raise _make_per_node_dp_error(place, name)
+
+
+def find_names_in_sources(
+    files: Iterable[Path], names: Collection[str]
+) -> Iterator[tuple[str, str]]:
+    """Yield "FILE, line N" and the name, wherever Python files import or use one of `names`."""
     for file in files:
         with suppress(SyntaxError, ValueError):  # a file that does not parse cannot be imported
             for part in ast.walk(ast.parse(file.read_bytes())):
                 if isinstance(part, ast.alias | ast.Attribute):
                     name = part.name if isinstance(part, ast.alias) else part.attr
-                    if name in PER_NODE_DP_STRATEGY_NAMES:
-                        raise _make_per_node_dp_error(f"{file.name}, line {part.lineno}", name)
+                    if name in names:
+                        yield f"{file.name}, line {part.lineno}", name
 
 
 def _find_dp_wrappers(strategy: Strategy | OlderStrategy) -> list[object]:

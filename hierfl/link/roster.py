@@ -193,6 +193,14 @@ class ChildRecord:
 
     # One Flower message is in flight at a time. If the stream breaks, it is sent again.
 
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it still works on a message that is no longer waited for; for any thread."""
+        try:
+            return self._messages[0][0] in self.overdue
+        except IndexError:
+            return False
+
     def resend(self, outbox: FrameOutbox) -> None:
         """Put the oldest unanswered Flower message, if there is one, into `outbox`."""
         if self._messages:

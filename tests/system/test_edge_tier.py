@@ -324,8 +324,8 @@ def test_an_app_that_fails_everywhere_ends_in_one_screen(tmp_path: Path) -> None
         (["--edges", "7"], ["--edges", "7 edges cannot share 5 nodes"]),
         (["--edge-rounds", "2"], ["--edge-rounds", "--edges"]),
         (
-            ["--edges", "2", "--edge-strategy", "flwr.server.strategy:FedAvg"],
-            ["app.edge_strategy", "older interface"],
+            ["--edges", "2", "--edge-strategy", "flwr.server.strategy:FedXgbCyclic"],
+            ["app.edge_strategy", "FedXgbCyclic"],
         ),
         (
             ["--edges", "2", "--edge-strategy", "flwr.serverapp.strategy:QFedAvg"],
@@ -333,7 +333,7 @@ def test_an_app_that_fails_everywhere_ends_in_one_screen(tmp_path: Path) -> None
         ),
         (["--edges", "2", "--edge-strategy", "nowhere:Strategy"], ["app.edge_strategy", "nowhere"]),
     ],
-    ids=["edges", "rounds", "older", "arguments", "absent"],
+    ids=["edges", "rounds", "trees", "arguments", "absent"],
 )
 def test_wrong_arguments(arguments: list[str], words: list[str], tmp_path: Path) -> None:
     done = hierfl("flower", "run", str(APPS / "numpy"), "--nodes", "5", *arguments, cwd=tmp_path)

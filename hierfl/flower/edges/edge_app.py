@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -17,15 +18,17 @@ from hierfl.flower.compression.flat.records import DownlinkRecord
 from hierfl.flower.compression.formats import make_compressor
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.payloads import is_compressed
-from hierfl.flower.edges import node_metrics
+from hierfl.flower.edges import further_records, node_metrics
 from hierfl.flower.edges.reply_checks import (
+    choose_expected_arrays,
     find_invalid_replies,
 )
 from hierfl.flower.mod import onebit
 from hierfl.flower.older_messages import (
-    convert_from_result,
+    convert_from_results,
     convert_to_result,
     describe_arrays,
+    find_result_metrics,
     has_failed_status,
     is_older_request,
 )
@@ -82,6 +85,14 @@ class CloudInstruction:
         """Return a copy of the message's ConfigRecord, which a strategy may modify."""
         return ConfigRecord({**self.message.content.config_records.get(self.config_key, {})})
 
+    def restore_round(self, content: RecordDict) -> None:
+        """Undo the `server-round` that a strategy has put into a message to a device."""
+        config = content.config_records.get(self.config_key, ConfigRecord())
+        if (number := self.copy_config().get("server-round")) is None:
+            config.pop("server-round", None)
+        else:
+            config["server-round"] = number
+
 
 @dataclass(eq=False)
 class EdgeClientApp(ClientApp):
@@ -107,7 +118,8 @@ class EdgeClientApp(ClientApp):
         on_dropped: called with the names of the devices whose replies are dropped.
         count_devices: returns the number of devices that belong to the edge now; None: all.
         min_replies: the fewest models with which a round counts, if as many devices were asked.
-        hold_nodes: see `StrategyInterceptor`.
+        hold_nodes: a context that yields the number of devices, which does not fall within it.
+        keeps_config: whether devices get the cloud's `server-round`, or none, instead.
 
     Attributes:
         faults: device -> why its last reply is missing or was dropped.
@@ -126,12 +138,14 @@ class EdgeClientApp(ClientApp):
     count_devices: Callable[[], int] | None = None
     min_replies: int = 0
     hold_nodes: Callable[[], AbstractContextManager[int]] | None = None
+    keeps_config: bool = False
 
     def __post_init__(self) -> None:
         super().__init__()
         self._grid = self.grid  # wrapped in a `CompressedGrid` while the cloud compresses models
         self._session: str | None = None
         self._names: Mapping[int, str] = getattr(self.grid, "names", {})
+        self._left_out: set[str] = set()  # what has been warned of
         self.faults: dict[str, str] = {}
 
     def __call__(self, message: Message, context: Context) -> Message:
@@ -171,14 +185,33 @@ class EdgeClientApp(ClientApp):
             ):
                 if key is not None and hasattr(layer, name):
                     setattr(layer, name, key)
-        content = (
+        content, successful = (
             self._run_training_rounds(instruction)
             if is_train_message(message)
             else self._run_evaluation(instruction)
         )
+        return Message(self._complete_reply(instruction, content, successful), reply_to=message)
+
+    def _complete_reply(
+        self, instruction: CloudInstruction, content: RecordDict, successful: list[Message]
+    ) -> RecordDict:
+        """Add what the strategy has not aggregated and all devices agree on; name the rest."""
+        left_out = further_records.pop_left_out_names(successful)
+        replies = [reply.content for reply in successful]
         if instruction.is_older:
-            content = convert_to_result(content, get_weight_key(self.strategy))
-        return Message(content, reply_to=message)
+            content = convert_to_result(content, replies, get_weight_key(self.strategy))
+        target: Any = find_result_metrics(content) if instruction.is_older else content
+        sources: list[Any] = [
+            (find_result_metrics(one) or {}) if instruction.is_older else one for one in replies
+        ]
+        common, others = further_records.merge_further_values(sources, target.keys())
+        target.update(common)
+        left_out |= others
+        if new := left_out - self._left_out:
+            self._left_out |= new
+            self.report_fault(further_records.describe_left_out(new))
+        content.update(further_records.make_left_out_record(left_out))
+        return content
 
     def _ask_first_device(self, message: Message) -> Message:
         """Pass on the older interface's request for the first model, or for properties."""
@@ -189,7 +222,9 @@ class EdgeClientApp(ClientApp):
                     return Message(reply.content, reply_to=message)
         raise self._make_failure(f"no device answered {message.metadata.message_type}")
 
-    def _run_training_rounds(self, instruction: CloudInstruction) -> RecordDict:
+    def _run_training_rounds(
+        self, instruction: CloudInstruction
+    ) -> tuple[RecordDict, list[Message]]:
         arrays = instruction.arrays
         if self.drops_invalid_replies and {array.dtype for array in arrays.values()} == {"uint8"}:
             raise RunFailed(
@@ -225,9 +260,8 @@ class EdgeClientApp(ClientApp):
         key = next(
             (key for one in successful for key in one.content.array_records), instruction.arrays_key
         )
-        return RecordDict(
-            {key: arrays, **self._build_metrics_reply(instruction, successful, metrics)}
-        )
+        records = self._build_metrics_reply(instruction, successful, metrics)
+        return RecordDict({key: arrays, **records}), successful
 
     @contextmanager
     def _adopt_topology_minimum(self) -> Iterator[None]:
@@ -238,7 +272,7 @@ class EdgeClientApp(ClientApp):
         with self.hold_nodes() as nodes, lower_min_nodes(self.strategy, nodes):
             yield
 
-    def _run_evaluation(self, instruction: CloudInstruction) -> RecordDict:
+    def _run_evaluation(self, instruction: CloudInstruction) -> tuple[RecordDict, list[Message]]:
         number = instruction.server_round
         config = instruction.copy_config()
         with self._adopt_topology_minimum():
@@ -249,7 +283,8 @@ class EdgeClientApp(ClientApp):
         metrics = self.strategy.aggregate_evaluate(instruction.server_round, replies)
         if metrics is None:
             raise self._make_failure("no device returned metrics")
-        return self._build_metrics_reply(instruction, _select_successful(replies), metrics)
+        successful = _select_successful(replies)
+        return self._build_metrics_reply(instruction, successful, metrics), successful
 
     def _exchange_with_devices(
         self, instruction: CloudInstruction, messages: Sequence[Message], arrays: ArrayRecord | None
@@ -259,12 +294,19 @@ class EdgeClientApp(ClientApp):
             message.metadata.message_type = instruction.message.metadata.message_type
             for key, record in instruction.message.content.items():
                 message.content.setdefault(key, record)
+            if self.keeps_config:
+                instruction.restore_round(message.content)
         replies = list(self._grid.send_and_receive(messages, timeout=self.timeout))
         self.on_exchange()
         if instruction.is_older:
             replies = [r for r in replies if r.has_error() or not has_failed_status(r.content)]
-            for reply in _select_successful(replies):
-                reply.content = convert_from_result(reply.content, get_weight_key(self.strategy))
+            successful = _select_successful(replies)
+            results = [reply.content for reply in successful]
+            converted = convert_from_results(results, get_weight_key(self.strategy))
+            for reply, content in zip(successful, converted, strict=True):
+                reply.content = content
+            if arrays is not None:
+                arrays = choose_expected_arrays(converted, arrays)
         faults = {
             reply.metadata.src_node_id: get_error_reason(reply)
             for reply in replies

@@ -22,6 +22,7 @@ from hierfl.link.base_grid import BaseGrid
 from hierfl.link.exchange import MessageExchange, PushedMessages, resolve_message_ids
 from hierfl.link.flower_compat import set_message_id
 from hierfl.link.frames import REVISION_RELAYS_MESSAGES
+from hierfl.link.roster import ChildRecord
 
 log = logging.getLogger(__name__)
 
@@ -68,11 +69,18 @@ class RelayGrid(GridWrapper):
         """Like `find_routes`, for the devices that are connected now; it never waits."""
         routes = {}
         for child in self._link.roster:
-            if child.outbox is not None:
+            if self._is_available(child):
                 device = self.get_device_id(child.node_id)
                 devices = self.reports.get_devices(child.name) if device is None else [device]
                 routes.update(dict.fromkeys(devices, child.node_id))
         return routes
+
+    def _is_available(self, child: ChildRecord) -> bool:
+        return child.outbox is not None
+
+    def _extend_timeout(self, timeout: float) -> float:
+        """Return the seconds to wait for an edge that waits `timeout` for its devices."""
+        return timeout + EDGE_GRACE_S
 
     def get_node_ids(self) -> list[int]:
         """Return the node ids of the devices that can be asked, or whose replies are awaited."""
@@ -135,7 +143,7 @@ class RelayGrid(GridWrapper):
         ]
         sent = [message for message, _ in parcels]
         if timeout is not None and any(map(bundle.is_bundle, sent)):
-            timeout += EDGE_GRACE_S
+            timeout = self._extend_timeout(timeout)
         return _RelayedExchange(self._link.start_exchange(sent, timeout, pushed=pushed), parcels)
 
     def _make_parcels(

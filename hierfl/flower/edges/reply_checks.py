@@ -42,6 +42,18 @@ def find_invalid_replies(
     return found
 
 
+def choose_expected_arrays(contents: Sequence[RecordDict], sent: ArrayRecord) -> ArrayRecord:
+    """Return `sent` if a reply has its names and shapes, else arrays with the most common ones.
+
+    Clients of Flower's older interface often get an empty or a dummy model first.
+    """
+    models = [model for content in contents for model in content.array_records.values()]
+    layouts = [tuple((key, *array.shape) for key, array in one.items()) for one in (sent, *models)]
+    if not models or layouts[0] in layouts[1:]:
+        return sent
+    return models[layouts[1:].index(Counter(layouts[1:]).most_common(1)[0][0])]
+
+
 def _find_reply_problem(content: RecordDict, sent: ArrayRecord | None, name: str) -> str | None:
     """Return the problem of a single reply, or None."""
     if sent is not None:

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import logging
+import math
+import sys
+import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
+from hierfl.errors import ParentUnreachable, RunFailed
+from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
+from hierfl.flower.edges.edge_strategy import copy_edge_strategy, make_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
-from hierfl.flower.scripts.endpoints import make_server_tls, wait_for_server
+from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, make_server_tls, wait_for_server
 from hierfl.flower.scripts.open_grid import OpenGrid, draw_node_id
 from hierfl.flower.scripts.rounds import describe_traffic
 from hierfl.link import link_pb2 as pb
@@ -20,28 +27,49 @@ from hierfl.link.loop import LinkLoop
 log = logging.getLogger(__name__)
 
 
+STRATEGY_OPTION = "--edge-strategy"
+
+RUN_PAUSE_S = 1.0
+"""Seconds between two runs of an edge that stays, in which the last server can stop listening."""
+
+
 class ScriptEdge(ClientApp):
-    """Relays the messages of a server to the clients of a grid.
+    """Relays the messages of a server to the clients of a grid, or answers them as one client.
+
+    The server gets to know the clients, or the one client, once `min_clients` have connected.
 
     Args:
         grid: the clients. Unless it is open, it opens in the server's run, so that clients can
             return to an edge that was restarted.
         server: "host:port" of the server.
+        settings: the rounds, the strategy and the limits; None: the defaults.
+        node_id: the id by which the server knows an edge that is one client; None: a new one.
         options: see `LinkClient`.
     """
 
-    def __init__(self, grid: OpenGrid, server: str, **options: Any) -> None:
+    def __init__(
+        self,
+        grid: OpenGrid,
+        server: str,
+        settings: EdgeSettings | None = None,
+        node_id: int | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__()
         self._grid = grid
+        self._settings = settings = settings or EdgeSettings()
+        self._cluster = ClusterClientApp(grid, settings) if settings.runs_strategy else None
+        self._node_id = draw_node_id() if node_id is None else node_id
+        self._has_started = False
         self._client = LinkClient(
             server,
-            f"edge-{draw_node_id()}",
+            f"edge-{self._node_id}",
             self,
             on_welcome=self._handle_welcome,
             interrupt=lambda: grid.link.abort("the server has ended the run"),
             **options,
         )
-        self._reporter = DeviceReporter(grid.find_connected_devices, self._client.progress)
+        self._reporter = DeviceReporter(self._list_nodes, self._client.progress)
 
     def serve(self) -> None:
         """Relay until the run is over; see `LinkClient.serve` for the errors."""
@@ -49,9 +77,20 @@ class ScriptEdge(ClientApp):
             self._client.serve()
 
     def __call__(self, message: Message, context: Context) -> Message:
-        reply = self._grid.answer_bundle(message)
-        self._reporter.report()  # the next round must not sample a client that has just left
-        return reply
+        try:
+            if self._cluster is None:
+                return self._grid.answer_bundle(message, self._settings.round_timeout)
+            return self._cluster.answer_bundle(message, context)
+        finally:
+            self._reporter.report()  # the next round must not sample a client that has just left
+
+    def _list_nodes(self) -> list[int]:
+        """Return the node ids that the server can address here."""
+        clients = list(self._grid.find_connected_devices())
+        self._has_started |= len(clients) >= self._settings.min_clients
+        if not (self._has_started and clients):
+            return []
+        return clients if self._cluster is None else [self._node_id]
 
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         self._reporter.restart()
@@ -60,12 +99,45 @@ class ScriptEdge(ClientApp):
 
 
 def run_script_edge(
-    listen: str, server: str, root_certificates: Path | None, pair: tuple[bytes, bytes] | None
+    listen: str,
+    server: str,
+    root_certificates: Path | None,
+    pair: tuple[bytes, bytes] | None,
+    settings: EdgeSettings | None = None,
+    *,
+    stays: bool = False,
 ) -> None:
-    """Run `hierfl flower edge`; `pair` is its certificate and key. Errors are HierflError."""
+    """Run `hierfl flower edge`. Errors are HierflError.
+
+    Args:
+        listen: "host:port" for the clients.
+        server: "host:port" of the server.
+        root_certificates: the file with the certificates to trust; None: plain text.
+        pair: the edge's certificate and key; None: plain text.
+        settings: the rounds, the strategy and the limits; None: the defaults.
+        stays: whether the edge waits for another run after each, and without a limit.
+    """
+    settings = settings or EdgeSettings()
     own_tls = make_server_tls(listen, pair)
-    server_tls = wait_for_server(server, root_certificates)
+    if settings.runs_strategy:
+        log.info("the server sees this edge as one client, so its minimum numbers count edges")
     with LinkLoop() as loop:
-        grid = OpenGrid(listen, loop=loop, server_tls=own_tls)
-        ScriptEdge(grid, server, loop=loop, server_tls=server_tls).serve()
-    log.info("the run is over; this edge %s", describe_traffic([grid]))
+        while True:
+            source = settings.strategy
+            source = copy_edge_strategy(source, STRATEGY_OPTION) if stays else source
+            if source is not None:  # before the wait, so that a wrong one is refused at once
+                source = make_edge_strategy(source, sys.maxsize, STRATEGY_OPTION)
+            patience = math.inf if stays else SERVER_PATIENCE_S
+            server_tls = wait_for_server(server, root_certificates, patience=patience)
+            grid = OpenGrid(listen, loop=loop, server_tls=own_tls)
+            run_settings = replace(settings, strategy=source)
+            try:
+                ScriptEdge(grid, server, run_settings, loop=loop, server_tls=server_tls).serve()
+            except (RunFailed, ParentUnreachable) as error:
+                if not stays:
+                    raise
+                log.warning("%s", error.message)
+            log.info("the run is over; this edge %s", describe_traffic([grid]))
+            if not stays:
+                return
+            time.sleep(RUN_PAUSE_S)

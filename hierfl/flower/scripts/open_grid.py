@@ -5,15 +5,22 @@ from __future__ import annotations
 import re
 import secrets
 import sys
+from collections.abc import Iterable, Iterator
 from typing import Any
 
-from hierfl.flower.edges.relay_grid import RelayGrid
+from flwr.app import DEFAULT_TTL, Message
+
+from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, Parcel, RelayGrid
 from hierfl.link.admission import AdmissionRefused
 from hierfl.link.link_grid import LinkGrid
+from hierfl.link.roster import ChildRecord
 from hierfl.process.file_limits import raise_open_file_limit
 
 MAX_CHILDREN = 1024
 """The most clients and edges that are connected to one server or edge at a time."""
+
+TTL_SHARE = 0.9
+"""The share of a pushed message's time to live for which an edge waits for its clients."""
 
 _CALLER_NAME = re.compile(r"(client|edge)-([0-9]{1,19})")
 
@@ -25,6 +32,8 @@ def draw_node_id() -> int:
 
 class OpenGrid(RelayGrid):
     """Admits any caller named `client-ID` or `edge-ID`; one that disconnects fails its message.
+
+    A child that has missed a timeout is not listed until it has replied.
 
     Args:
         address: "host:port" to listen at.
@@ -56,6 +65,36 @@ class OpenGrid(RelayGrid):
         kind, _, node_id = self._callers[self.link.names[child]].partition("-")
         return int(node_id) if kind == "client" else None
 
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> list[Message]:
+        """Like `RelayGrid.send_and_receive`; own clients get none of the edges' extra time."""
+        routes = self.find_routes()
+        own: list[Message] = []
+        relayed: list[Message] = []
+        for message in messages:
+            child = routes.get(message.metadata.dst_node_id)
+            is_relayed = child is not None and self.get_device_id(child) is None
+            (relayed if is_relayed else own).append(message)
+        exchanges = [self._start_exchange(group, timeout) for group in (own, relayed) if group]
+        replies = [reply for exchange in exchanges for reply in exchange.collect(wait=True)]
+        return sorted(replies, key=lambda reply: reply.metadata.src_node_id)
+
+    def _is_available(self, child: ChildRecord) -> bool:
+        return child.outbox is not None and not child.is_overdue
+
+    def _extend_timeout(self, timeout: float) -> float:
+        # An edge that waits for a hung client still needs the time for both transfers.
+        return timeout + max(EDGE_GRACE_S, timeout)
+
+    def _make_parcels(
+        self, child: int, messages: list[Message], timeout: float | None
+    ) -> Iterator[Parcel]:
+        ttl = max(message.metadata.ttl for message in messages)
+        if timeout is None and ttl < DEFAULT_TTL:  # the timeout of a `ClientProxy`
+            timeout = TTL_SHARE * ttl
+        return super()._make_parcels(child, messages, timeout)
+
     def _assign_name(self, caller: str) -> str:
         if not _CALLER_NAME.fullmatch(caller):
             raise AdmissionRefused("this is the server of a Flower script, not of a topology")
@@ -81,3 +120,4 @@ class OpenGrid(RelayGrid):
         child = self.link.roster[name]
         if child.outbox is None:  # it may be back by the time that the grid's thread gets here
             self.link.requests.withdraw_requests(child, "its connection was lost")
+            self.link.drop({*child.overdue})  # or the next holder of the name would get them

@@ -12,9 +12,17 @@ from flwr.app import Message
 from hierfl.errors import ConfigError
 from hierfl.flower.batching import BatchingGrid
 from hierfl.flower.compression.server_end import ServerEnd
+from hierfl.flower.edges.cluster import CLUSTER_MEAN_KEY
+from hierfl.flower.edges.further_records import describe_left_out, pop_left_out_names
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.scripts.open_grid import OpenGrid
+from hierfl.flower.strategy_checks import (
+    describe_refused_averaging,
+    find_per_model_strategy,
+    get_min_nodes,
+)
 from hierfl.flower.wire import get_error_reason
+from hierfl.link.exchange import is_missing_reply
 from hierfl.link.flower_compat import GridClientProxy, older_server
 from hierfl.process.periodic import PeriodicThread
 from hierfl.units import format_bytes
@@ -63,6 +71,8 @@ class ScriptRounds:
         if one_bit:
             self._batches.start_compressing(self._compression)
         self._proxies: dict[int, Any] = {}
+        self._late_clients: set[int] = set()  # they have missed a timeout, and are not back
+        self._warnings: set[str] = set()
         self._lock = threading.Lock()
         grid.announce = flower_log.info
 
@@ -81,6 +91,9 @@ class ScriptRounds:
         return history
 
     def _allow_averaging(self, is_allowed: bool) -> None:
+        if self._always_averages and (kind := find_per_model_strategy(self._server.strategy)):
+            self._always_averages = False
+            self._warn_once(describe_refused_averaging(kind))
         self._grid.weight_key = OLDER_WEIGHT_KEY if is_allowed or self._always_averages else None
 
     def _handle_replies(self, replies: Sequence[Message]) -> None:
@@ -88,12 +101,38 @@ class ScriptRounds:
             if reply.has_error():  # Flower only counts them
                 node_id = reply.metadata.src_node_id
                 flower_log.warning("client %d failed: %s", node_id, get_error_reason(reply))
+            elif CLUSTER_MEAN_KEY in reply.content and (
+                kind := find_per_model_strategy(self._server.strategy)
+            ):
+                self._warn_once(
+                    f"warning: {kind} gets an edge's mean, not its clients' models; to replace "
+                    "that, too, give the edge a strategy"
+                )
+        if names := pop_left_out_names(replies):
+            self._warn_once(describe_left_out(names))
+        with self._lock:
+            self._late_clients.update(
+                one.metadata.src_node_id for one in replies if is_missing_reply(one)
+            )
         self._update_clients()
+
+    def _warn_once(self, line: str) -> None:
+        if line not in self._warnings:
+            self._warnings.add(line)
+            flower_log.warning("%s", line)
 
     def _update_clients(self) -> None:
         manager = self._server.client_manager()
         with self._lock:
-            connected = self._grid.find_connected_devices().keys()
+            connected = {*self._grid.find_connected_devices()}
+            self._late_clients -= connected
+            # The strategy would wait for a hung client for ever. Its messages fail at once.
+            if (
+                connected
+                and self._late_clients
+                and len(connected) < get_min_nodes(self._server.strategy)
+            ):
+                connected |= self._late_clients
             for node_id in self._proxies.keys() - connected:
                 manager.unregister(self._proxies.pop(node_id))
             added = sorted(connected - self._proxies.keys())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from hierfl.errors import ConfigError
 from hierfl.flower import OneBit, onebit
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import create_edge_strategy
+from hierfl.flower.edges.further_records import pop_left_out_names
 from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
@@ -229,7 +231,7 @@ def test_an_edge_of_one_device_waits_for_no_other() -> None:
 @pytest.mark.parametrize(
     ("reference", "said"),
     [
-        ("flwr.server.strategy:FedAvg", "older interface"),
+        ("flwr.server.strategy:FedXgbCyclic", "cannot run FedXgbCyclic"),
         ("flwr.serverapp.strategy:QFedAvg", "without arguments"),
         ("math:pi", "float"),
         ("nowhere:Strategy", "no module named 'nowhere'"),
@@ -239,3 +241,30 @@ def test_a_strategy_that_cannot_be_run(reference: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         create_edge_strategy(reference, None, 2)
     assert said in caught.value.message + str(caught.value.hint)
+
+
+def test_an_older_strategy_at_the_edges_equals_the_current_one() -> None:
+    one, other = (
+        run(
+            tree([3, 3], 2, partial(create_edge_strategy, f"{module}:FedMedian", None, 3)), FedAvg()
+        )
+        for module in ("flwr.server.strategy", "flwr.serverapp.strategy")
+    )
+    assert vector(one) == pytest.approx(vector(other))
+    assert dict(one.evaluate_metrics_clientapp[3]) == pytest.approx(
+        dict(other.evaluate_metrics_clientapp[3])
+    )
+
+
+def test_further_records_are_passed_on_if_they_are_equal_and_else_named() -> None:
+    def add_records(message: Message, context: Context, call_next: Any) -> Message:
+        reply = call_next(message, context)
+        reply.content["board"] = ConfigRecord({"name": "pi4"})
+        reply.content["host"] = ConfigRecord({"id": context.node_id})
+        return reply
+
+    grid = tree([2, 2], mods=[add_records])
+    messages = FedAvg().configure_train(1, ArrayRecord([np.zeros(3)]), ConfigRecord(), grid)
+    replies = grid.send_and_receive(messages)
+    assert pop_left_out_names(replies) == {"host"}
+    assert [{*reply.content} for reply in replies] == [{"arrays", "metrics", "board"}] * 2
