@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -46,34 +47,41 @@ def find_result_metrics(content: RecordDict) -> ConfigRecord | None:
     return records.get("fitres.metrics", records.get("evaluateres.metrics"))
 
 
-def convert_from_results(results: Sequence[RecordDict], weight_key: str) -> list[RecordDict]:
-    """Return each `FitRes` or `EvaluateRes` with one MetricRecord, as Flower's FedAvg needs it.
+def convert_from_result(result: RecordDict, weight_key: str) -> RecordDict:
+    """Return a `FitRes` or an `EvaluateRes` with one MetricRecord, which has all its numbers.
 
-    That record has the numbers that all results have. The original `metrics` stay beside it.
+    Its original `metrics` stay beside that record.
     """
-    numbers = [_select_numbers(result) for result in results]
-    common = [key for key in (numbers[0] if numbers else ()) if all(key in one for one in numbers)]
-    converted = []
-    for result, own in zip(results, numbers, strict=True):
-        metrics = MetricRecord()
-        for record in result.metric_records.values():
-            metrics.update(record)
-        metrics[weight_key] = metrics.pop(OLDER_WEIGHT_KEY, 0)
-        metrics.update({OWN_METRIC_PREFIX + key: float(own[key]) for key in common})
-        arrays = {name: describe_arrays(record) for name, record in result.array_records.items()}
-        converted.append(RecordDict({**arrays, **result.config_records, "metrics": metrics}))
+    metrics = MetricRecord()
+    for record in result.metric_records.values():
+        metrics.update(record)
+    metrics[weight_key] = metrics.pop(OLDER_WEIGHT_KEY, 0)
+    for key, value in _select_numbers(result).items():
+        metrics[OWN_METRIC_PREFIX + key] = float(value)
+    arrays = {name: describe_arrays(record) for name, record in result.array_records.items()}
+    return RecordDict({**arrays, **result.config_records, "metrics": metrics})
+
+
+def convert_from_results(results: Sequence[RecordDict], weight_key: str) -> list[RecordDict]:
+    """Apply `convert_from_result`, but keep only the numbers that all have, as FedAvg needs it."""
+    converted = [convert_from_result(result, weight_key) for result in results]
+    records = [content.metric_records["metrics"] for content in converted]
+    counts = Counter(key for record in records for key in record)
+    for record in records:
+        for key in [key for key in record if counts[key] < len(records)]:
+            del record[key]
     return converted
 
 
 def convert_to_result(
-    content: RecordDict, replies: Sequence[RecordDict], weight_key: str
+    content: RecordDict, weight_key: str, replies: Sequence[RecordDict] = ()
 ) -> RecordDict:
     """Return an aggregate as a `FitRes` if it has arrays, else as an `EvaluateRes`.
 
     Args:
         content: the aggregate of `replies`.
-        replies: from `convert_from_results`. A number that only some have is averaged over these.
         weight_key: the metric with the number of examples.
+        replies: from `convert_from_results`. A number that only some have is averaged over these.
     """
     kind = "fitres" if content.array_records else "evaluateres"
     metrics: dict[str, Any] = dict(content.metric_records["metrics"])

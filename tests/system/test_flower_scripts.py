@@ -32,10 +32,10 @@ class Scripts(ExitStack):
         assert old in text
         (self.folder / file).write_text(text.replace(old, new))
 
-    def start(self, arguments):
+    def start(self, arguments, stdin=None):
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         command = [sys.executable, *arguments.split()]
-        process = subprocess.Popen(command, cwd=self.folder, env=ENVIRONMENT, **pipes)
+        process = subprocess.Popen(command, cwd=self.folder, env=ENVIRONMENT, stdin=stdin, **pipes)
         self.callback(self.enter_context(process).kill)
         return process
 
@@ -103,6 +103,60 @@ def test_tls_works_and_a_failed_client_can_be_replaced(scripts):
     late = scripts.start(f"client.py {scripts.edge} 1")
     output, *_ = map(finish, [server, edge, direct, late])
     assert output.count("1 results and 1 failures") == 1 and "connection was lost" in output
+
+
+STOPPED_SERVER = """
+import sys
+import numpy as np
+import hierfl.flower as fl
+
+for rounds in (1, 1000):
+    strategy = fl.server.strategy.FedAvg(
+        min_fit_clients=1, min_available_clients=1, fraction_evaluate=0,
+        initial_parameters=fl.common.ndarrays_to_parameters([np.zeros(1)]),
+        on_fit_config_fn=lambda number: {"waits": number == 2},
+        evaluate_fn=lambda number, arrays, config: print("steps", arrays[0][0], flush=True),
+    )
+    config = fl.server.ServerConfig(rounds)
+    fl.server.start_server(server_address=sys.argv[1], strategy=strategy, config=config)
+"""
+
+WAITING_CLIENT = """
+import sys
+import hierfl.flower as fl
+
+class Client(fl.client.NumPyClient):
+    def fit(self, parameters, config):
+        if config["waits"]:
+            print("waiting", flush=True)
+            sys.stdin.read()
+        return [parameters[0] + 1], 1, {}
+
+for _ in range(2):
+    fl.client.start_client(server_address=sys.argv[1], client=Client().to_client())
+"""
+
+
+def read_until(process, words):
+    assert any(words in line for line in process.stdout), f"it has ended without {words!r}"
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_an_edge_stays_for_a_second_run_and_all_end_at_sigterm(scripts):
+    (scripts.folder / "server.py").write_text(STOPPED_SERVER)
+    (scripts.folder / "client.py").write_text(WAITING_CLIENT)
+    server = scripts.start(f"server.py {scripts.server}")
+    edge = scripts.start_edge("--stay --edge-rounds 3 --edge-strategy flwr.server.strategy:FedAvg")
+    client = scripts.start(f"client.py {scripts.edge}", stdin=subprocess.PIPE)
+    read_until(client, "waiting")
+    server.terminate()
+    assert finish(server, 143).count("steps 3.0") == 2
+    for _ in range(2):
+        read_until(edge, "the run is over")
+    assert "Traceback" not in finish(client)  # it was still training when the run ended
+    edge.terminate()
+    finish(edge, 130)
 
 
 SIMULATION = """

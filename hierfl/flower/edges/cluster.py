@@ -144,4 +144,10 @@ class _ClusterGrid(GridWrapper):
     ) -> Iterable[Message]:
         share = max(self.deadline - time.monotonic(), 0) / self.rounds_left
         limit = min(share, self._round_timeout)
-        return self._grid.send_and_receive(messages, timeout=limit if limit < math.inf else None)
+        timeout = limit if limit < math.inf else None
+        messages = list(messages)
+        replies = list(self._grid.send_and_receive(messages, timeout=timeout))
+        asked = {message.metadata.dst_node_id for message in messages}
+        for node_id in sorted(asked - {reply.metadata.src_node_id for reply in replies}):
+            log.warning("client %d did not reply in time; the edge goes on without it", node_id)
+        return replies

@@ -199,7 +199,7 @@ class EdgeClientApp(ClientApp):
         left_out = further_records.pop_left_out_names(successful)
         replies = [reply.content for reply in successful]
         if instruction.is_older:
-            content = convert_to_result(content, replies, get_weight_key(self.strategy))
+            content = convert_to_result(content, get_weight_key(self.strategy), replies)
         target: Any = find_result_metrics(content) if instruction.is_older else content
         sources: list[Any] = [
             (find_result_metrics(one) or {}) if instruction.is_older else one for one in replies

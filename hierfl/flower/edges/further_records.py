@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from hierfl.errors import sanitize_peer_message
 
@@ -18,7 +18,7 @@ def merge_further_values(
 ) -> tuple[dict[str, Any], set[str]]:
     """Return the items that all mappings have in common, and the other keys, except `handled`.
 
-    Arrays never count as common, so that a reply keeps its one ArrayRecord.
+    Records of arrays or metrics never count as common, since FedAvg takes only one of each.
 
     >>> merge_further_values([{"a": 1, "b": 2, "c": 3}, {"a": 1, "b": 5, "c": 4}], ["c"])
     ({'a': 1}, {'b'})
@@ -28,7 +28,7 @@ def merge_further_values(
         key: value
         for key, value in (mappings[0].items() if mappings else ())
         if key in keys
-        and not isinstance(value, ArrayRecord)
+        and not isinstance(value, ArrayRecord | MetricRecord)
         and all(one.get(key) == value for one in mappings)
     }
     return common, keys - common.keys()

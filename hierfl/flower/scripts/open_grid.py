@@ -5,13 +5,15 @@ from __future__ import annotations
 import re
 import secrets
 import sys
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from flwr.app import DEFAULT_TTL, Message
 
 from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, Parcel, RelayGrid
 from hierfl.link.admission import AdmissionRefused
+from hierfl.link.exchange import MessageExchange
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRecord
 from hierfl.process.file_limits import raise_open_file_limit
@@ -21,6 +23,9 @@ MAX_CHILDREN = 1024
 
 TTL_SHARE = 0.9
 """The share of a pushed message's time to live for which an edge waits for its clients."""
+
+TTL_MARGIN_S = 0.1
+"""Seconds by which a pushed message expires early, so that its sender's last poll notices."""
 
 _CALLER_NAME = re.compile(r"(client|edge)-([0-9]{1,19})")
 
@@ -69,6 +74,25 @@ class OpenGrid(RelayGrid):
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
         """Like `RelayGrid.send_and_receive`; own clients get none of the edges' extra time."""
+        groups = self._split_messages(messages)
+        exchanges = [self._start_exchange(group, timeout) for group in groups if group]
+        replies = [reply for exchange in exchanges for reply in exchange.collect(wait=True)]
+        return sorted(replies, key=lambda reply: reply.metadata.src_node_id)
+
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        """Like `RelayGrid.push_messages`; the time to live of the messages is their timeout."""
+        messages = list(messages)
+        own, relayed = self._split_messages(messages)
+        if own:
+            ttl = max(message.metadata.ttl for message in own)
+            timeout = max(ttl - TTL_MARGIN_S, TTL_SHARE * ttl)
+            exchange = self._start_exchange(own, timeout, pushed=True)
+            self._pushed.add(own, _ExpiringExchange(exchange, timeout))
+        super().push_messages(relayed)
+        return [message.metadata.message_id for message in messages]
+
+    def _split_messages(self, messages: Iterable[Message]) -> tuple[list[Message], list[Message]]:
+        """Return the messages to own clients, and those that go through edges."""
         routes = self.find_routes()
         own: list[Message] = []
         relayed: list[Message] = []
@@ -76,9 +100,7 @@ class OpenGrid(RelayGrid):
             child = routes.get(message.metadata.dst_node_id)
             is_relayed = child is not None and self.get_device_id(child) is None
             (relayed if is_relayed else own).append(message)
-        exchanges = [self._start_exchange(group, timeout) for group in (own, relayed) if group]
-        replies = [reply for exchange in exchanges for reply in exchange.collect(wait=True)]
-        return sorted(replies, key=lambda reply: reply.metadata.src_node_id)
+        return own, relayed
 
     def _is_available(self, child: ChildRecord) -> bool:
         return child.outbox is not None and not child.is_overdue
@@ -121,3 +143,22 @@ class OpenGrid(RelayGrid):
         if child.outbox is None:  # it may be back by the time that the grid's thread gets here
             self.link.requests.withdraw_requests(child, "its connection was lost")
             self.link.drop({*child.overdue})  # or the next holder of the name would get them
+
+
+class _ExpiringExchange:
+    """Ends an exchange at its timeout even if it is only polled, so that a hung child is known."""
+
+    def __init__(self, exchange: MessageExchange, timeout: float) -> None:
+        self._exchange = exchange
+        self._expires_at = time.monotonic() + timeout
+
+    @property
+    def is_over(self) -> bool:
+        return self._exchange.is_over
+
+    @property
+    def needed_nodes(self) -> Collection[int]:
+        return self._exchange.needed_nodes
+
+    def collect(self, *, wait: bool) -> list[Message]:
+        return self._exchange.collect(wait=wait or time.monotonic() > self._expires_at)

@@ -13,6 +13,7 @@ from flwr.serverapp import strategy as current
 
 import hierfl.flower as fl
 from hierfl.errors import ConfigError
+from hierfl.flower.batching import BatchingGrid
 from hierfl.flower.edges.cluster import EdgeSettings
 from hierfl.flower.scripts.edge import ScriptEdge
 from hierfl.flower.scripts.open_grid import OpenGrid
@@ -178,13 +179,35 @@ def test_edges_do_not_average_for_a_median(caplog):
     ("place", "settings", "least"),
     [("server", {}, 1), ("edge", {}, 3), ("edge", {"rounds": 2}, 1)],
 )
-def test_a_hung_client_is_asked_once_and_the_others_go_on(place, settings, least):
+def test_a_hung_client_is_asked_once_and_the_others_go_on(place, settings, least, caplog):
     hung = Client(2, hangs_until=threading.Event())
     cluster = [Client(0), Client(1), *([hung] if place == "edge" else [])]
     own = [hung] if place == "server" else []
     _, history, seen = train([cluster], settings, own=own, timeout=2, least=least)
     assert [sum(result.num_examples for result in results) for results in seen] == [3, 3]
-    assert len(history.losses_distributed) == 2 and len(hung.configs) == 1
+    assert len(history.losses_distributed) == 2
+    # A client that the strategy's minimum needs stays registered, and fails without a wait.
+    assert caplog.text.count("did not reply") == (1 if least == 1 else 4)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("place", ["server", "edge"])
+def test_a_hung_client_is_asked_once_by_a_server_that_calls_the_proxies(place, monkeypatch):
+    asked = []
+
+    def call_each(client_instructions, max_workers, timeout, group_id):
+        asked.append(len(client_instructions))
+        with ThreadPoolExecutor() as pool:
+            calls = [pool.submit(one.fit, ins, timeout, 1) for one, ins in client_instructions]
+        return [(None, call.result()) for call in calls if not call.exception()], []
+
+    BatchingGrid(None)  # patches Flower for good, which must happen first
+    monkeypatch.setattr("flwr.server.server.fit_clients", call_each)
+    hung = Client(2, hangs_until=threading.Event())
+    cluster = [Client(0), Client(1), *([hung] if place == "edge" else [])]
+    own = [hung] if place == "server" else []
+    _, _, seen = train([cluster], {}, own=own, timeout=3)
+    assert [len(results) for results in seen] == [2, 2] and asked == [3, 2]
 
 
 @pytest.mark.medium
