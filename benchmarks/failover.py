@@ -19,7 +19,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks._soak_folder import ENVIRONMENT, last_round, metrics
-from benchmarks._soak_nodes import handle, living, send
+from benchmarks._soak_nodes import find_process, living, send
 
 FAULTS = {"killed": signal.SIGKILL, "stopped": signal.SIGSTOP}
 ROUNDS_BEFORE = 10
@@ -38,10 +38,8 @@ def wait_for(is_so: Callable[[], bool], launcher: subprocess.Popen[bytes]) -> No
 def signal_node(out: Path, name: str, number: signal.Signals) -> None:
     """Send a signal to a node of the run in a folder, if it is alive."""
     for node in living(out):
-        if node.name == name:
-            with handle(node) as process:
-                if process is not None:
-                    send(process, number)
+        if node.name == name and (process := find_process(node)):
+            send(process, number)
 
 
 def measure_pause(fault: str, after: float, heartbeat: float) -> str:
