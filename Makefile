@@ -236,6 +236,7 @@ build/peers/nvflare/installed:
 
 proto: $(STAMP)
 	cd hierfl/link && ../../$(BIN)/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. link.proto
+	$(BIN)/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. hierfl/flower/classic/classic.proto
 
 clean:
 	rm -rf .venv build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache .coverage

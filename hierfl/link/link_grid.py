@@ -6,6 +6,7 @@ Strategy, an edge) runs in another thread.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 import uuid
@@ -16,11 +17,12 @@ from typing import Unpack
 from hierfl.errors import LinkError, RunFailed
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
+from hierfl.link.admission import REFUSAL_DELAY_S, AdmissionRefused, CallContext
 from hierfl.link.base_grid import BaseGrid, MessageBatch
 from hierfl.link.channel_options import MAX_FRAME_BYTES
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.frames import FrameOutbox, WireFrame
-from hierfl.link.listener import ListenerOptions, ParentListener
+from hierfl.link.listener import CallServer, ListenerOptions, ParentListener
 from hierfl.link.loop import LinkLoop
 from hierfl.link.roster import ChildRecord, ExclusionLevel
 from hierfl.link.steps import ANSWER_FRAME_KINDS
@@ -138,6 +140,36 @@ class LinkGrid(BaseGrid, StreamHandler):
     def is_open(self) -> bool:
         """Whether the parent is listening for its children's connections."""
         return self._loop.is_open
+
+    # -- children with another protocol ----------------------------------------------------------
+
+    def add_protocol(self, method: str, serve: CallServer) -> None:
+        """Before `open`, add a "/SERVICE/METHOD" of gRPC, whose server calls `admit_caller`."""
+        self._listener.protocols[method] = serve
+
+    async def admit_caller(
+        self, name: str, context: CallContext, outbox: FrameOutbox
+    ) -> ChildRecord:
+        """Admit a caller that sends no hello, or end its call with the reason.
+
+        Such a caller does not try again, so it is kept waiting while no child is admitted. Pass
+        its replies to `receive`; at its end, call `leave` of its record and of this grid.
+
+        Args:
+            name: the name under which the caller is checked.
+            context: its call.
+            outbox: gets the frames for it.
+        """
+        admission = self._listener.admission
+        while admission.closed_reason:  # noqa: ASYNC110  # another thread sets it
+            await asyncio.sleep(REFUSAL_DELAY_S)
+        try:
+            hello, child = admission.check_stream(frames.encode_hello(name), context.auth_context())
+        except AdmissionRefused as refusal:
+            await admission.reject_call(refusal, context)
+        admission.register_call(hello, context.peer())
+        self.welcome(child, hello, outbox)
+        return child
 
     # -- who is there ----------------------------------------------------------------------------
 

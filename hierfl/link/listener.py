@@ -69,6 +69,9 @@ DISCONNECT_GRACE_S = 2.0
 RpcHandlers: TypeAlias = "Mapping[str, grpc.RpcMethodHandler]"
 """The handlers of a phase, by "/SERVICE/METHOD"."""
 
+CallServer: TypeAlias = "Callable[[CallContext], Awaitable[None]]"
+"""Serves a call that has a stream of messages in each direction."""
+
 
 class ListenerOptions(TypedDict, total=False):
     """The optional arguments of `ParentListener`; see `ChildRoster` and `AdmissionPolicy`."""
@@ -119,6 +122,7 @@ class ParentListener:
         address: "host:port" of the server, with the port that was bound last.
         loop: runs the server while the listener is open.
         awaits_parent: whether this node has yet to hear from its own parent that there is a run.
+        protocols: serve the children that lack hierfl's protocol, by "/SERVICE/METHOD".
     """
 
     def __init__(
@@ -146,6 +150,7 @@ class ParentListener:
         )
         self.admission = AdmissionPolicy(self.roster, **conditions)
         self.awaits_parent = False
+        self.protocols: dict[str, CallServer] = {}
         self._server: grpc.aio.Server
         self._tasks: set[asyncio.Task[Any]] = set()  # one per open connection
         self._address_watcher: asyncio.Task[None] | None = None
@@ -170,8 +175,13 @@ class ParentListener:
         decline_wait = grpc.unary_unary_rpc_method_handler(self._decline_wait)
         methods = {frames.WAIT_METHOD: decline_wait, **methods}
         if run is not None:
-            for path, shared in ((frames.ATTACH_METHOD, False), (frames.ATTACH_ALL_METHOD, True)):
-                attach = partial(self._serve_connection, shared, run, limit)
+            servers = {
+                frames.ATTACH_METHOD: partial(self._serve_streams, False, run, limit),
+                frames.ATTACH_ALL_METHOD: partial(self._serve_streams, True, run, limit),
+                **self.protocols,
+            }
+            for path, serve in servers.items():
+                attach = partial(self._serve_connection, serve)
                 methods[path] = grpc.stream_stream_rpc_method_handler(attach)
             methods[frames.PROBE_METHOD] = grpc.unary_unary_rpc_method_handler(self._handle_probe)
         if self.admission.joining is not None:
@@ -236,19 +246,17 @@ class ParentListener:
 
     # -- what children find in each phase --------------------------------------------------------
 
-    async def _serve_connection(
-        self,
-        shared: bool,
-        run: StreamHandler | GoodbyeChooser,
-        limit: int,
-        _: object,
-        context: CallContext,
-    ) -> None:
-        """Serve the streams of a connection."""
+    async def _serve_connection(self, serve: CallServer, _: object, context: CallContext) -> None:
+        """Serve a child's call, for whose end `close` waits."""
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        await serve(context)
+
+    async def _serve_streams(
+        self, shared: bool, run: StreamHandler | GoodbyeChooser, limit: int, context: CallContext
+    ) -> None:
         await StreamServer(context, shared, self.admission, run, limit).serve()
 
     async def _decline_wait(self, data: bytes, context: CallContext) -> None:

@@ -51,10 +51,18 @@ class TrafficLedger:
     def add(self, child: str, direction: TrafficDirection, *, payload: int, message: int) -> None:
         """Count one message of the stream between the parent and `child`, and its bytes."""
         with self._lock:
-            both = self.counts.get(child)
-            if both is None:
-                both = self.counts[child] = {"up": TrafficCount(), "down": TrafficCount()}
-            both[direction].add(payload, message)
+            self._find_counts(child)[direction].add(payload, message)
+
+    def correct(self, child: str, direction: TrafficDirection, difference: int) -> None:
+        """Change the bytes of a child's messages, if its frames travel in another form."""
+        with self._lock:
+            self._find_counts(child)[direction].messages += difference
+
+    def _find_counts(self, child: str) -> dict[TrafficDirection, TrafficCount]:
+        both = self.counts.get(child)
+        if both is None:
+            both = self.counts[child] = {"up": TrafficCount(), "down": TrafficCount()}
+        return both
 
     def total(
         self, direction: TrafficDirection, of: Callable[[str], bool] = lambda child: True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass
 from itertools import count
@@ -85,12 +85,16 @@ class ServerEnd:
 
     Nodes of releases up to 0.5.0 refuse their first message, and get the flat format from then on.
 
+    Args:
+        plain_nodes: the ids of the nodes whose messages stay as they are; it may change.
+
     Attributes:
         down: counts the arrays of requests, without those in the flat format.
         up: counts those of the replies.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, plain_nodes: Container[int] = ()) -> None:
+        self._plain_nodes = plain_nodes
         self.down = BitCount()
         self.up = BitCount()
         self._session = str(next(_SESSION_COUNTER))
@@ -124,7 +128,11 @@ class ServerEnd:
         Raises:
             ConfigError: if the messages ask the nodes to clip their updates.
         """
-        chosen = [message for message in messages if _is_compressible(message)]
+        chosen = [
+            message
+            for message in messages
+            if message.metadata.dst_node_id not in self._plain_nodes and _is_compressible(message)
+        ]
         check_clipping(chosen)
         flat = [one for one in chosen if one.metadata.dst_node_id in self._flat_nodes]
         others = [one for one in chosen if one.metadata.dst_node_id not in self._flat_nodes]

@@ -11,6 +11,7 @@ from typing import Any
 
 from flwr.app import DEFAULT_TTL, Message
 
+from hierfl.flower.classic.gateway import ClassicGateway
 from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, Parcel, RelayGrid
 from hierfl.link.admission import AdmissionRefused
 from hierfl.link.exchange import MessageExchange
@@ -26,6 +27,12 @@ TTL_SHARE = 0.9
 
 TTL_MARGIN_S = 0.1
 """Seconds by which a pushed message expires early, so that its sender's last poll notices."""
+
+MAX_SILENCE_S = 60.0
+"""Seconds after which a connection whose peer does not respond is closed.
+
+It is longer than in a topology, since an unchanged Flower client never connects again.
+"""
 
 _CALLER_NAME = re.compile(r"(client|edge)-([0-9]{1,19})")
 
@@ -47,6 +54,7 @@ class OpenGrid(RelayGrid):
 
     Attributes:
         link: the grid of the children, which the owner opens and closes.
+        classic: serves unchanged Flower clients at the same port.
     """
 
     def __init__(self, address: str, capacity: int = MAX_CHILDREN, **options: Any) -> None:
@@ -55,12 +63,14 @@ class OpenGrid(RelayGrid):
             address,
             [f"node-{index}" for index in range(capacity)],
             max_missed=sys.maxsize,
+            idle_heartbeat=MAX_SILENCE_S,
             assign_name=self._assign_name,
             on_progress=self._handle_progress,
             on_presence=self._handle_presence,
             **options,
         )
         super().__init__(self.link)
+        self.classic = ClassicGateway(self.link, draw_node_id)
         self._callers: dict[str, str] = {}  # their own names, by the roster's names
 
     def find_routes(self) -> dict[int, int]:

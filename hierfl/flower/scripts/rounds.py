@@ -67,7 +67,7 @@ class ScriptRounds:
         self._always_averages = average_at_edges
         self._is_simulated = is_simulated
         self._batches = BatchingGrid(grid, self._allow_averaging, self._handle_replies)
-        self._compression = ServerEnd()
+        self._compression = ServerEnd(plain_nodes=grid.classic.node_ids)
         if one_bit:
             self._batches.start_compressing(self._compression)
         self._proxies: dict[int, Any] = {}

@@ -1,0 +1,189 @@
+"""Real clients and servers of several Flower releases, each in an environment without hierfl."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from hierfl.process.ports import PortReservations, wait_until_listening
+from tests.system.harness import ENVIRONMENT, LIMIT_S
+
+pytestmark = [pytest.mark.system, pytest.mark.slow]
+
+PYTHONS = {"1.0.0": "3.8", "1.9.0": "3.10", "1.42.0": "3.11"}
+"""A version of Python for each release of Flower."""
+
+CLIENT = """
+import importlib, sys
+import numpy as np
+
+fl = importlib.import_module(sys.argv[1])
+number = int(sys.argv[3])
+target = np.random.RandomState(number).normal(size=20000).astype("f4")
+
+class Client(fl.client.NumPyClient):
+    def get_parameters(self, config):
+        return [np.zeros(20000, "f4"), np.array(0)]
+
+    def fit(self, parameters, config):
+        weights, steps = parameters
+        weights = weights + np.float32(config["rate"]) * (target - weights)
+        return [weights, np.array(steps + number)], number, {"number": number, "site": "a"}
+
+    def evaluate(self, parameters, config):
+        loss = float(np.mean((parameters[0] - target) ** 2))
+        return loss, number, {"steps": float(parameters[1])}
+
+tls = {"root_certificates": open("own.crt", "rb").read()} if sys.argv[4:] else {}
+fl.client.start_numpy_client(server_address=sys.argv[2], client=Client(), **tls)
+"""
+
+SERVER = """
+import importlib, json, sys
+
+fl = importlib.import_module(sys.argv[1])
+count = int(sys.argv[3])
+options = {"one_bit": True} if "one_bit" in sys.argv else {}
+if "tls" in sys.argv:
+    options["certificates"] = tuple(open("own." + x, "rb").read() for x in ("crt", "crt", "key"))
+found = {}
+
+def average(key):
+    def aggregate(results):
+        found["examples"] = sum(n for n, _ in results)
+        found[key] = sum(n * metrics[key] for n, metrics in results) / found["examples"]
+        return {}
+    return aggregate
+
+strategy = fl.server.strategy.FedAvg(
+    min_fit_clients=count, min_evaluate_clients=count, min_available_clients=count,
+    on_fit_config_fn=lambda _: {"rate": 0.5}, fit_metrics_aggregation_fn=average("number"),
+    evaluate_metrics_aggregation_fn=average("steps"),
+)
+strategy.inplace = False  # or Flower rounds the weights of integer arrays to 0
+history = fl.server.start_server(
+    server_address=sys.argv[2], config=fl.server.ServerConfig(3), strategy=strategy, **options
+)
+found["loss"] = history.losses_distributed[-1][1]
+json.dump(found, open("result.json", "w"))
+"""
+
+
+def compute_result(numbers):
+    """Return what the server finds after three rounds of FedAvg with these clients."""
+    targets = np.array([np.random.RandomState(n).normal(size=20000) for n in numbers])
+    weights = (1 - 0.5**3) * np.average(targets, 0, numbers)
+    number = np.average(numbers, weights=numbers)
+    loss = np.average(((weights - targets) ** 2).mean(1), weights=numbers)
+    return {"examples": sum(numbers), "number": number, "steps": 3 * number, "loss": loss}
+
+
+@pytest.fixture(scope="session")
+def find_python(tmp_path_factory):
+    """Return a function that gives the Python of an environment with one release of Flower."""
+
+    @cache
+    def make_environment(release):
+        version = PYTHONS[release]
+        pyenv = Path(os.environ.get("PYENV_ROOT", "~/.pyenv")).expanduser()
+        base = next(pyenv.glob(f"versions/{version}.*/bin/python"), version)
+        folder = tmp_path_factory.mktemp(f"flwr-{release}")
+        for arguments in (
+            ["venv", "--no-python-downloads", "--python", base, folder],
+            ["pip", "install", "--python", folder, f"flwr=={release}"],
+        ):
+            command = [sys.executable, "-m", "uv", *arguments]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            if done.returncode:
+                pytest.skip(f"no environment for Flower {release}: {done.stderr[-300:]}")
+        return folder / "bin" / "python"
+
+    return make_environment
+
+
+class Federation(ExitStack):
+    """Starts the processes of a test. A `release` is one of Flower's, or "hierfl"."""
+
+    def __init__(self, folder, find_python):
+        super().__init__()
+        self._folder = folder
+        self._find_python = find_python
+        self._ports = self.enter_context(PortReservations())
+        self._processes = []
+        (folder / "client.py").write_text(CLIENT)
+        (folder / "server.py").write_text(SERVER)
+
+    def make_certificate(self):
+        if not shutil.which("openssl"):
+            pytest.skip("needs openssl")
+        command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout own.key -out own.crt"
+        subject = ["-subj", "/CN=own", "-addext", "subjectAltName=IP:127.0.0.1"]
+        subprocess.run([*command.split(), *subject], cwd=self._folder, check=True)
+
+    def reserve_address(self):
+        return self._ports.reserve_port("", "127.0.0.1:0")
+
+    def start_server(self, release, address, arguments):
+        self._start_script(release, "server.py", f"{address} {arguments}")
+        wait_until_listening("127.0.0.1", int(address.rpartition(":")[2]))
+
+    def start_edge(self, server, options=""):
+        """Return the address of a new edge."""
+        address = self.reserve_address()
+        command = f"-m hierfl flower edge --listen {address} --server {server} {options}"
+        self._start(sys.executable, command, ENVIRONMENT)
+        wait_until_listening("127.0.0.1", int(address.rpartition(":")[2]))
+        return address
+
+    def start_client(self, release, address, arguments):
+        self._start_script(release, "client.py", f"{address} {arguments}")
+
+    def finish(self):
+        """Return the server's result and all outputs, once all have ended without an error."""
+        outputs = ""
+        for process in self._processes:
+            output, _ = process.communicate(timeout=LIMIT_S)
+            assert process.returncode == 0 and "Traceback" not in output, output
+            outputs += output
+        return json.loads((self._folder / "result.json").read_text()), outputs
+
+    def _start_script(self, release, script, arguments):
+        if release == "hierfl":
+            self._start(sys.executable, f"{script} hierfl.flower {arguments}", ENVIRONMENT)
+        else:
+            environment = {**ENVIRONMENT, "PYTHONPATH": ""}
+            self._start(self._find_python(release), f"{script} flwr {arguments}", environment)
+
+    def _start(self, python, arguments, environment):
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        command = [python, *arguments.split()]
+        process = subprocess.Popen(command, cwd=self._folder, env=environment, **pipes)
+        self.callback(self.enter_context(process).kill)
+        self._processes.append(process)
+
+
+@pytest.fixture
+def federation(tmp_path, find_python):
+    with Federation(tmp_path, find_python) as federation:
+        yield federation
+
+
+def test_unchanged_clients_join_beside_ours_with_tls_and_compression(federation):
+    federation.make_certificate()
+    server = federation.reserve_address()
+    federation.start_server("hierfl", server, "5 tls one_bit")
+    tls = "--ssl-ca-certfile own.crt --ssl-certfile own.crt --ssl-keyfile own.key"
+    edge = federation.start_edge(server, tls)
+    for number, release in enumerate([*PYTHONS, "hierfl"], start=1):
+        federation.start_client(release, edge, f"{number} tls")
+    federation.start_client("1.0.0", server, "5 tls")
+    result, outputs = federation.finish()
+    assert result == pytest.approx(compute_result([1, 2, 3, 4, 5]), rel=0.03)
+    assert "bits per coordinate" in outputs

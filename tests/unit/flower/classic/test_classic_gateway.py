@@ -1,0 +1,149 @@
+"""Calls of `FlowerService.Join` at an `OpenGrid`, made with Flower's own protobuf classes."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from queue import SimpleQueue
+
+import grpc
+import numpy as np
+import pytest
+from flwr import common as fl
+from flwr.app import Message
+from flwr.common import serde
+from flwr.compat.common import recorddict_compat as compat
+from flwr.proto.transport_pb2 import ClientMessage, ServerMessage
+
+from hierfl.flower.classic.records import JOIN_METHOD
+from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.compression.server_end import ServerEnd
+from hierfl.flower.scripts.open_grid import OpenGrid
+
+LIMIT_S = 30
+WEIGHTS = np.random.default_rng(0).normal(size=20_000).astype("f4")
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + LIMIT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+class Cluster(ExitStack):
+    """An open grid with room for two children, and the calls that a test makes to it."""
+
+    def __init__(self, **options):
+        super().__init__()
+        self.grid = OpenGrid("127.0.0.1:0", 2)
+        self.pool = self.enter_context(ThreadPoolExecutor())
+        self.address = self.enter_context(self.grid.link).open(**options)
+
+    def call(self):
+        """Return a new call, and the function that writes to it."""
+        results = SimpleQueue()
+        self.callback(results.put, None)
+        channel = grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)])
+        join = self.enter_context(channel).stream_stream(
+            JOIN_METHOD, response_deserializer=ServerMessage.FromString
+        )
+        call = join(iter(results.get, None), timeout=LIMIT_S)
+        self.callback(call.cancel)  # also keeps it from the garbage collector
+        return call, results.put
+
+    def join(self):
+        count = len(self.grid.get_node_ids())
+        call = self.call()
+        wait_until(lambda: len(self.grid.get_node_ids()) > count)
+        return call
+
+    def train(self, grid=None):
+        """Return the future replies of all clients."""
+        instruction = fl.FitIns(fl.ndarrays_to_parameters([WEIGHTS]), {})
+        content = compat.fitins_to_recorddict(instruction, True)
+        messages = [Message(content, node, "train") for node in self.grid.get_node_ids()]
+        return self.pool.submit((grid or self.grid).send_and_receive, messages, timeout=LIMIT_S)
+
+
+@pytest.fixture
+def cluster():
+    with Cluster() as cluster:
+        yield cluster
+
+
+def add_noise(call, write):
+    """Answer one instruction to train; return the array in it, and the bytes down and up."""
+    instruction = next(call)
+    (array,) = fl.parameters_to_ndarrays(serde.fit_ins_from_proto(instruction.fit_ins).parameters)
+    model = fl.ndarrays_to_parameters([array + WEIGHTS[::-1] / 100])
+    result = fl.FitRes(fl.Status(fl.Code.OK, ""), model, 3, {})
+    data = ClientMessage(fit_res=serde.fit_res_to_proto(result)).SerializeToString()
+    write(data)
+    return array, instruction.ByteSize(), len(data)
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_a_client_gets_plain_arrays_and_its_own_bytes_are_counted(cluster, is_direct):
+    client = cluster.join()
+    compression = ServerEnd(cluster.grid.classic.node_ids if is_direct else ())
+    replies = cluster.train(CompressedGrid(cluster.grid, compression))
+    received, *sizes = add_noise(*client)
+    (reply,) = replies.result()
+    result = compat.recorddict_to_fitres(reply.content, True)
+    error = fl.parameters_to_ndarrays(result.parameters)[0] - WEIGHTS - WEIGHTS[::-1] / 100
+    assert result.num_examples == 3 and error.std() < (1e-6 if is_direct else 0.01)
+    assert np.array_equal(received, WEIGHTS) == is_direct
+    assert (0 < compression.up.bits_per_coordinate < 4) != is_direct
+    assert [cluster.grid.link.ledger.total(way).messages for way in ("down", "up")] == sizes
+
+
+def test_the_end_of_the_run_ends_a_client_and_a_failure_gives_its_reason():
+    with Cluster() as cluster:
+        call, write = cluster.join()
+        closing = cluster.pool.submit(cluster.grid.link.close)
+        assert next(call) == ServerMessage(reconnect_ins={"seconds": 0})
+        write(ClientMessage(disconnect_res={}).SerializeToString())
+        closing.result()
+        assert call.code() == grpc.StatusCode.OK
+    with Cluster() as cluster:
+        call, _ = cluster.join()
+        cluster.grid.link.close("the disk is full")
+        assert call.details() == "hierfl: the disk is full"
+
+
+def test_a_client_beyond_the_capacity_is_refused_until_another_has_left(cluster):
+    first, _ = cluster.join()
+    cluster.join()
+    assert "add edges for more" in cluster.call()[0].details()
+    first.cancel()
+    wait_until(lambda: len(cluster.grid.classic.node_ids) == 1)
+    cluster.join()
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"\xff", "not a result"),
+        (ClientMessage(evaluate_res={}).SerializeToString(), "answered train with evaluate"),
+        (bytes(300_000), "connection was lost"),
+        (None, "connection was lost"),
+    ],
+    ids=["malformed", "another kind", "too long", "end"],
+)
+def test_a_bad_result_fails_only_its_own_client(data, reason):
+    with Cluster(max_frame=200_000) as cluster:
+        call, write = cluster.join()
+        other = cluster.join()
+        future = cluster.train()
+        next(call)
+        write(data)
+        add_noise(*other)
+        good, bad = sorted(future.result(), key=Message.has_error)
+        assert good.has_content() and reason in bad.error.reason
+
+
+def test_a_result_without_an_instruction_disconnects_the_client(cluster):
+    call, write = cluster.join()
+    write(ClientMessage(fit_res={}).SerializeToString())
+    assert "without an instruction" in call.details()
+    assert not cluster.grid.get_node_ids()
