@@ -209,8 +209,10 @@ class LinkGrid(BaseGrid, StreamHandler):
         self.roster.handle(events.AdmissionChanged(is_open=False))
         self._loop.call(self._send_goodbyes, pb.Goodbye.BUSY, reason)
 
-    def admit_children(self) -> None:
-        """Admit children again after `release_children`."""
+    def admit_children(self, run: str | None = None) -> None:
+        """Admit children again after `release_children`; `run` replaces that of `open`."""
+        if run is not None:
+            self._make_welcome = partial(self._make_welcome, run=run)
         self._listener.admission.closed_reason = ""
         self.roster.handle(events.AdmissionChanged(is_open=True))
 

@@ -175,7 +175,7 @@ class ParentListener:
         decline_wait = grpc.unary_unary_rpc_method_handler(self._decline_wait)
         methods = {frames.WAIT_METHOD: decline_wait, **methods}
         if run is not None:
-            servers = {
+            servers: dict[str, CallServer] = {
                 frames.ATTACH_METHOD: partial(self._serve_streams, False, run, limit),
                 frames.ATTACH_ALL_METHOD: partial(self._serve_streams, True, run, limit),
                 **self.protocols,

@@ -187,3 +187,28 @@ def test_unchanged_clients_join_beside_ours_with_tls_and_compression(federation)
     result, outputs = federation.finish()
     assert result == pytest.approx(compute_result([1, 2, 3, 4, 5]), rel=0.03)
     assert "bits per coordinate" in outputs
+
+
+def test_unchanged_clients_wait_at_an_edge_whose_server_starts_later(federation):
+    server = federation.reserve_address()
+    edge = federation.start_edge(server)
+    federation.start_client("1.0.0", edge, "1")
+    federation.start_client("1.9.0", edge, "2")
+    federation.start_server("hierfl", server, "2")
+    result, outputs = federation.finish()
+    assert result == pytest.approx(compute_result([1, 2]), rel=1e-5)
+    assert "is hierfl's" in outputs
+
+
+@pytest.mark.parametrize("release", ["1.0.0", "1.42.0", "1.9.0"])
+def test_an_edge_is_one_client_of_an_unchanged_server(federation, release):
+    federation.make_certificate()
+    server = federation.reserve_address()
+    federation.start_server(release, server, "2 tls")
+    edge = federation.start_edge(server, "--ssl-ca-certfile own.crt --min-clients 2")
+    federation.start_client("1.0.0", edge, "1")
+    federation.start_client("1.9.0", edge, "2")
+    federation.start_client("1.9.0", server, "3 tls")
+    result, outputs = federation.finish()
+    assert result == pytest.approx(compute_result([1, 2, 3]), rel=1e-5)
+    assert "as one Flower client" in outputs

@@ -23,7 +23,7 @@ RECORD_STEMS = {
     "train": "fit",
     "evaluate": "evaluate",
 }
-"""By message type, how the names of its records begin; "ins." or "res." follows."""
+"""By message type, in the order of the status codes, how the names of its records begin."""
 
 _NO_ARRAYS_KEY = "_empty"  # Flower's stand-in, which keeps the format of a model without arrays
 
@@ -59,7 +59,7 @@ def read_instruction(instruction: pb.Instruction) -> tuple[str, RecordDict]:
 
 
 def encode_result(kind: str, content: RecordDict) -> bytes:
-    """Return the result for a reply of a message type; a failed one needs only its status."""
+    """Return the result for a reply of a message type; other records are left out."""
     stem = f"{RECORD_STEMS[kind]}res"
     records: dict[str, Any] = {name.removeprefix(f"{stem}."): one for name, one in content.items()}
     result = pb.Result()
@@ -74,6 +74,16 @@ def encode_result(kind: str, content: RecordDict) -> bytes:
         body.examples = records["num_examples"][OLDER_WEIGHT_KEY]
     for name in records.keys() & {"metrics", "properties"}:
         _write_entries(records[name], getattr(body, name))
+    return result.SerializeToString()
+
+
+def encode_failure(kind: str, reason: str) -> bytes:
+    """Return a result that the server counts as a failure."""
+    result = pb.Result()
+    status = getattr(result, kind).status
+    # "Not implemented" for this kind, since Flower reads an unknown code as a success.
+    status.code = list(RECORD_STEMS).index(kind) + 1
+    status.text = reason.encode(errors="replace").decode()
     return result.SerializeToString()
 
 

@@ -7,6 +7,7 @@ import math
 import sys
 import time
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +15,16 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import ParentUnreachable, RunFailed
+from hierfl.flower.classic.uplink import ClassicUplink
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.edge_strategy import copy_edge_strategy, make_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
-from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, make_server_tls, wait_for_server
+from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, find_server, make_server_tls
 from hierfl.flower.scripts.open_grid import OpenGrid, draw_node_id
 from hierfl.flower.scripts.rounds import describe_traffic
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient
+from hierfl.link.connector import ParentConnector
 from hierfl.link.loop import LinkLoop
 
 log = logging.getLogger(__name__)
@@ -39,8 +42,8 @@ class ScriptEdge(ClientApp):
     The server gets to know the clients, or the one client, once `min_clients` have connected.
 
     Args:
-        grid: the clients. Unless it is open, it opens in the server's run, so that clients can
-            return to an edge that was restarted.
+        grid: the clients. It must be open. Clients are admitted to the server's run, so that they
+            can return to an edge that was restarted.
         server: "host:port" of the server.
         settings: the rounds, the strategy and the limits; None: the defaults.
         node_id: the id by which the server knows an edge that is one client; None: a new one.
@@ -94,8 +97,7 @@ class ScriptEdge(ClientApp):
 
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         self._reporter.restart()
-        if not self._grid.link.is_open:
-            log.info("clients can connect at %s", self._grid.link.open(run=welcome.run))
+        self._grid.link.admit_children(welcome.run)
 
 
 def run_script_edge(
@@ -122,17 +124,28 @@ def run_script_edge(
     if settings.runs_strategy:
         log.info("the server sees this edge as one client, so its minimum numbers count edges")
     with LinkLoop() as loop:
-        while True:
+        for run in count():
             source = settings.strategy
             source = copy_edge_strategy(source, STRATEGY_OPTION) if stays else source
             if source is not None:  # before the wait, so that a wrong one is refused at once
                 source = make_edge_strategy(source, sys.maxsize, STRATEGY_OPTION)
             patience = math.inf if stays else SERVER_PATIENCE_S
-            server_tls = wait_for_server(server, root_certificates, patience=patience)
             grid = OpenGrid(listen, loop=loop, server_tls=own_tls)
             run_settings = replace(settings, strategy=source)
             try:
-                ScriptEdge(grid, server, run_settings, loop=loop, server_tls=server_tls).serve()
+                with grid.link:
+                    # It listens at once, since an unchanged client that finds nobody gives up.
+                    grid.link.release_children("the edge waits for its server")
+                    log.info("clients can connect at %s", grid.link.open())
+                    time.sleep(RUN_PAUSE_S if run else 0)
+                    tls, is_unchanged = find_server(server, root_certificates, patience=patience)
+                    if is_unchanged:
+                        grid.link.admit_children()
+                        connector = ParentConnector(server, "this edge", server_tls=tls)
+                        ClassicUplink(connector, grid, grid.link, run_settings).serve()
+                    else:
+                        log.info("the server at %s is hierfl's", server)
+                        ScriptEdge(grid, server, run_settings, loop=loop, server_tls=tls).serve()
             except (RunFailed, ParentUnreachable) as error:
                 if not stays:
                     raise
@@ -140,4 +153,3 @@ def run_script_edge(
             log.info("the run is over; this edge %s", describe_traffic([grid]))
             if not stays:
                 return
-            time.sleep(RUN_PAUSE_S)

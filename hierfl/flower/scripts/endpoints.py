@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
+from typing import NamedTuple
 
 import grpc
 
@@ -19,6 +20,18 @@ log = logging.getLogger(__name__)
 
 SERVER_PATIENCE_S = 600.0
 """Seconds for which a client or an edge waits for its server."""
+
+
+class FoundServer(NamedTuple):
+    """A server that listens.
+
+    Attributes:
+        tls: the TLS for it; None: plain text.
+        is_unchanged: whether it lacks hierfl's protocol, and so is taken for Flower's own.
+    """
+
+    tls: grpc.ChannelCredentials | None
+    is_unchanged: bool
 
 
 def _parse_address(address: str) -> tuple[str, int]:
@@ -53,7 +66,24 @@ def wait_for_server(
     insecure: bool | None = None,
     patience: float = SERVER_PATIENCE_S,
 ) -> grpc.ChannelCredentials | None:
-    """Wait until a server listens, and return the TLS for it; None: plain text.
+    """Like `find_server`, for a server that must be hierfl's; return the TLS for it."""
+    server = find_server(address, root_certificates, insecure, patience)
+    if server.is_unchanged:
+        hint = (
+            "Write `import hierfl.flower as fl` in the server's script too,\n"
+            "or `import flwr as fl` in this one."
+        )
+        raise LinkError(f"the server at {address} is not hierfl's", hint)
+    return server.tls
+
+
+def find_server(
+    address: str,
+    root_certificates: bytes | str | Path | None,
+    insecure: bool | None = None,
+    patience: float = SERVER_PATIENCE_S,
+) -> FoundServer:
+    """Wait until a server listens, and find out of which kind it is.
 
     Args:
         address: "host:port" of the server.
@@ -91,12 +121,11 @@ def wait_for_server(
             address, "this process", patience=patience, server_tls=tls
         ).call_with_retries(probe)
     except MethodNotServed:
-        hint = "Write `import hierfl.flower as fl` in the server's script, too."
-        raise LinkError(f"the server at {address} is not hierfl's", hint) from None
+        return FoundServer(tls, is_unchanged=True)
     except ParentUnreachable as error:
         problem = error.message.replace("this process has no parent", "there is no server", 1)
         raise LinkError(problem, "Is it running, and reachable from this machine?") from None
-    return tls
+    return FoundServer(tls, is_unchanged=False)
 
 
 def _check_tls(address: str, uses_tls: bool, root_certificates: bytes | None) -> None:

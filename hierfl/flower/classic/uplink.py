@@ -1,0 +1,228 @@
+"""An edge's link to an unchanged Flower server, to which the whole cluster is one client."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Any
+
+import grpc
+from flwr.app import Context, Message, RecordDict
+
+from hierfl.errors import LinkError, PayloadError, RunFailed, sanitize_peer_message
+from hierfl.flower.classic import classic_pb2 as pb
+from hierfl.flower.classic import records
+from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
+from hierfl.flower.edges.relay_grid import RelayGrid
+from hierfl.link import frames
+from hierfl.link.base_grid import DEFAULT_RUN_ID
+from hierfl.link.channel_options import MAX_FRAME_BYTES
+from hierfl.link.client import SIGNAL_POLL_S
+from hierfl.link.connector import ParentConnector, RetryPolicy
+from hierfl.link.host_names import NameNotResolved
+from hierfl.link.link_grid import LinkGrid
+from hierfl.link.responder import log_failure
+from hierfl.link.stream_server import FLUSH_TIMEOUT_S
+from hierfl.units import format_bytes
+
+log = logging.getLogger(__name__)
+
+CLIENT_POLL_S = 0.05
+
+IDLE_HEARTBEAT_S = 720.0
+"""Gives a ping every six minutes; Flower's server disconnects who pings within five."""
+
+_LEFT = pb.Result(leave=pb.Result.Left(reason=1)).SerializeToString()
+
+
+class _CallEnded(RunFailed):
+    """The server has ended the call, or the connection is lost."""
+
+
+class ClassicUplink:
+    """Joins an unchanged server once the edge has enough clients, and again after a lost call.
+
+    Args:
+        connector: the server's address, its TLS, and the patience.
+        grid: the edge's clients.
+        link: the open grid below `grid`.
+        settings: the rounds, the strategy and the limits.
+    """
+
+    def __init__(
+        self,
+        connector: ParentConnector,
+        grid: RelayGrid,
+        link: LinkGrid,
+        settings: EdgeSettings,
+    ) -> None:
+        connector.idle_heartbeat = IDLE_HEARTBEAT_S
+        self._connector = connector
+        self._grid = grid
+        self._link = link
+        self._cluster = ClusterClientApp(grid, settings)
+        self._context = Context(DEFAULT_RUN_ID, 0, {}, RecordDict(), {})
+        self._min_clients = settings.min_clients
+        self._round = 0  # the protocol has no numbers for rounds
+        self._retries = RetryPolicy(connector)
+        self._sent_bytes = 0
+        self._received_bytes = 0
+        self._asking_call: _ServerCall | None = None  # for which the clients are at work
+
+    def serve(self) -> None:
+        """Answer the server until it ends the run; raise LinkError if it is gone or unfit."""
+        log.info(
+            "the server at %s is not hierfl's: this edge joins it as one Flower client, without "
+            "compression, so the server's minimum numbers count edges",
+            self._connector.address,
+        )
+        self._wait_for_clients(self._min_clients)
+        while True:
+            try:
+                with self._connector.create_channel(MAX_FRAME_BYTES) as channel:
+                    pause = self._serve_call(channel)
+            except (NameNotResolved, _CallEnded) as error:
+                time.sleep(self._retries.compute_delay(str(error)))
+                self._wait_for_clients(1)
+                continue
+            if pause <= 0:
+                break
+            log.info("the server asks this edge to return in %d s", pause)
+            time.sleep(min(pause, threading.TIMEOUT_MAX / 2))
+            self._retries.reset_timeout()
+        sizes = map(format_bytes, (self._sent_bytes, self._received_bytes))
+        log.info("this edge sent %s to the server and received %s from it", *sizes)
+
+    def _serve_call(self, channel: grpc.Channel) -> int:
+        """Serve one call; return the seconds after which the server wants another, or 0."""
+        call = _ServerCall(channel, self._interrupt_clients)
+        was_asked = False
+        try:
+            while True:
+                data = call.read()
+                was_asked = self._retries.was_admitted = True
+                self._received_bytes += len(data)
+                try:
+                    instruction = frames.parse_protobuf(pb.Instruction, data, "an instruction")
+                    if instruction.HasField("leave"):
+                        call.write(_LEFT)
+                        call.finish()
+                        return instruction.leave.return_after_s
+                    kind, content = records.read_instruction(instruction)
+                except (LinkError, PayloadError) as error:
+                    address = self._connector.address
+                    raise LinkError(f"the server at {address} sent {error}") from None
+                del data, instruction
+                self._asking_call = call
+                if not call.ended.is_set():
+                    result = self._ask_cluster(kind, content)
+                    self._sent_bytes += len(result)
+                    call.write(result)
+                self._asking_call = None
+        except _CallEnded:
+            if was_asked:
+                self._retries.reset_timeout()
+            raise _CallEnded(self._explain_end(call.error)) from None
+        finally:
+            self._asking_call = None
+            call.write(None)
+
+    def _ask_cluster(self, kind: str, content: RecordDict) -> bytes:
+        """Return the cluster's result; a failure costs the server one result, as a client's."""
+        self._round += kind == "train"
+        request = Message(content, 0, kind, group_id=str(self._round or 1))
+        try:
+            return records.encode_result(kind, self._cluster(request, self._context).content)
+        except _CallEnded:
+            raise
+        except Exception as error:  # a strategy can raise anything
+            return records.encode_failure(kind, log_failure(error, f"an instruction to {kind}"))
+
+    def _wait_for_clients(self, count: int) -> None:
+        if len(self._grid.find_connected_devices()) < count:
+            log.info("the server is joined once this edge has %d client(s)", count)
+            while len(self._grid.find_connected_devices()) < count:
+                time.sleep(CLIENT_POLL_S)
+            self._retries.reset_timeout()
+
+    def _interrupt_clients(self, call: _ServerCall) -> None:
+        """Stop waiting for the clients if the call has ended for which they work; any thread."""
+
+        def interrupt() -> None:
+            if self._asking_call is call:  # this may run as late as in the next call
+                raise _CallEnded("the server has ended the call")
+
+        self._link.requests.inbox.call(interrupt)
+
+    def _explain_end(self, error: grpc.RpcError | None) -> str:
+        """Return why the call has ended, or raise LinkError if another would fail too."""
+        address = self._connector.address
+        if error is None:
+            return "the server has ended the call"
+        details = sanitize_peer_message(str(error.details()))
+        match error.code():
+            case grpc.StatusCode.UNIMPLEMENTED:
+                raise LinkError(
+                    f"the server at {address} is neither hierfl's start_server nor Flower's",
+                    "Is the address right? For a SuperLink or a topology, see `hierfl flower run`.",
+                )
+            case grpc.StatusCode.RESOURCE_EXHAUSTED:
+                raise LinkError(
+                    f"the server at {address} has refused this edge or its result: {details}",
+                    "For a large model, raise grpc_max_message_length in the server's script.",
+                )
+            case grpc.StatusCode.DEADLINE_EXCEEDED:
+                log.warning(
+                    "this edge has missed the server's round_timeout. With a shorter "
+                    "--round-timeout, it answers without its slowest clients."
+                )
+        return details
+
+
+class _ServerCall:
+    """One call of `Join`. A thread reads it, so that its end is noticed while clients work.
+
+    Attributes:
+        ended: set when the call is over.
+        error: what has ended it; None if nothing went wrong.
+    """
+
+    def __init__(self, channel: grpc.Channel, on_end: Callable[[_ServerCall], None]) -> None:
+        self.ended = threading.Event()
+        self.error: grpc.RpcError | None = None
+        self._on_end = on_end
+        self._results: SimpleQueue[bytes | None] = SimpleQueue()
+        self._instructions: SimpleQueue[bytes | None] = SimpleQueue()
+        stream = channel.stream_stream(records.JOIN_METHOD)(iter(self._results.get, None))
+        threading.Thread(target=self._read_all, args=(stream,), name="server", daemon=True).start()
+
+    def read(self) -> bytes:
+        """Return the next instruction, or raise _CallEnded."""
+        while True:
+            with suppress(Empty):
+                if (data := self._instructions.get(timeout=SIGNAL_POLL_S)) is None:
+                    raise _CallEnded("the server has ended the call")
+                return data
+
+    def write(self, result: bytes | None) -> None:
+        """Send a result; None: the last one has been sent."""
+        self._results.put(result)
+
+    def finish(self) -> None:
+        """Give the server the time to read the last result."""
+        self.write(None)
+        self.ended.wait(FLUSH_TIMEOUT_S)
+
+    def _read_all(self, stream: Iterator[Any]) -> None:
+        try:
+            for data in stream:
+                self._instructions.put(data)
+        except grpc.RpcError as error:
+            self.error = error
+        self.ended.set()
+        self._instructions.put(None)
+        self._on_end(self)
