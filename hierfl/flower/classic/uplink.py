@@ -6,21 +6,26 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any
 
 import grpc
 from flwr.app import Context, Message, RecordDict
 
-from hierfl.errors import LinkError, PayloadError, RunFailed, sanitize_peer_message
+from hierfl.errors import (
+    LinkError,
+    ParentUnreachable,
+    PayloadError,
+    RunFailed,
+    sanitize_peer_message,
+)
 from hierfl.flower.classic import classic_pb2 as pb
 from hierfl.flower.classic import records
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.relay_grid import RelayGrid
 from hierfl.link import frames
 from hierfl.link.base_grid import DEFAULT_RUN_ID
-from hierfl.link.channel_options import MAX_FRAME_BYTES
+from hierfl.link.channel_options import HEARTBEAT_S, MAX_FRAME_BYTES
 from hierfl.link.client import SIGNAL_POLL_S
 from hierfl.link.connector import ParentConnector, RetryPolicy
 from hierfl.link.host_names import NameNotResolved
@@ -45,6 +50,8 @@ class _CallEnded(RunFailed):
 
 class ClassicUplink:
     """Joins an unchanged server once the edge has enough clients, and again after a lost call.
+
+    An edge that has lost all its clients leaves the server until it has one.
 
     Args:
         connector: the server's address, its TLS, and the patience.
@@ -86,7 +93,8 @@ class ClassicUplink:
                 with self._connector.create_channel(MAX_FRAME_BYTES) as channel:
                     pause = self._serve_call(channel)
             except (NameNotResolved, _CallEnded) as error:
-                time.sleep(self._retries.compute_delay(str(error)))
+                if self._grid.find_connected_devices():
+                    self._pause_before_retry(str(error))
                 self._wait_for_clients(1)
                 continue
             if pause <= 0:
@@ -103,7 +111,11 @@ class ClassicUplink:
         was_asked = False
         try:
             while True:
-                data = call.read()
+                if (data := call.read()) is None:
+                    if self._grid.find_connected_devices():
+                        continue
+                    call.finish()
+                    raise _CallEnded("the edge has no client")
                 was_asked = self._retries.was_admitted = True
                 self._received_bytes += len(data)
                 try:
@@ -123,6 +135,9 @@ class ClassicUplink:
                     self._sent_bytes += len(result)
                     call.write(result)
                 self._asking_call = None
+                if not self._grid.find_connected_devices():  # or the server would ask in vain
+                    call.finish()
+                    raise _CallEnded("the edge has no client")
         except _CallEnded:
             if was_asked:
                 self._retries.reset_timeout()
@@ -145,9 +160,29 @@ class ClassicUplink:
     def _wait_for_clients(self, count: int) -> None:
         if len(self._grid.find_connected_devices()) < count:
             log.info("the server is joined once this edge has %d client(s)", count)
-            while len(self._grid.find_connected_devices()) < count:
-                time.sleep(CLIENT_POLL_S)
-            self._retries.reset_timeout()
+        checked_at = time.monotonic()
+        while len(self._grid.find_connected_devices()) < count:
+            time.sleep(CLIENT_POLL_S)
+            if time.monotonic() > checked_at + HEARTBEAT_S:  # the run may end without this edge
+                self._check_server()
+                checked_at = time.monotonic()
+
+    def _check_server(self) -> None:
+        try:
+            with self._connector.create_channel() as channel:
+                channel.unary_unary(frames.PROBE_METHOD)(b"", timeout=HEARTBEAT_S)
+        except grpc.RpcError as error:
+            if isinstance(error, NameNotResolved) or error.code() != grpc.StatusCode.UNIMPLEMENTED:
+                self._pause_before_retry("it does not answer")
+                return
+        self._retries.reset_timeout()
+
+    def _pause_before_retry(self, reason: str) -> None:
+        try:
+            time.sleep(self._retries.compute_delay(reason))
+        except ParentUnreachable:
+            problem = f"the server at {self._connector.address} is gone: {reason}"
+            raise ParentUnreachable(problem, "With --stay, an edge waits for the next.") from None
 
     def _interrupt_clients(self, call: _ServerCall) -> None:
         """Stop waiting for the clients if the call has ended for which they work; any thread."""
@@ -200,13 +235,15 @@ class _ServerCall:
         stream = channel.stream_stream(records.JOIN_METHOD)(iter(self._results.get, None))
         threading.Thread(target=self._read_all, args=(stream,), name="server", daemon=True).start()
 
-    def read(self) -> bytes:
-        """Return the next instruction, or raise _CallEnded."""
-        while True:
-            with suppress(Empty):
-                if (data := self._instructions.get(timeout=SIGNAL_POLL_S)) is None:
-                    raise _CallEnded("the server has ended the call")
-                return data
+    def read(self) -> bytes | None:
+        """Return the next instruction, or None if none comes soon; at the end raise _CallEnded."""
+        try:
+            data = self._instructions.get(timeout=SIGNAL_POLL_S)
+        except Empty:
+            return None
+        if data is None:
+            raise _CallEnded("the server has ended the call")
+        return data
 
     def write(self, result: bytes | None) -> None:
         """Send a result; None: the last one has been sent."""

@@ -128,6 +128,15 @@ def test_after_the_servers_timeout_the_edge_returns_without_the_client_that_hang
     assert future.result().num_examples == 3
 
 
+@pytest.mark.medium
+def test_an_edge_without_clients_leaves_the_server_until_it_has_one(hierarchy):
+    for call, _ in hierarchy.clients:
+        call.cancel()
+    wait_until(lambda: not hierarchy.manager.all())
+    hierarchy.join()
+    hierarchy.proxy = hierarchy.manager.sample(1)[0]
+
+
 def test_a_server_of_neither_kind_is_named(hierarchy):
     server = grpc.server(hierarchy.pool)
     port = server.add_insecure_port("127.0.0.1:0")
