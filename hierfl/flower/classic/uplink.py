@@ -32,11 +32,14 @@ from hierfl.link.host_names import NameNotResolved
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.responder import log_failure
 from hierfl.link.stream_server import FLUSH_TIMEOUT_S
+from hierfl.process.log_throttle import LogThrottle
 from hierfl.units import format_bytes
 
 log = logging.getLogger(__name__)
 
 CLIENT_POLL_S = 0.05
+
+REJOIN_DELAY_S = 0.5
 
 IDLE_HEARTBEAT_S = 720.0
 """Gives a ping every six minutes; Flower's server disconnects who pings within five."""
@@ -76,6 +79,7 @@ class ClassicUplink:
         self._min_clients = settings.min_clients
         self._round = 0  # the protocol has no numbers for rounds
         self._retries = RetryPolicy(connector)
+        self._throttle = LogThrottle()
         self._sent_bytes = 0
         self._received_bytes = 0
         self._asking_call: _ServerCall | None = None  # for which the clients are at work
@@ -93,22 +97,21 @@ class ClassicUplink:
                 with self._connector.create_channel(MAX_FRAME_BYTES) as channel:
                     pause = self._serve_call(channel)
             except (NameNotResolved, _CallEnded) as error:
-                if self._grid.find_connected_devices():
-                    self._pause_before_retry(str(error))
+                self._throttle.log(log.warning, "server", f"this edge has left the server: {error}")
+                time.sleep(REJOIN_DELAY_S)
+                self._wait_for_server()
                 self._wait_for_clients(1)
                 continue
             if pause <= 0:
                 break
             log.info("the server asks this edge to return in %d s", pause)
             time.sleep(min(pause, threading.TIMEOUT_MAX / 2))
-            self._retries.reset_timeout()
         sizes = map(format_bytes, (self._sent_bytes, self._received_bytes))
         log.info("this edge sent %s to the server and received %s from it", *sizes)
 
     def _serve_call(self, channel: grpc.Channel) -> int:
         """Serve one call; return the seconds after which the server wants another, or 0."""
         call = _ServerCall(channel, self._interrupt_clients)
-        was_asked = False
         try:
             while True:
                 if (data := call.read()) is None:
@@ -116,7 +119,6 @@ class ClassicUplink:
                         continue
                     call.finish()
                     raise _CallEnded("the edge has no client")
-                was_asked = self._retries.was_admitted = True
                 self._received_bytes += len(data)
                 try:
                     instruction = frames.parse_protobuf(pb.Instruction, data, "an instruction")
@@ -139,8 +141,6 @@ class ClassicUplink:
                     call.finish()
                     raise _CallEnded("the edge has no client")
         except _CallEnded:
-            if was_asked:
-                self._retries.reset_timeout()
             raise _CallEnded(self._explain_end(call.error)) from None
         finally:
             self._asking_call = None
@@ -164,18 +164,24 @@ class ClassicUplink:
         while len(self._grid.find_connected_devices()) < count:
             time.sleep(CLIENT_POLL_S)
             if time.monotonic() > checked_at + HEARTBEAT_S:  # the run may end without this edge
-                self._check_server()
+                self._wait_for_server()
                 checked_at = time.monotonic()
 
-    def _check_server(self) -> None:
-        try:
-            with self._connector.create_channel() as channel:
-                channel.unary_unary(frames.PROBE_METHOD)(b"", timeout=HEARTBEAT_S)
-        except grpc.RpcError as error:
-            if isinstance(error, NameNotResolved) or error.code() != grpc.StatusCode.UNIMPLEMENTED:
-                self._pause_before_retry("it does not answer")
-                return
+    def _wait_for_server(self) -> None:
+        """Return once the server answers, with whatever protocol; a call of `Join` would join."""
         self._retries.reset_timeout()
+        while True:
+            try:
+                with self._connector.create_channel() as channel:
+                    channel.unary_unary(frames.PROBE_METHOD)(b"", timeout=HEARTBEAT_S)
+                return
+            except NameNotResolved as error:
+                reason = str(error)
+            except grpc.RpcError as error:
+                if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                    return
+                reason = sanitize_peer_message(str(error.details()))
+            self._pause_before_retry(reason)
 
     def _pause_before_retry(self, reason: str) -> None:
         try:
@@ -197,7 +203,8 @@ class ClassicUplink:
         """Return why the call has ended, or raise LinkError if another would fail too."""
         address = self._connector.address
         if error is None:
-            return "the server has ended the call"
+            has_clients = self._grid.find_connected_devices()
+            return "the server has ended the call" if has_clients else "the edge has no client"
         details = sanitize_peer_message(str(error.details()))
         match error.code():
             case grpc.StatusCode.UNIMPLEMENTED:
