@@ -2,7 +2,8 @@
 
 The hashes were taken before the modules were moved. A change that is meant to alter the mathematics
 replaces the hash of its algorithm, and says why. PyTorch rounds differently with other vector
-instructions, so the runs are made with those that every x86-64 processor has.
+instructions, so the runs are made with those that every x86-64 processor has. Builds with
+OpenBLAS instead of MKL, such as conda-forge's generic one, round differently, too.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "digits.yaml"
@@ -73,6 +75,7 @@ BASELINE = {
 
 @pytest.mark.some(1)
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the hashes are those of x86-64")
+@pytest.mark.skipif(not torch.backends.mkl.is_available(), reason="they need a PyTorch with MKL")
 @pytest.mark.parametrize(("name", "key", "model"), CASES)
 def test_the_models_are_those_of_old(name: str, key: str, model: str, tmp_path: Path) -> None:
     keys = [f"algorithm.name={name}", f"algorithm.{key}"]
