@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import os
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -112,8 +113,13 @@ def test_a_program_ends_as_python_ends_it(
     assert end(processes).exit_code == 0
     texts = {"global": "all", "class": "its", "atexit": "said", "thread": "done"}
     assert {name: (tmp_path / name).read_text() for name in texts} == texts
-    assert gzip.decompress((tmp_path / "global.gz").read_bytes()) == b"all"
     assert not [path for path in tmp_path.iterdir() if path.is_dir() and path.name[0] == "t"]
+    # Whether an open gzip file is completed depends on the version of Python. Its time is left out.
+    packed = (tmp_path / "global.gz").read_bytes()
+    subprocess.run([sys.executable, "-c", LEFT], check=True)
+    assert packed[8:] == (tmp_path / "global.gz").read_bytes()[8:]
+    if sys.version_info < (3, 12):
+        assert gzip.decompress(packed) == b"all"
 
 
 @pytest.mark.medium
