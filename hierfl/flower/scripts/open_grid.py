@@ -13,6 +13,7 @@ from flwr.app import DEFAULT_TTL, Message
 
 from hierfl.flower.classic.gateway import ClassicGateway
 from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, Parcel, RelayGrid
+from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionRefused
 from hierfl.link.exchange import MessageExchange
 from hierfl.link.link_grid import LinkGrid
@@ -28,10 +29,11 @@ TTL_SHARE = 0.9
 TTL_MARGIN_S = 0.1
 """Seconds by which a pushed message expires early, so that its sender's last poll notices."""
 
-MAX_SILENCE_S = 60.0
+MAX_SILENCE_S = 240.0
 """Seconds after which a connection whose peer does not respond is closed.
 
-It is longer than in a topology, since an unchanged Flower client never connects again.
+As in Flower, the first ping comes after 210 s. On a slow link it waits behind the model for an
+unchanged client, which confirms no pieces and never connects again.
 """
 
 _CALLER_NAME = re.compile(r"(client|edge)-([0-9]{1,19})")
@@ -132,6 +134,8 @@ class OpenGrid(RelayGrid):
             raise AdmissionRefused("this is the server of a Flower script, not of a topology")
         for name, holder in self._callers.items():
             if holder == caller:
+                # A caller returns only after giving up its stream, long before a ping shows that.
+                self.link.roster[name].disconnect(pb.Goodbye.BUSY, "it has connected again")
                 return name
         free = [child for child in self.link.roster if not (child.calls or child.is_banned)]
         if not free:

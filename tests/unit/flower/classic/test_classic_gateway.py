@@ -18,6 +18,7 @@ from hierfl.flower.classic.records import JOIN_METHOD
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.scripts.open_grid import OpenGrid
+from hierfl.link import frames
 
 LIMIT_S = 30
 WEIGHTS = np.random.default_rng(0).normal(size=20_000).astype("f4")
@@ -140,6 +141,20 @@ def test_a_bad_result_fails_only_its_own_client(data, reason):
         add_noise(*other)
         good, bad = sorted(future.result(), key=Message.has_error)
         assert good.has_content() and reason in bad.error.reason
+
+
+def test_hierfls_client_that_returns_need_not_wait_for_the_end_of_its_silent_stream(cluster):
+    kinds = []
+    for _ in range(2):
+        hellos = SimpleQueue()
+        hellos.put(frames.encode_hello("client-7", instance="same"))
+        cluster.callback(hellos.put, None)
+        channel = grpc.insecure_channel(cluster.address, [("grpc.enable_http_proxy", 0)])
+        attach = cluster.enter_context(channel).stream_stream(frames.ATTACH_METHOD)
+        call = attach(iter(hellos.get, None), timeout=LIMIT_S)
+        cluster.callback(call.cancel)
+        kinds.append(frames.parse_frame(next(call)).WhichOneof("kind"))
+    assert kinds == ["welcome", "welcome"] and cluster.grid.get_node_ids() == [7]
 
 
 def test_a_result_without_an_instruction_disconnects_the_client(cluster):
