@@ -17,7 +17,7 @@ import grpc.aio
 
 from hierfl.errors import LinkError
 from hierfl.link.channel_options import MAX_CALL_BYTES
-from hierfl.link.pieces import RECEIPT, MessagePacer, MessageTooLong
+from hierfl.link.pieces import EMPTY_PIECE, RECEIPT, MessagePacer, MessageTooLong
 
 PACED_METADATA = ("hierfl-paced", "yes")
 PACED_SUFFIX = "Paced"
@@ -54,6 +54,17 @@ class PacedStream:
             while self._pacer.must_wait and not self._is_flushing:
                 self._may_write.clear()
                 await self._may_write.wait()
+
+    async def probe_peer(self, interval_s: float) -> None:
+        """Keep sending empty pieces, so that the kernel notices a machine that has gone.
+
+        It closes a connection whose bytes stay unacknowledged for as long as gRPC's ping timeout.
+        """
+        with suppress(*STREAM_ERRORS):  # the task that reads the stream reports the error
+            while True:
+                await asyncio.sleep(interval_s)
+                async with self._writing:
+                    await self._write(EMPTY_PIECE)
 
     def feed(self, data: bytes) -> bytes | None:
         """Process a gRPC message from the peer; see `MessagePacer.feed`."""

@@ -29,6 +29,9 @@ MARK = b"\0hfl\xa7\x1c\xe5"
 IS_LAST = 1
 WANTS_RECEIPT = 2
 
+EMPTY_PIECE = MARK + b"\0"
+"""A piece that adds nothing to any message, and so can be sent at any time."""
+
 MIN_BATCH_BYTES = 1 << 10
 FIRST_BATCH_BYTES = 4 << 10
 MAX_BATCH_BYTES = FLOW_WINDOW_BYTES // 2

@@ -109,7 +109,10 @@ class StreamServer:
             await self._context.send_initial_metadata(metadata)
         paced = PacedStream(self._write, self._limit, is_paced)
         writing = asyncio.create_task(write_until_closed(self.writer, paced.write))
-        reading = asyncio.create_task(self._read(paced))
+        tasks = [writing, asyncio.create_task(self._read(paced))]
+        if is_paced and self._admission.idle_heartbeat and isinstance(self._handler, StreamHandler):
+            # This run shares its port with unchanged Flower clients, so gRPC's pings are rare.
+            tasks.append(asyncio.create_task(paced.probe_peer(self._admission.heartbeat)))
         try:
             await self._is_over.wait()
             self.writer.close()
@@ -117,8 +120,8 @@ class StreamServer:
             # Let the goodbyes go out, but do not hang on a peer that has stopped reading.
             await asyncio.wait([writing], timeout=FLUSH_TIMEOUT_S)
         finally:
-            reading.cancel()
-            writing.cancel()
+            for task in tasks:
+                task.cancel()
             paced.close()
             for number in [*self._admitted]:
                 self.end_stream(number)
