@@ -33,7 +33,7 @@ from hierfl.cli import (
 from hierfl.cli.options import insert_default_page_address, upgrade_legacy_args
 from hierfl.cli.run_context import discard_output
 from hierfl.encoding import format_path
-from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
+from hierfl.errors import ConfigError, HierflError, RunFailed, format_error, format_pip_command
 from hierfl.process.file_limits import get_open_file_limit, raise_open_file_limit
 from hierfl.process.held_warnings import hold_warnings
 from hierfl.process.interrupts import INTERRUPTED_EXIT_CODE, install_interrupt_handlers
@@ -50,6 +50,9 @@ PATH_REFUSED_ERRORS = {
     errno.EIO,
 }
 """The errno values that are reported as a problem with a path, without a traceback."""
+
+TORCH_PACKAGES = ("torch", "torchvision")
+"""The dependencies that requirements-no-torch.txt leaves out."""
 
 BASIC_COMMANDS = {
     "init",
@@ -255,6 +258,12 @@ def _run_command_line(arguments: list[str]) -> int:
         return _report_error(_convert_usage_error(error, arguments))
     except HierflError as error:
         return _report_error(error)
+    except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] not in TORCH_PACKAGES:
+            raise
+        install = format_pip_command(*TORCH_PACKAGES)
+        hint = f"{install}\nFor the smaller CPU build, see `hierfl docs installing`."
+        return _report_error(RunFailed(f"this command needs PyTorch ({error})", hint))
     except MemoryError:  # the readers of data name their file themselves
         command_line = format_shell_command("hierfl", *map(_hide_argument_secrets, arguments))
         return _report_error(RunFailed(f"there is not enough memory for `{command_line}`"))
