@@ -1,10 +1,9 @@
-"""A Flower client that fits a linear model to generated data: client.py HOST:PORT NUMBER."""
+"""A plain Flower client that fits a linear model to generated data: client.py HOST:PORT NUMBER."""
 
 import sys
 
+import flwr as fl
 import numpy as np
-
-import hierfl.flower as fl  # in place of: import flwr as fl
 
 FEATURES = 2000
 

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from tests.system.harness import summary
 from tests.system.test_installed import ROOT, first_commands, first_environment
+from tests.system.test_without_torch import check_compose_commands
 
 RUN = ["--set", "data.dataset=digits", "--set", "model=mlp", "--set", "algorithm.rounds=1"]
 """A run that costs next to nothing."""
@@ -69,6 +70,7 @@ def main() -> None:
         check_sdist(sdist)
         whole = environment(folder / "wheel", f"{wheel}[digits,plots]")
         check_run(whole, project["version"])
+        check_without_torch(folder / "no-torch", wheel)
         os.environ |= LINKS_AS_TEXT
         for kind, source in {"sdist": sdist, "git": f"git+file://{ROOT}"}.items():
             alone = environment(folder / kind, "--no-deps", str(source))
@@ -140,6 +142,15 @@ def check_run(environment: Path, version: str) -> None:
     hashes = {summary(here / runtime)["model_sha256"] for runtime in ("memory", "process")}
     assert len(hashes) == 1, hashes
     print(f"ok: {environment.name} installs and runs: {hashes.pop()}")
+
+
+def check_without_torch(folder: Path, wheel: Path) -> None:
+    """Install as docs/installing.md says, and run the example of Flower scripts."""
+    environment(folder, "-r", str(ROOT / "requirements-no-torch.txt"))
+    install(folder, "--no-deps", str(wheel))
+    assert not list(folder.glob("lib/python*/site-packages/torch*"))
+    check_compose_commands(folder / "example", str(folder / "bin" / "python"))
+    print("ok: Flower scripts run without PyTorch")
 
 
 def install(environment: Path, *what: str) -> None:

@@ -1,0 +1,42 @@
+# Four unchanged clients of Flower 1.9, two edges and a server: `docker compose up` in this folder.
+# The links from the edges to the server are compressed. No port is published.
+
+x-client: &client
+  build: {context: ../.., dockerfile: examples/flower-scripts/Dockerfile, target: client}
+  volumes: [".:/scripts:ro"]
+
+x-hierfl: &hierfl
+  build: {context: ../.., dockerfile: examples/flower-scripts/Dockerfile, target: hierfl}
+  volumes: [".:/scripts:ro"]
+
+x-edge: &edge
+  <<: *hierfl
+  command: hierfl flower edge --listen 0.0.0.0:8081 --server server:8080
+  # Flower's client gives up if nothing listens, so it starts after this check has passed.
+  healthcheck:
+    test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 8081))"]
+    interval: 2s
+    retries: 60
+
+services:
+  server:
+    <<: *hierfl
+    command: python server.py 0.0.0.0:8080 4
+  east: *edge
+  west: *edge
+  east-0:
+    <<: *client
+    command: python client.py east:8081 0
+    depends_on: {east: {condition: service_healthy}}
+  east-1:
+    <<: *client
+    command: python client.py east:8081 1
+    depends_on: {east: {condition: service_healthy}}
+  west-0:
+    <<: *client
+    command: python client.py west:8081 2
+    depends_on: {west: {condition: service_healthy}}
+  west-1:
+    <<: *client
+    command: python client.py west:8081 3
+    depends_on: {west: {condition: service_healthy}}
