@@ -5,7 +5,7 @@ import sys
 import flwr as fl
 import numpy as np
 
-FEATURES = 2000
+FEATURES = 4000  # much shorter vectors are not compressed
 
 
 class Client(fl.client.NumPyClient):

@@ -79,7 +79,7 @@ def test_with_an_edge_scripts_have_flowers_result(scripts):
         scripts.edit(file, "import hierfl.flower as", "import flwr as")
     _, flowers = scripts.train()
     assert exact == pytest.approx(flowers, rel=1e-4)
-    assert one_bit < 0.1  # it begins at 6.7
+    assert one_bit < 0.1  # it begins at about 13
 
 
 @pytest.mark.system

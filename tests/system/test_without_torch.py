@@ -56,8 +56,10 @@ def check_compose_commands(folder, python=sys.executable):
             processes.append(stack.enter_context(start_without_torch(command, folder, python)))
             stack.callback(processes[-1].kill)
         output, *_ = map(finish, processes)
-    assert "4 results and 0 failures" in output and "bits per coordinate" in output, output
-    assert float(output.split()[-1]) < 2, output  # it begins at 6.7
+    assert "4 results and 0 failures" in output, output
+    down, up = re.search(r"([\d.]+) bits per coordinate to the nodes, ([\d.]+)", output).groups()
+    assert float(down) < 8 and float(up) < 8, output
+    assert float(output.split()[-1]) < 0.1, output  # it begins at about 13
 
 
 def test_the_requirements_are_the_dependencies_except_pytorch():
