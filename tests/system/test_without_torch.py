@@ -1,6 +1,7 @@
 """hierfl without PyTorch, and the compose file of examples/flower-scripts, which relies on that."""
 
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 
+import numpy as np
 import pytest
 import yaml
 from packaging.requirements import Requirement
@@ -59,7 +61,17 @@ def check_compose_commands(folder, python=sys.executable):
     assert "4 results and 0 failures" in output, output
     down, up = re.search(r"([\d.]+) bits per coordinate to the nodes, ([\d.]+)", output).groups()
     assert float(down) < 8 and float(up) < 8, output
-    assert float(output.split()[-1]) < 0.1, output  # it begins at about 13
+    assert float(output.split()[-1]) == pytest.approx(compute_plain_loss(), rel=0.25), output
+
+
+def compute_plain_loss():
+    """Return the last loss of the example's federation as a plain loop of FedAvg."""
+    clients = list(map(runpy.run_path(str(EXAMPLE / "client.py"))["Client"], range(4)))
+    sizes = [len(client.y) for client in clients]
+    (model,) = clients[0].get_parameters({})
+    for _ in range(20):
+        model = np.average([one.fit([model.copy()], {})[0][0] for one in clients], 0, sizes)
+    return np.average([one.evaluate([model], {})[0] for one in clients], 0, sizes)
 
 
 def test_the_requirements_are_the_dependencies_except_pytorch():
