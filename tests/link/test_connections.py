@@ -99,6 +99,8 @@ def test_parents_of_the_first_release_get_a_stream_for_each_device(
 
 def test_the_number_of_streams_is_limited(loop: LinkLoop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hierfl.link.stream_server.MAX_REFUSED_STREAMS", 100)
+    # On a busy machine, the first refusals would be due before the last stream has been read.
+    monkeypatch.setattr("hierfl.link.stream_server.REFUSAL_DELAY_S", 10 * LIMIT_S)
     hello = frames.encode_hello("nobody", run="", model="", plan="")
     bundle = pb.Bundle(parts=[pb.Part(streams=[*range(200), *[7] * 100_000], message=hello)])
 
