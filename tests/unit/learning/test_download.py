@@ -186,6 +186,8 @@ def list_tried_sources() -> list[str]:
 
 
 @pytest.mark.usefixtures("nothing_installed", "cifar_url")
+# torchvision unpacks the archive, whose checksum it has compared, without a filter.
+@pytest.mark.filterwarnings("ignore:Python 3.14 will, by default, filter extracted tar")
 class TestCifarMirror:
     def test_it_is_not_asked_if_the_first_server_works(self) -> None:
         assert list_tried_sources() == ["torchvision"]
