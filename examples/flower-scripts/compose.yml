@@ -4,6 +4,7 @@
 x-client: &client
   build: {context: ../.., dockerfile: examples/flower-scripts/Dockerfile, target: client}
   volumes: [".:/scripts:ro"]
+  restart: on-failure  # Podman 4 starts a client without waiting for its edge's health check
 
 x-hierfl: &hierfl
   build: {context: ../.., dockerfile: examples/flower-scripts/Dockerfile, target: hierfl}
