@@ -150,6 +150,8 @@ KeyringMode=private
 SystemCallArchitectures=native
 SystemCallFilter=@system-service
 SystemCallFilter=~@privileged @resources
+# LLVM's OpenMP, which some builds of PyTorch use, aborts without this call.
+SystemCallFilter=sched_setaffinity
 SystemCallErrorNumber=EPERM
 
 [Install]
