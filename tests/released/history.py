@@ -19,6 +19,18 @@ ROOT = Path(__file__).parents[2]
 COMMITS = ("fbc867d", "5af5381", "373fd89", "01ac878", "1aacf4de", "0a630696")
 """The releases from 0.1.0 on, in their order; the second and third are both 0.2.0."""
 
+KEEP_WAKEUP = """
+import os
+
+def register_at_fork(register=os.register_at_fork, **hooks):
+    if getattr(hooks.get("after_in_child"), "__module__", "") != "asyncio.events":
+        register(**hooks)
+
+os.register_at_fork = register_at_fork
+"""
+"""Leaves out the fork hook that asyncio has from Python 3.12 on. With it, releases up to 0.5.0
+never notice the end of a Flower app's nodes, and so could not leave a run for a test."""
+
 
 @dataclass(frozen=True)
 class Release:
@@ -68,6 +80,8 @@ def _create_environment(release: Release, source: Path) -> None:
     venv.create(release.folder / "env", symlinks=True)
     (packages,) = release.folder.glob("env/lib/python*/site-packages")
     (packages / "paths.pth").write_text(f"{source}\n{sysconfig.get_path('purelib')}\n")
+    (packages / "keep_wakeup.py").write_text(KEEP_WAKEUP)
+    (packages / "keep_wakeup.pth").write_text("import keep_wakeup\n")
     version = tomllib.loads((release.source / "pyproject.toml").read_text())["project"]["version"]
     metadata = packages / f"hierfl-{version}.dist-info/METADATA"
     metadata.parent.mkdir()
