@@ -29,6 +29,7 @@ STORED = {
 READ_BY = {
     "1aacf4de": {"alarms", "forecast", "adapted"},
     "0a630696": {"alarms", "forecast", "adapted", "local-clock"},
+    "73caa65e": {"alarms", "forecast", "adapted", "local-clock", "recent-past"},
 }
 """The models that a release must still read. It must refuse the others."""
 
@@ -111,7 +112,8 @@ def test_an_earlier_release_refuses_a_model_or_gives_the_same_answers(
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    assert f"has format 5 of hierfl {hierfl.__version__}" in " ".join(done.stderr.split())
+    if "recent-past" not in READ_BY.get(commit, ()):
+        assert f"has format 5 of hierfl {hierfl.__version__}" in " ".join(done.stderr.split())
     answered = {name for name in STORED if (tmp_path / f"{name}.earlier.csv").exists()}
     assert answered == READ_BY.get(commit, set()), done.stderr
     for name in answered:
