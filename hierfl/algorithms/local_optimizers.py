@@ -10,9 +10,10 @@ Adam is that of Kingma and Ba 2015 (arXiv 1412.6980). A device keeps m, v and n 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from inspect import isfunction
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,9 @@ import numpy as np
 from hierfl.algorithms import options
 from hierfl.algorithms.base import Algorithm, State
 from hierfl.algorithms.mean import update_momentum
+from hierfl.algorithms.option_use import WatchedOptions, is_named_in_code
+
+log = logging.getLogger(__name__)
 
 OPTIMIZER_OPTION = "local_optimizer"
 """The key of `algorithm.options` that chooses the optimizer."""
@@ -73,6 +77,17 @@ class LocalAdam:
         return step
 
 
+@dataclass(frozen=True)
+class _WarningSGD(LocalSGD):
+    """The SGD of a subclass whose own option says adam; one with its own steps never calls it."""
+
+    algorithm_name: str
+
+    def compute_step(self, state: State, gradient: np.ndarray, lr: np.float32) -> np.ndarray:
+        _warn_of_shared_option(self.algorithm_name, "SGD")
+        return super().compute_step(state, gradient, lr)
+
+
 def uses_local_adam(algorithm_type: type[Algorithm], given: Mapping[str, Any]) -> bool:
     """Return whether `algorithm.options` choose the built-in Adam."""
     return given.get(OPTIMIZER_OPTION) == "adam" and _has_built_in_option(algorithm_type)
@@ -81,28 +96,49 @@ def uses_local_adam(algorithm_type: type[Algorithm], given: Mapping[str, Any]) -
 def make_local_optimizer(algorithm: Algorithm) -> LocalSGD | LocalAdam:
     """Return the optimizer that an algorithm's options name, with its momentum as b1.
 
-    It is SGD if the option belongs to a subclass.
+    It is SGD if the option belongs to a subclass: one that declares it, and whose code reads it.
+    Where both the subclass and its base class may be meant by adam, a warning is logged.
 
     Raises:
         ConfigError: if there is no such optimizer.
     """
-    name = algorithm.options[OPTIMIZER_OPTION] if _has_built_in_option(type(algorithm)) else "sgd"
+    algorithm_type = type(algorithm)
+    momentum = algorithm.settings.momentum
+    name = algorithm.options[OPTIMIZER_OPTION]
+    if not _has_built_in_option(algorithm_type):
+        if name == "adam":
+            return _WarningSGD(momentum, algorithm_type.__name__)
+        return LocalSGD(momentum)
     options.check_choice(OPTIMIZER_OPTION, name, OPTIMIZER_NAMES)
-    return (LocalAdam if name == "adam" else LocalSGD)(algorithm.settings.momentum)
+    if name == "sgd":
+        return LocalSGD(momentum)
+    if _list_declared_defaults(algorithm_type):
+        warn = partial(_warn_of_shared_option, algorithm_type.__name__, "Adam")
+        algorithm.options = WatchedOptions(algorithm.options, OPTIMIZER_OPTION, warn)
+    return LocalAdam(momentum)
 
 
 def _has_built_in_option(algorithm_type: type[Algorithm]) -> bool:
     """Return whether an algorithm has our option, and not a subclass's of the same name."""
     if OPTIMIZER_OPTION not in algorithm_type._later_option_defaults:
         return False
-    added = [
-        vars(one) for one in algorithm_type.__mro__ if one.__module__.split(".")[0] != "hierfl"
-    ]
-    declared = [one.get("option_defaults", {}) for one in added]
-    defaults = [one[OPTIMIZER_OPTION] for one in declared if OPTIMIZER_OPTION in one]
-    if not defaults:
+    if not (defaults := _list_declared_defaults(algorithm_type)):
         return True
-    # Without a method, a subclass cannot read the option: it only changes the default.
-    methods = {name for one in added for name, member in one.items() if isfunction(member)}
-    methods.discard("__annotate_func__")  # Python 3.14 makes it from annotations
-    return defaults[0] in OPTIMIZER_NAMES and not methods
+    return defaults[0] in OPTIMIZER_NAMES and not is_named_in_code(algorithm_type, OPTIMIZER_OPTION)
+
+
+def _list_declared_defaults(algorithm_type: type[Algorithm]) -> list[object]:
+    """Return the defaults that subclasses give the option, the effective one first."""
+    declared = [vars(one).get("option_defaults", {}) for one in algorithm_type.__mro__]
+    return [one[OPTIMIZER_OPTION] for one in declared if OPTIMIZER_OPTION in one]
+
+
+@cache  # once in a process
+def _warn_of_shared_option(algorithm_name: str, optimizer: str) -> None:
+    log.warning(
+        "%s declares and reads the option local_optimizer, which its base class has too; the base "
+        "class takes steps of %s. If the option is your own, rename it. For the built-in Adam, "
+        "remove it from option_defaults, and set algorithm.options.local_optimizer: adam.",
+        algorithm_name,
+        optimizer,
+    )
