@@ -174,6 +174,8 @@ class ParentConnector:
     def resolve_target(self) -> str:
         """Return the gRPC target of the parent or the proxy; see `host_names.resolve_target`."""
         proxy = parse_proxy_url(self.proxy) if self.server_tls is None else None
+        if self.proxy is not None and proxy is None and self.server_tls is None:
+            warn_of_unusable_proxy()  # first, since behind a proxy the lookup usually fails
         return resolve_target(proxy.address if proxy else self.address)
 
     def create_channel(
@@ -192,8 +194,6 @@ class ParentConnector:
             return api.secure_channel(target, self.server_tls, options)
         if proxy := parse_proxy_url(self.proxy):
             options += proxy.make_channel_options(self.address)
-        elif self.proxy is not None:
-            warn_of_unusable_proxy()
         return open_channel(target, options, self.credentials, api)
 
     def is_parent_listening(self) -> bool:

@@ -12,6 +12,7 @@ import pytest
 from hierfl.config import load_config
 from hierfl.deploy.doctor.main import _check_node
 from hierfl.deploy.doctor.network import check_connectivity, check_proxy_url
+from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.link_grid import LinkGrid
@@ -98,6 +99,17 @@ def test_a_proxy_with_https_is_not_ignored_in_silence(caplog: pytest.LogCaptureF
         EnrolmentClient(server.listener.address, "a", patience=LIMIT_S, proxy=url).enrol(b"own")
     assert "cannot use a proxy with https://" in caplog.text and "word" not in caplog.text
     assert check_proxy_url(load_config(None, [f"proxy={url}"])).severity == "warning"
+
+
+def test_a_proxy_with_https_is_named_if_the_parent_does_not_resolve(caplog, monkeypatch) -> None:
+    def fail(*arguments, **options):
+        raise socket.gaierror("unknown name")
+
+    warn_of_unusable_proxy.cache_clear()
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    connector = ParentConnector("edge.test:9701", "a", proxy="https://127.0.0.1:9")
+    assert not connector.is_parent_listening()
+    assert "cannot use a proxy with https://" in caplog.text
 
 
 def test_doctor_reaches_a_parent_with_tls_whose_name_only_the_proxy_resolves(
