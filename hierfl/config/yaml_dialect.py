@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import product
 from typing import Any, NoReturn
 
@@ -27,13 +28,58 @@ MAX_YAML_VALUES = 1_000_000
 """The largest number of keys and values; those of an alias count each time that it is used."""
 
 
+class _LimitChecker:
+    """Follows the events of a parser, and raises an error at the first one beyond a limit."""
+
+    def __init__(self) -> None:
+        self._values = 0
+        self._containers: list[tuple[str | None, int]] = []  # open ones: anchor, values before it
+        self._sizes: dict[str | None, int] = {}  # of containers, by anchor; 0 while it is open
+
+    def check_event(self, event: Any) -> None:
+        if not isinstance(event, yaml.NodeEvent):
+            if isinstance(event, yaml.CollectionEndEvent):
+                anchor, before = self._containers.pop()
+                self._sizes[anchor] = self._values - before
+            return
+        mark: Any = event.start_mark
+        if len(self._containers) >= MAX_NESTING_DEPTH:
+            _raise_yaml_error(
+                f"more than {MAX_NESTING_DEPTH} lists and mappings within one another", mark
+            )
+        if isinstance(event, yaml.ScalarEvent):
+            self._values += 1
+        elif isinstance(event, yaml.CollectionStartEvent):
+            self._containers.append((event.anchor, self._values))
+            self._sizes[event.anchor] = 0
+            self._values += 1
+        elif size := self._sizes.get(event.anchor, 1):
+            self._values += size
+        else:
+            _raise_yaml_error("an alias that refers to its own container", mark)
+        if self._values > MAX_YAML_VALUES:
+            _raise_yaml_error(f"more than {MAX_YAML_VALUES:,} values after expanding aliases", mark)
+
+
+def _check_limits_with_libyaml(text: str) -> None:
+    """Refuse a text beyond a limit, in a fraction of the time that Python's parser would take.
+
+    The two parsers differ in details, so the syntax is left to that of `TopologyLoader`.
+    """
+    checker = _LimitChecker()
+    with suppress(yaml.reader.ReaderError, yaml.scanner.ScannerError, yaml.parser.ParserError):
+        for event in iter(yaml.CSafeLoader(text).get_event, None):
+            checker.check_event(event)
+
+
 class TopologyLoader(yaml.SafeLoader):
     """Loads topologies: safe YAML where `1e-3` is a number, and depth and size are limited."""
 
     def __init__(self, stream: str) -> None:
         super().__init__(stream)
-        self._depth = 0
-        self._value_counts: dict[int, int] = {}  # id of a complete node -> the number of its values
+        self._limits = _LimitChecker()
+        if yaml.__with_libyaml__:
+            _check_limits_with_libyaml(stream)
 
     def scan_to_next_token(self) -> None:
         """Also skip tabs that do not indent a key: YAML allows them, but PyYAML does not."""
@@ -48,30 +94,11 @@ class TopologyLoader(yaml.SafeLoader):
             self.forward(end)
             super().scan_to_next_token()
 
-    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
-        """Compose a node; raise an error if it exceeds a limit."""
-        event = self.peek_event()  # type: ignore[no-untyped-call]
-        start = event.start_mark
-        alias = isinstance(event, yaml.AliasEvent)
-        self._depth += 1
-        if self._depth > MAX_NESTING_DEPTH:
-            _raise_yaml_error(
-                f"more than {MAX_NESTING_DEPTH} lists and mappings within one another", start
-            )
-        node = super().compose_node(parent, index)
-        self._depth -= 1
-        # A node is counted once it is complete, so this alias lies inside its own anchor.
-        if alias and id(node) not in self._value_counts:
-            _raise_yaml_error("an alias that refers to its own container", start)
-        if node is not None and not alias:
-            self._value_counts[id(node)] = 1 + sum(
-                self._value_counts[id(inner)] for inner in _list_child_nodes(node)
-            )
-            if self._value_counts[id(node)] > MAX_YAML_VALUES:
-                _raise_yaml_error(
-                    f"more than {MAX_YAML_VALUES:,} values after expanding aliases", start
-                )
-        return node
+    def get_event(self) -> Any:
+        """Return the parser's next event; raise an error if it exceeds a limit."""
+        event = super().get_event()  # type: ignore[no-untyped-call]
+        self._limits.check_event(event)
+        return event
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         """Construct a value; raise an error if it does not match its tag."""
@@ -94,15 +121,6 @@ class TopologyLoader(yaml.SafeLoader):
                     _raise_yaml_error(f"the key {key.value!r} is given twice", key.start_mark)
                 seen.add(key.value)
         return super().construct_mapping(node, deep)
-
-
-def _list_child_nodes(node: yaml.Node) -> list[yaml.Node]:
-    match node:
-        case yaml.SequenceNode():
-            return list(node.value)
-        case yaml.MappingNode():
-            return [inner for pair in node.value for inner in pair]
-    return []
 
 
 def _raise_yaml_error(problem: str, mark: yaml.Mark) -> NoReturn:

@@ -7,8 +7,10 @@ import resource
 from pathlib import Path
 
 import pytest
+import yaml
 
-from hierfl.config import load_config
+from hierfl.config import load_config, yaml_dialect
+from hierfl.config.read import parse_yaml
 from hierfl.config.yaml_dialect import MAX_NESTING_DEPTH
 from hierfl.errors import ConfigError, format_error
 
@@ -70,3 +72,21 @@ def test_aliases_and_nesting_within_reason_are_read(tmp_path: Path) -> None:
     )
     config = load_config(file)
     assert config.allowed_edges["x"] == config.allowed_edges["y"]
+
+
+@pytest.mark.parametrize("has_libyaml", [yaml.__with_libyaml__, False])
+def test_either_parser_counts_each_key_value_and_container(has_libyaml, monkeypatch) -> None:
+    monkeypatch.setattr(yaml, "__with_libyaml__", has_libyaml)
+    monkeypatch.setattr(yaml_dialect, "MAX_YAML_VALUES", 10)
+    assert parse_yaml("a: &a [&b 1, *b]\nc: [*a]", "t") == {"a": [1, 1], "c": [[1, 1]]}
+    with pytest.raises(ConfigError, match="t:2:9: more than 10 values"):
+        parse_yaml("a: &a [&b 1, *b]\nc: [*a, 2]", "t")
+
+
+@pytest.mark.skipif(not yaml.__with_libyaml__, reason="PyYAML was built without libyaml")
+@pytest.mark.parametrize("text", ["[" + "1,\t" * 100 + "]", "- 1\n" * 100], ids=["flow", "block"])
+def test_too_many_values_are_refused_without_the_slow_parser(text, monkeypatch) -> None:
+    monkeypatch.setattr(yaml_dialect, "MAX_YAML_VALUES", 100)
+    monkeypatch.delattr(yaml.scanner.Scanner, "fetch_more_tokens")
+    with pytest.raises(ConfigError, match="more than 100 values"):
+        parse_yaml(text, "t")
