@@ -91,6 +91,7 @@ class _ClientStream(ClientApp):
         self._instructions: asyncio.Queue[bytes] = asyncio.Queue()
         self._results: SimpleQueue[bytes | None] = SimpleQueue()
         self._awaits_result = False
+        self._instruction_bytes = 0
         self._goodbye: link_pb2.Goodbye | None = None
         self._is_over = asyncio.Event()
 
@@ -150,6 +151,7 @@ class _ClientStream(ClientApp):
     def _send_instruction(self, instruction: bytes) -> None:
         if not self._is_over.is_set():
             self._awaits_result = True
+            self._instruction_bytes = len(instruction)
             self._instructions.put_nowait(instruction)
 
     def _deliver_reply(self, reply: WireFrame) -> None:
@@ -161,10 +163,23 @@ class _ClientStream(ClientApp):
     def _leave(self) -> None:
         if not self._is_over.is_set():
             self._is_over.set()
+            if self._awaits_result and self._goodbye is None:
+                self._warn_of_missing_result()
             self._requests.put(None)
             self._results.put(None)
             self._child.leave()
             self._link.leave(self._child)
+
+    def _warn_of_missing_result(self) -> None:
+        # gRPC ends the call itself at an oversized message, and tells only the client why.
+        log.warning(
+            "client %d left without a result: it has ended or lost its connection or, if its log "
+            "says RESOURCE_EXHAUSTED, a message was too long. Its grpc_max_message_length must "
+            "cover the instruction (%s bytes) and the result, which may take up to half of this "
+            "machine's memory, and 2 GiB at most.",
+            self._context.node_id,
+            f"{self._instruction_bytes:,}",
+        )
 
     # -- in the client's thread ------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.wire import is_train_message
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.exchange import MessageExchange, PushedMessages, resolve_message_ids
-from hierfl.link.flower_compat import set_message_id
+from hierfl.link.flower_compat import make_error_reply, set_message_id
 from hierfl.link.frames import REVISION_RELAYS_MESSAGES
 from hierfl.link.roster import ChildRecord
 
@@ -209,7 +209,7 @@ def _split_answer(answer: Message, sent: Message, requests: list[Message]) -> It
             replies = bundle.unpack_replies(answer.content)
         except PayloadError as error:
             log.warning("an edge has sent %s", error)
-            return
+            replies = dict.fromkeys(replies, make_error_reply(sent, f"its edge has sent {error}"))
     for position, request in enumerate(requests):
         if (reply := replies.get(position)) is None:
             continue

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 import numpy as np
 from flwr.app import ArrayRecord, Message, RecordDict
 
+from hierfl.errors import sanitize_peer_message
+
 
 def find_invalid_replies(
     replies: Sequence[Message], sent: ArrayRecord | None, weight: str
@@ -84,8 +86,12 @@ def _compare_arrays(returned: ArrayRecord, sent: ArrayRecord) -> str | None:
                 f"it returned {key!r} with the shape {returned_shape}, "
                 f"where the model has {sent_shape}"
             )
+        try:
+            values = returned[key].numpy()
+        except (ValueError, TypeError, EOFError) as error:
+            return f"it returned a damaged {key!r} ({sanitize_peer_message(str(error))})"
         # One NaN or infinity makes the sum non-finite, and the sum needs no temporary array.
-        if not math.isfinite(float(returned[key].numpy().sum(dtype=np.float64))):
+        if not math.isfinite(float(values.sum(dtype=np.float64))):
             return f"it returned {key!r} with values that are not finite"
     extra_keys = [key for key in returned if key not in sent]
     if extra_keys:

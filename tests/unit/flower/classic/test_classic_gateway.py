@@ -9,7 +9,7 @@ import grpc
 import numpy as np
 import pytest
 from flwr import common as fl
-from flwr.app import Message
+from flwr.app import Context, Message, RecordDict
 from flwr.common import serde
 from flwr.compat.common import recorddict_compat as compat
 from flwr.proto.transport_pb2 import ClientMessage, ServerMessage
@@ -17,6 +17,7 @@ from flwr.proto.transport_pb2 import ClientMessage, ServerMessage
 from hierfl.flower.classic.records import JOIN_METHOD
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.server_end import ServerEnd
+from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.link import frames
 
@@ -141,6 +142,33 @@ def test_a_bad_result_fails_only_its_own_client(data, reason):
         add_noise(*other)
         good, bad = sorted(future.result(), key=Message.has_error)
         assert good.has_content() and reason in bad.error.reason
+
+
+def test_the_log_names_the_limits_after_an_oversized_result(caplog):
+    with Cluster(max_frame=200_000) as cluster:
+        call, write = cluster.join()
+        future = cluster.train()
+        size = next(call).ByteSize()
+        write(bytes(300_000))
+        future.result()
+        assert f"says {call.code().name}, a message was too long" in caplog.text
+        assert f"grpc_max_message_length must cover the instruction ({size:,} bytes)" in caplog.text
+
+
+@pytest.mark.parametrize(("length", "form"), [(500, "numpy.ndarray"), (None, "other")])
+def test_an_edge_names_a_damaged_array_and_averages_the_others(cluster, caplog, length, form):
+    call, write = cluster.join()
+    other = cluster.join()
+    model = fl.ndarrays_to_parameters([WEIGHTS])
+    message = Message(compat.fitins_to_recorddict(fl.FitIns(model, {}), True), 0, "train")
+    edge = ClusterClientApp(cluster.grid, EdgeSettings())
+    future = cluster.pool.submit(edge, message, Context(1, 0, {}, RecordDict(), {}), LIMIT_S)
+    next(call)
+    damaged = {"tensors": [model.tensors[0][:length]], "tensor_type": form}
+    write(ClientMessage(fit_res={"parameters": damaged, "num_examples": 5}).SerializeToString())
+    add_noise(*other)
+    assert compat.recorddict_to_fitres(future.result().content, True).num_examples == 3
+    assert "it returned a damaged '0'" in caplog.text and "did not reply" not in caplog.text
 
 
 def test_hierfls_client_that_returns_need_not_wait_for_the_end_of_its_silent_stream(cluster):

@@ -9,6 +9,7 @@ from flwr.serverapp import strategy as newer
 from hierfl.errors import PayloadError
 from hierfl.flower.edges import bundle
 from hierfl.flower.edges.averaging import ReplyAverager
+from hierfl.flower.edges.relay_grid import _split_answer
 from hierfl.flower.strategy_checks import needs_only_mean
 from hierfl.link.flower_compat import count_payload_bytes, ensure_task_identity
 
@@ -67,3 +68,12 @@ def test_only_flowers_own_averaging_is_trusted():
 def test_a_malformed_bundle_is_a_payload_error(index):
     with pytest.raises(PayloadError):
         bundle.unpack_replies(RecordDict({bundle.BUNDLE_KEY: ConfigRecord({"index": index})}))
+
+
+def test_a_damaged_bundle_gives_each_of_its_devices_an_error_with_the_cause():
+    requests = [Message(RecordDict(), node, "train") for node in (5, 6)]
+    damaged = RecordDict({bundle.BUNDLE_KEY: ConfigRecord({"index": "[]"})})
+    sent = Message(damaged, 1, "train")
+    replies = list(_split_answer(Message(damaged, reply_to=sent), sent, requests))
+    assert [reply.metadata.src_node_id for reply in replies] == [5, 6]
+    assert all("its edge has sent" in reply.error.reason for reply in replies)
