@@ -1,6 +1,7 @@
 """A plugin of pytest with which a long run goes on where it was interrupted, or where it failed.
 
-It also notes the seconds of each file, and starts with the files that took longest.
+It also notes the seconds of each file, and starts with the files that took longest. With
+`--dist loadfile`, it gives each of the `SPREAD_TESTS` to the next free worker.
 """
 
 from __future__ import annotations
@@ -9,9 +10,24 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from xdist.scheduler import LoadFileScheduling
 
 RECORDED_DURATIONS = Path(__file__).with_name("durations.txt")
 """A copy of the file `.durations` that a whole `make test-slow` leaves beside its progress file."""
+
+SPREAD_TESTS = ("tests/released/test_released.py::test_a_program_",)
+"""How the ids of the tests begin that share no fixture, and are too many for one worker."""
+
+
+class SpreadingScheduler(LoadFileScheduling):
+    """Keeps the tests of a file on one worker, except `SPREAD_TESTS`."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return nodeid if nodeid.startswith(SPREAD_TESTS) else super()._split_scope(nodeid)
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log) -> SpreadingScheduler | None:
+    return SpreadingScheduler(config, log) if config.getoption("dist") == "loadfile" else None
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -43,6 +59,8 @@ class ProgressFile:
         recorded = RECORDED_DURATIONS.read_text("utf-8").splitlines()
         seconds = {file: float(number) for number, file in map(str.split, recorded)}
         items.sort(key=lambda item: -seconds.get(item.nodeid.partition("::")[0], 0))
+        # These come last, so that they fill the time until the other workers are done.
+        items.sort(key=lambda item: item.nodeid.startswith(SPREAD_TESTS))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._seconds[report.nodeid.partition("::")[0]] += report.duration

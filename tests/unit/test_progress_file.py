@@ -33,3 +33,23 @@ def test_only_what_has_not_passed_is_run_again(tmp_path: Path) -> None:
     assert subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT).returncode == 0
     assert (tmp_path / "calls").read_text() == "abc" + "bcd"
     assert not (tmp_path / "passed").exists()
+
+
+PROGRAMS = """
+import os, pytest
+
+@pytest.mark.parametrize("name", "abcd")
+def test_a_program_works(name):
+    with open("workers", "a") as workers:
+        print(os.environ["PYTEST_XDIST_WORKER"], file=workers)
+"""
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("file", "workers"), [("test_released.py", 2), ("test_other.py", 1)])
+def test_only_the_programs_of_releases_are_spread(file: str, workers: int, tmp_path: Path) -> None:
+    (tmp_path / "tests/released").mkdir(parents=True)
+    (tmp_path / "tests/released" / file).write_text(PROGRAMS)
+    command = [sys.executable, "-m", "pytest", "-p", "tests.progress", "-n2", "--dist=loadfile"]
+    subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, check=True)
+    assert len({*(tmp_path / "workers").read_text().split()}) == workers
