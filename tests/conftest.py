@@ -107,6 +107,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         patch.setattr(subprocess.Popen, "_execute_child", warm_start.execute_child)
         patch.setattr(warm_start, "connect_to_parent", connect)
         patch.setattr(warm_start, "shell_command", folder / "hierfl")
+        patch.setattr(warm_start, "shell_python", folder / "warm-python")
         return (yield)
 
 

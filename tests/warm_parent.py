@@ -47,7 +47,7 @@ Streams = Sequence[int]
 
 @contextmanager
 def start_warm_parent() -> Iterator[Path]:
-    """Yield a folder with the parent's `socket`, and a command `hierfl` that shells can run."""
+    """Yield a folder with the parent's `socket`, and the commands `hierfl` and `warm-python`."""
     with (
         tempfile.TemporaryDirectory() as name,
         socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener,
@@ -56,8 +56,10 @@ def start_warm_parent() -> Iterator[Path]:
         listener.bind(address)
         listener.listen(64)
         script = shlex.join([sys.executable, "-IS", warm_start.__file__, address])
-        Path(name, "hierfl").write_text(f'#!/bin/sh\nexec {script} "$@"\n')
-        Path(name, "hierfl").chmod(0o755)
+        # Not `python`: the tests of the manual have this folder in their PATH.
+        for file, program in (("hierfl", "hierfl"), ("warm-python", "python")):
+            Path(name, file).write_text(f'#!/bin/sh\nexec {script} {program} "$@"\n')
+            Path(name, file).chmod(0o755)
         code = (
             f"import sys; sys.path.append({str(warm_start.ROOT)!r}); "
             "from tests.warm_parent import main; main()"
@@ -89,13 +91,21 @@ def main() -> None:
     set_by_imports = dict(os.environ.items() - initial_environment.items())
 
     request, streams = serve_requests(socket.socket(fileno=int(sys.argv[1])), start)
-    if LAUNCHING_COMMANDS & {*request["arguments"][1:2]}:
+    if is_for_script(request) or LAUNCHING_COMMANDS & {*request["arguments"][1:2]}:
         request, streams = fork_spare_child(start, streams) or (request, streams)
     become_requested_process(request, streams, set_by_imports)
     if request["arguments"] == [warm_start.FORK_SERVER_MODULE]:
         fork_server.main([])
+    elif is_for_script(request):
+        script, *others = request["arguments"]
+        sys.path.insert(0, str(Path(script).resolve().parent))
+        run_python_arguments([os.path.abspath(script), *others])
     else:
         run_python_arguments(["-m", *request["arguments"]])
+
+
+def is_for_script(request: Request) -> bool:
+    return request["arguments"][0].endswith(".py")
 
 
 def serve_requests(listener: socket.socket, start: list[object]) -> tuple[Request, Streams]:
@@ -201,6 +211,7 @@ def become_requested_process(
             signal.signal(number, signal.SIG_IGN)
     if "PYTHONPATH" in os.environ:
         sys.path.insert(0, os.environ["PYTHONPATH"])
+    sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     is_line_buffered = "PYTHONUNBUFFERED" in os.environ or os.isatty(1)
     sys.stdin = sys.__stdin__ = open(0, closefd=False)  # noqa: SIM115
     sys.stdout = sys.__stdout__ = open(1, "w", 1 if is_line_buffered else -1, closefd=False)  # noqa: SIM115

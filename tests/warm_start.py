@@ -4,7 +4,8 @@ These imports take longer than most commands of slow tests. `warm_parent.py` is 
 and this file asks it in two ways:
 
 - `subprocess.Popen` gets a fork as its own child, with the usual pid, signals and exit code.
-- A shell runs this file as its command `hierfl`, which passes on signals and the exit code.
+- A shell runs this file as its command `hierfl`, or as the Python for scripts that import hierfl.
+  It passes on signals and the exit code.
 
 Where a fork would differ from a new Python, as with another PYTHONPATH or network namespace, a new
 Python starts. This file imports only the standard library, so that it starts fast as a script.
@@ -15,6 +16,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -51,6 +53,9 @@ connect_to_parent: Callable[[], socket.socket] | None = None
 shell_command = INSTALLED_COMMAND
 """The file that a test's shell runs as `hierfl`."""
 
+shell_python = Path(sys.executable)
+"""The file with which a test's shell runs Python scripts."""
+
 _execute_new_child = subprocess.Popen._execute_child
 _adoption_lock = threading.Lock()
 
@@ -62,6 +67,7 @@ def describe_start(environment: Mapping[str, str]) -> list[object]:
     }
     variables.pop("PYTHON", None)  # the programs of releases name their interpreter so
     variables.pop("PYTHONUNBUFFERED", None)  # a fork opens its streams anew
+    variables.pop("PYTHONDONTWRITEBYTECODE", None)  # sets `sys.dont_write_bytecode`
     variables.setdefault("PYTHONPATH", str(ROOT))  # and adds this one folder to its path
     return [
         variables,
@@ -90,7 +96,7 @@ def request_fork(
     has_own_session: bool,
     is_adopted: bool,
 ) -> int:
-    """Return the pid of a fork that runs `python -P -m ARGUMENTS`; 0 if there is none."""
+    """Return the pid of a fork that runs a module or a script; 0 if there is none."""
     import resource  # Windows has none
 
     limits = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
@@ -172,13 +178,26 @@ def _adopt_orphans() -> Iterator[None]:
 # -- for shells ------------------------------------------------------------------------------------
 
 
-def run_for_shell(address: str, *arguments: str) -> None:
-    """Run `hierfl ARGUMENTS` in a fork, and end as it does. The fork dies with this process."""
-    connection = open_connection(address)
-    command = ["hierfl", *arguments]
-    pid = request_fork(connection, command, os.environ, has_own_session=True, is_adopted=False)
+def is_script_of_hierfl(argument: str) -> bool:
+    """Return whether this is a script that imports hierfl; others must not find it imported."""
+    return (
+        argument.endswith(".py")
+        and os.path.isfile(argument)
+        and bool(re.search(rb"(?m)^(from|import) (\w+, )*hierfl\b", Path(argument).read_bytes()))
+    )
+
+
+def run_for_shell(address: str, program: str, *arguments: str) -> None:
+    """Run `hierfl` or `python` in a fork, and end as it does. The fork dies with this process."""
+    is_python = program == "python"
+    pid = 0
+    if not is_python or any(map(is_script_of_hierfl, arguments[:1])):
+        connection = open_connection(address)
+        command = arguments if is_python else ["hierfl", *arguments]
+        pid = request_fork(connection, command, os.environ, has_own_session=True, is_adopted=False)
     if not pid:
-        os.execv(INSTALLED_COMMAND, [INSTALLED_COMMAND, *arguments])
+        executable = sys.executable if is_python else INSTALLED_COMMAND
+        os.execv(executable, [executable, *arguments])
     for number in FORWARDED_SIGNALS:
         signal.signal(number, lambda number, frame: os.kill(pid, number))
     code = int(connection.recv(16) or 1)

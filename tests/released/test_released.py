@@ -11,7 +11,6 @@ import os
 import pkgutil
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
@@ -54,7 +53,11 @@ NOT_KEPT = (
     ids=lambda path: f"{path.parent.name}/{path.name}",
 )
 def test_a_program_of_a_release_works(program: Path) -> None:
-    environment = {**os.environ, "PYTHON": sys.executable, "HIERFL": str(warm_start.shell_command)}
+    environment = {
+        **os.environ,
+        "PYTHON": str(warm_start.shell_python),
+        "HIERFL": str(warm_start.shell_command),
+    }
     done = subprocess.run(
         [program / "run.sh"],
         env=environment,
