@@ -11,6 +11,7 @@ import numpy as np
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Abstention, Algorithm, LocalSteps, State, Step, count_local_steps
+from hierfl.algorithms.local_optimizers import add_missing_adam_state
 from hierfl.algorithms.opening import get_round_opening
 from hierfl.algorithms.schedule import decode_learning_rate, encode_learning_rate
 from hierfl.checkpoint.state import Checkpoint, bytes_to_array, prefix_state_arrays
@@ -188,7 +189,8 @@ class BaseReplica(ABC):
                 not changed.
         """
         d = (self._model.layout.d,)
-        arrays = checkpoint.arrays
+        arrays = add_missing_adam_state(self._algorithm, checkpoint.arrays)
+        checkpoint = replace(checkpoint, arrays=arrays)
         base = checkpoint.get_array("base", np.float32, d)
         buffers = checkpoint.get_array("buffers", np.float32, (self._model.buffer_layout.d,))
         state = checkpoint.get_algorithm_state(_move_state_to_host(self.state))

@@ -118,6 +118,27 @@ def make_local_optimizer(algorithm: Algorithm) -> LocalSGD | LocalAdam:
     return LocalAdam(momentum)
 
 
+def add_missing_adam_state(algorithm: Algorithm, stored: Mapping[str, np.ndarray]) -> State:
+    """Return a checkpoint's arrays, with a new state of Adam where 0.6.0 wrongly stored SGD's.
+
+    The device would otherwise lose its whole checkpoint, with its personal parameters.
+    """
+    added: State = {}
+    if isinstance(getattr(algorithm, "options", None), WatchedOptions):
+        for key, array in stored.items():
+            prefix, _, name = key.rpartition(".")
+            if name == "momentum" and f"{prefix}.first" not in stored:
+                state = LocalAdam(algorithm.settings.momentum).make_state(array.size)
+                added |= {f"{prefix}.{part}": zeros for part, zeros in state.items()}
+    if "state.first" in added:
+        log.warning(
+            "%s asks for Adam, but hierfl 0.6.0 began this run with SGD. It goes on with Adam: "
+            "check that algorithm.lr suits it, or start a new run.",
+            type(algorithm).__name__,
+        )
+    return {**added, **stored}
+
+
 def _has_built_in_option(algorithm_type: type[Algorithm]) -> bool:
     """Return whether an algorithm has our option, and not a subclass's of the same name."""
     if OPTIMIZER_OPTION not in algorithm_type._later_option_defaults:

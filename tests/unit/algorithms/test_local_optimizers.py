@@ -10,7 +10,8 @@ import torch
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Settings, Step
-from hierfl.algorithms.local_optimizers import _warn_of_shared_option
+from hierfl.algorithms.local_optimizers import _warn_of_shared_option, add_missing_adam_state
+from hierfl.checkpoint.state import Checkpoint, prefix_state_arrays
 from hierfl.config import load_config
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
@@ -158,3 +159,14 @@ def test_a_read_without_the_name_is_warned_of(name: str, read, caplog) -> None:
             return super().device_state()
 
     assert take_first_step(Hidden) == [0.5, -0.5] and "takes steps of Adam" in caplog.text
+
+
+def test_the_checkpoint_that_0_6_0_made_with_sgd_is_kept(name: str, caplog) -> None:
+    arguments = Layout(("w",), ((2,),)), Settings()
+    of_sgd = BUILT_IN_ALGORITHMS[name](*arguments).device_state()
+    stored = prefix_state_arrays({key: array + 1 for key, array in of_sgd.items()})
+    mine = make_subclass(name)(*arguments)
+    checkpoint = Checkpoint("run", 1, add_missing_adam_state(mine, stored), {})
+    state = checkpoint.get_algorithm_state(mine.device_state())
+    assert all((array == (key in of_sgd)).all() for key, array in state.items())
+    assert "It goes on with Adam" in caplog.text
