@@ -115,7 +115,12 @@ def test_releases_end_with_the_same_model(
             assert code == 0, said.read()
     made = summary(federation / out)
     assert made["model_sha256"] == model and not any(made["faults"].values())
-    # Nothing is known of the devices below an earlier edge, and little of earlier nodes.
-    known = {"cloud": True, "hall": True, "kitchen": False, "pi-3": False, "pi-4": True}
+    if before.commit in COMMITS[COMMITS.index("73caa65e") :]:  # these measure their nodes
+        known = dict.fromkeys(["cloud", "hall", "kitchen", "pi-1", "pi-2", "pi-3", "pi-4"], True)
+    elif cloud == "present":
+        # Nothing is known of the devices below an earlier edge, and little of earlier nodes.
+        known = {"cloud": True, "hall": True, "kitchen": False, "pi-3": False, "pi-4": True}
+    else:
+        known = {}
     rows = read_node_table(federation / out / "nodes.csv")
-    assert {row.node: bool(row.memory) for row in rows} == (known if cloud == "present" else {})
+    assert {row.node: bool(row.memory) for row in rows} == known
