@@ -77,17 +77,6 @@ class LocalAdam:
         return step
 
 
-@dataclass(frozen=True)
-class _WarningSGD(LocalSGD):
-    """The SGD of a subclass whose own option says adam; one with its own steps never calls it."""
-
-    algorithm_name: str
-
-    def compute_step(self, state: State, gradient: np.ndarray, lr: np.float32) -> np.ndarray:
-        _warn_of_shared_option(self.algorithm_name, "SGD")
-        return super().compute_step(state, gradient, lr)
-
-
 def uses_local_adam(algorithm_type: type[Algorithm], given: Mapping[str, Any]) -> bool:
     """Return whether `algorithm.options` choose the built-in Adam."""
     return given.get(OPTIMIZER_OPTION) == "adam" and _has_built_in_option(algorithm_type)
@@ -106,8 +95,8 @@ def make_local_optimizer(algorithm: Algorithm) -> LocalSGD | LocalAdam:
     momentum = algorithm.settings.momentum
     name = algorithm.options[OPTIMIZER_OPTION]
     if not _has_built_in_option(algorithm_type):
-        if name == "adam":
-            return _WarningSGD(momentum, algorithm_type.__name__)
+        if name == "adam" and _may_take_built_in_steps(algorithm_type):
+            _warn_of_shared_option(algorithm_type.__name__, "SGD")
         return LocalSGD(momentum)
     options.check_choice(OPTIMIZER_OPTION, name, OPTIMIZER_NAMES)
     if name == "sgd":
@@ -146,6 +135,13 @@ def _has_built_in_option(algorithm_type: type[Algorithm]) -> bool:
     if not (defaults := _list_declared_defaults(algorithm_type)):
         return True
     return defaults[0] in OPTIMIZER_NAMES and not is_named_in_code(algorithm_type, OPTIMIZER_OPTION)
+
+
+def _may_take_built_in_steps(algorithm_type: type[Algorithm]) -> bool:
+    """Return whether a subclass inherits or calls the method that uses the built-in optimizer."""
+    method = "accumulate_local_step"
+    is_inherited: bool = getattr(algorithm_type, method).__module__.startswith("hierfl.")
+    return is_inherited or is_named_in_code(algorithm_type, method)
 
 
 def _list_declared_defaults(algorithm_type: type[Algorithm]) -> list[object]:

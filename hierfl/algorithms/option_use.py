@@ -16,8 +16,8 @@ from typing import Any
 _LIBRARIES = {"hierfl", "flwr", "numpy", "scipy", "torch", *sys.stdlib_module_names}
 
 
-def is_named_in_code(algorithm_type: type, option: str) -> bool:
-    """Return whether a class, or code or a constant that it refers to, has an option's name.
+def is_named_in_code(algorithm_type: type, name: str) -> bool:
+    """Return whether a class, or code or a constant that it refers to, contains a name.
 
     Libraries are not searched, and neither are dictionaries such as `option_defaults`.
     """
@@ -25,7 +25,7 @@ def is_named_in_code(algorithm_type: type, option: str) -> bool:
     seen: dict[int, object] = {}  # keeps the objects, so that no id is used again
     while pending:
         value = pending.pop()
-        if isinstance(value, str) and value == option:
+        if isinstance(value, str) and value == name:
             return True
         if id(value) not in seen:
             seen[id(value)] = value
