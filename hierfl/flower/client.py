@@ -63,7 +63,8 @@ def start_client(
         raise ConfigError("authentication_keys", "they need Flower's SuperLink", hint)
     power = PowerSettings(meter, watts)
     patience = SERVER_PATIENCE_S if max_wait_time is None else max_wait_time
-    tls = wait_for_server(server_address, root_certificates, insecure, patience)
+    options = wait_for_server(server_address, root_certificates, insecure, patience)
+    options["patience"] = patience
     context = Context(DEFAULT_RUN_ID, draw_node_id(), {}, RecordDict(), {})
     flower_app = ClientApp(client_fn or (lambda context: client.to_client()))
     app = ScriptClientApp(flower_app, context, stops_at_error=True)
@@ -75,8 +76,7 @@ def start_client(
         app,
         on_welcome=lambda welcome: sensors.start() if welcome.asks_usage else None,
         usage=sensors.usage,
-        server_tls=tls,
-        patience=patience,
+        **options,
     )
     try:
         with sensors:

@@ -68,7 +68,11 @@ def _make_shared_options(max_frame: int, ping_interval: float, ping_timeout: flo
 
 
 def make_channel_options(
-    max_frame: int, heartbeat: float, proxy: str | None = None, idle_heartbeat: float | None = None
+    max_frame: int,
+    heartbeat: float,
+    proxy: str | None = None,
+    idle_heartbeat: float | None = None,
+    ping_timeout: float | None = None,
 ) -> _GrpcOptions:
     """Return the options of a child's channel.
 
@@ -80,12 +84,13 @@ def make_channel_options(
         proxy: the URL of an HTTP proxy for gRPC itself to use, unless `no_proxy` excludes the
             parent. None: gRPC uses no proxy, not even one of the environment.
         idle_heartbeat: replaces `heartbeat` on a channel between runs; None: it is for a run.
+        ping_timeout: seconds for which a ping or other bytes may stay unanswered; None: what the
+            heartbeat leaves.
     """
     _, interval = compute_ping_intervals(heartbeat, idle_heartbeat)
+    ping_timeout = ping_timeout or _compute_ping_timeout_s(heartbeat, idle_heartbeat)
     return [
-        *_make_shared_options(
-            max_frame, interval, _compute_ping_timeout_s(heartbeat, idle_heartbeat)
-        ),
+        *_make_shared_options(max_frame, interval, ping_timeout),
         ("grpc.enable_http_proxy", int(proxy is not None)),
         *([] if proxy is None else [("grpc.http_proxy", proxy)]),
         ("grpc.use_local_subchannel_pool", 1),
@@ -94,12 +99,17 @@ def make_channel_options(
 
 
 def make_server_options(
-    max_frame: int, heartbeat: float, children: int, idle_heartbeat: float | None = None
+    max_frame: int,
+    heartbeat: float,
+    children: int,
+    idle_heartbeat: float | None = None,
+    further_streams: int = 0,
 ) -> _GrpcOptions:
     """Return the options of a parent's server; see `make_channel_options` for the heartbeats.
 
     Two servers cannot share a port. Connections and streams are limited, because unknown peers
-    cause them too, and they cost descriptors and memory.
+    cause them too, and they cost descriptors and memory. `further_streams` raises the limit of each
+    connection.
     """
     interval, _ = compute_ping_intervals(heartbeat, idle_heartbeat)
     # Half the shortest interval of the children's pings. Earlier releases keep it between runs.
@@ -110,7 +120,7 @@ def make_server_options(
         ),
         ("grpc.so_reuseport", 0),
         ("grpc.max_allowed_incoming_connections", compute_connection_limit(children)),
-        ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
+        ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION + further_streams),
         ("grpc.server_handshake_timeout_ms", int(heartbeat * 1000)),
         ("grpc.http2.min_ping_interval_without_data_ms", quarter_heartbeat_ms),
         ("grpc.http2.min_recv_ping_interval_without_data_ms", quarter_heartbeat_ms),

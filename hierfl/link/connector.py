@@ -103,6 +103,7 @@ class ConnectorOptions(TypedDict, total=False):
     server_tls: grpc.ChannelCredentials | None
     model_holders: dict[str, str]
     repeat: Repeat | None
+    ping_timeout: float | None
 
 
 @dataclass
@@ -129,6 +130,7 @@ class ParentConnector:
         model_holders: the fields of `Hello` that say who has a model of an earlier run.
         repeat: the topology's schedule, which limits the pauses between runs.
         learned_ping_s: see `Hello`.
+        ping_timeout: see `make_channel_options`.
     """
 
     address: str
@@ -150,6 +152,7 @@ class ParentConnector:
     model_holders: dict[str, str] = field(default_factory=dict)
     repeat: Repeat | None = None
     learned_ping_s: float = 0.0
+    ping_timeout: float | None = None
 
     @property
     def hello_fields(self) -> dict[str, str]:
@@ -173,8 +176,8 @@ class ParentConnector:
 
     def resolve_target(self) -> str:
         """Return the gRPC target of the parent or the proxy; see `host_names.resolve_target`."""
-        proxy = parse_proxy_url(self.proxy) if self.server_tls is None else None
-        if self.proxy is not None and proxy is None and self.server_tls is None:
+        proxy = parse_proxy_url(self.proxy)
+        if self.proxy is not None and proxy is None:
             warn_of_unusable_proxy()  # first, since behind a proxy the lookup usually fails
         return resolve_target(proxy.address if proxy else self.address)
 
@@ -186,14 +189,19 @@ class ParentConnector:
         Without the result of `resolve_target`, this calls it, and so may raise `NameNotResolved`.
         """
         target = target or self.resolve_target()
-        options = make_channel_options(limit, self.heartbeat, idle_heartbeat=self.idle_heartbeat)
+        options = make_channel_options(
+            limit,
+            self.heartbeat,
+            idle_heartbeat=self.idle_heartbeat,
+            ping_timeout=self.ping_timeout,
+        )
         if self.credentials is None and target != self.address:
             # TLS verifies this name, and a forwarder may choose its far end by it.
             options.append(("grpc.default_authority", self.address))
-        if self.server_tls is not None:
-            return api.secure_channel(target, self.server_tls, options)
         if proxy := parse_proxy_url(self.proxy):
             options += proxy.make_channel_options(self.address)
+        if self.server_tls is not None:
+            return api.secure_channel(target, self.server_tls, options)
         return open_channel(target, options, self.credentials, api)
 
     def is_parent_listening(self) -> bool:

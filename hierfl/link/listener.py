@@ -231,7 +231,12 @@ class ParentListener:
         credentials = self.admission.credentials
         server = grpc.aio.server(
             options=make_server_options(
-                limit, self.admission.heartbeat, self._child_count, self.admission.idle_heartbeat
+                limit,
+                self.admission.heartbeat,
+                self._child_count,
+                self.admission.idle_heartbeat,
+                # gRPC puts all unchanged Flower clients of a process on one connection.
+                further_streams=self._child_count if self.protocols else 0,
             )
         )
         for path, handler in methods.items():

@@ -55,16 +55,18 @@ class PacedStream:
                 self._may_write.clear()
                 await self._may_write.wait()
 
-    async def probe_peer(self, interval_s: float) -> None:
+    async def probe_peer(self, interval_s: float, is_idle: Callable[[], bool]) -> None:
         """Keep sending empty pieces, so that the kernel notices a machine that has gone.
 
         It closes a connection whose bytes stay unacknowledged for as long as gRPC's ping timeout.
+        Only an idle peer is probed: for one at work, a short outage would cost the round.
         """
         with suppress(*STREAM_ERRORS):  # the task that reads the stream reports the error
             while True:
                 await asyncio.sleep(interval_s)
-                async with self._writing:
-                    await self._write(EMPTY_PIECE)
+                if is_idle():
+                    async with self._writing:
+                        await self._write(EMPTY_PIECE)
 
     def feed(self, data: bytes) -> bytes | None:
         """Process a gRPC message from the peer; see `MessagePacer.feed`."""

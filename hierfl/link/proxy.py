@@ -7,9 +7,12 @@ a message, if `no_proxy` in the environment matches or the password has an @.
 from __future__ import annotations
 
 import logging
+import os
 from base64 import b64encode
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from ipaddress import ip_address, ip_network
 from urllib.parse import unquote_to_bytes, urlsplit
 
 log = logging.getLogger(__name__)
@@ -57,6 +60,30 @@ def parse_proxy_url(url: str | None) -> HttpProxy | None:
         address = f"{address.removesuffix(':')}:{DEFAULT_PROXY_PORT}"
     basic = f"Basic {b64encode(unquote_to_bytes(user)).decode()}"  # RFC 7617
     return HttpProxy(address, {"Proxy-Authorization": basic} if at else {})
+
+
+def find_environment_proxy(host: str) -> str | None:
+    """Return the URL of the proxy that gRPC takes from the environment for a host, or None."""
+    url = _read_first_variable("grpc_proxy", "https_proxy", "http_proxy")
+    exempt = _read_first_variable("no_grpc_proxy", "no_proxy").replace(",", " ").split()
+    if not url or any(_matches_host(entry, host) for entry in exempt):
+        return None
+    with suppress(ValueError):
+        if parse_proxy_url(url) is not None:
+            return url
+    log.warning("the proxy of the environment is not used: gRPC needs the form http://HOST:PORT")
+    return None
+
+
+def _read_first_variable(*names: str) -> str:
+    return next((os.environ[name] for name in names if name in os.environ), "")
+
+
+def _matches_host(entry: str, host: str) -> bool:
+    """Return whether an entry of `no_proxy` is the network of a host, or the end of its name."""
+    with suppress(ValueError):
+        return ip_address(host) in ip_network(entry, strict=False)
+    return host.lower().endswith(entry.lower())
 
 
 @cache

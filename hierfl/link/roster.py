@@ -147,6 +147,11 @@ class ChildRecord:
         return self.asked is not None or bool(self.overdue)
 
     @property
+    def has_message_in_flight(self) -> bool:
+        """Whether the child has yet to answer a Flower message."""
+        return bool(self._messages)
+
+    @property
     def has_acknowledged_base(self) -> bool:
         """Whether the child has confirmed that it has the model from which the round starts."""
         return self.place.ack is not None

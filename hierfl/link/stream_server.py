@@ -112,7 +112,8 @@ class StreamServer:
         tasks = [writing, asyncio.create_task(self._read(paced))]
         if is_paced and self._admission.idle_heartbeat and isinstance(self._handler, StreamHandler):
             # This run shares its port with unchanged Flower clients, so gRPC's pings are rare.
-            tasks.append(asyncio.create_task(paced.probe_peer(self._admission.heartbeat)))
+            probing = paced.probe_peer(self._admission.heartbeat, self._are_children_idle)
+            tasks.append(asyncio.create_task(probing))
         try:
             await self._is_over.wait()
             self.writer.close()
@@ -127,6 +128,9 @@ class StreamServer:
                 self.end_stream(number)
         if self._too_long is not None:  # as gRPC answers a whole message, which the child knows
             await self._context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, str(self._too_long))
+
+    def _are_children_idle(self) -> bool:
+        return not any(stream.child.has_message_in_flight for stream in self._admitted.values())
 
     def _write(self, data: bytes) -> Awaitable[None]:
         if self._meter is not None:

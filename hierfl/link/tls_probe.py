@@ -39,12 +39,15 @@ def fetch_server_certificate(
         return tls.getpeercert(binary_form=True)
 
 
-def find_trust_problem(address: str, root_certificates: bytes | None) -> str:
+def find_trust_problem(
+    address: str, root_certificates: bytes | None, proxy: HttpProxy | None = None
+) -> str:
     """Return why the server at "host:port" cannot be trusted; "" if it can, or does not answer.
 
     Args:
         address: its host must be in the server's certificate.
         root_certificates: the certificates to trust, PEM; None: those of this machine.
+        proxy: leads to the server; None: the connection is direct.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
@@ -56,13 +59,13 @@ def find_trust_problem(address: str, root_certificates: bytes | None) -> str:
     except (ssl.SSLError, ValueError):
         return "root_certificates has no certificate as PEM"
     try:
-        with _connect(address, HANDSHAKE_TIMEOUT_S, None) as connection:
+        with _connect(address, HANDSHAKE_TIMEOUT_S, proxy) as connection:
             context.wrap_socket(connection, server_hostname=split_address(address)[0]).close()
     except ssl.SSLCertVerificationError as error:
         return f"certificate verification failed: {error.verify_message}"
     except ssl.SSLError as error:
         return "it does not use TLS" if error.reason == "WRONG_VERSION_NUMBER" else ""
-    except (OSError, ValueError):
+    except (OSError, ValueError, HTTPException):
         pass
     return ""
 

@@ -75,6 +75,6 @@ def test_a_script_verifies_its_server_by_name_and_not_by_address(hosts, tmp_path
     tls = grpc.ssl_server_credentials([(east.key, east.certificate)])
     with LinkGrid("127.0.0.1:0", ["a"], server_tls=tls) as grid:
         port = grid.open().rpartition(":")[2]
-        assert wait_for_server(f"east:{port}", east.ca, patience=LIMIT_S) is not None
+        assert wait_for_server(f"east:{port}", east.ca, patience=LIMIT_S)["server_tls"]
         with pytest.raises(LinkError, match="not valid for 'west'"):
             wait_for_server(f"west:{port}", east.ca, patience=LIMIT_S)

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import logging
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
 import grpc
 
 from hierfl.config.addresses import split_address
 from hierfl.errors import ConfigError, LinkError, ParentUnreachable
 from hierfl.link.channel_options import HEARTBEAT_S
-from hierfl.link.connector import MethodNotServed, ParentConnector
+from hierfl.link.connector import ConnectorOptions, ParentConnector, RetryPolicy
 from hierfl.link.frames import PROBE_METHOD
+from hierfl.link.proxy import find_environment_proxy, parse_proxy_url
 from hierfl.link.tls_probe import HANDSHAKE_TIMEOUT_S, find_trust_problem, is_tls_server
 from hierfl.tls.policy import is_loopback_address
 
@@ -22,16 +26,27 @@ SERVER_PATIENCE_S = 600.0
 """Seconds for which a client or an edge waits for its server."""
 
 
-class FoundServer(NamedTuple):
+MAX_OUTAGE_S = 240.0
+"""Seconds without a network through which a client or an edge keeps its connection.
+
+A new connection would cost it the round. Flower's server waits about as long for a silent client.
+"""
+
+
+@dataclass(frozen=True)
+class FoundServer:
     """A server that listens.
 
     Attributes:
-        tls: the TLS for it; None: plain text.
+        options: the TLS, proxy and timeout for it, for a `ParentConnector` or a `LinkClient`.
         is_unchanged: whether it lacks hierfl's protocol, and so is taken for Flower's own.
     """
 
-    tls: grpc.ChannelCredentials | None
+    options: ConnectorOptions
     is_unchanged: bool
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter((self.options["server_tls"], self.is_unchanged))
 
 
 def _parse_address(address: str) -> tuple[str, int]:
@@ -65,8 +80,8 @@ def wait_for_server(
     root_certificates: bytes | str | Path | None,
     insecure: bool | None = None,
     patience: float = SERVER_PATIENCE_S,
-) -> grpc.ChannelCredentials | None:
-    """Like `find_server`, for a server that must be hierfl's; return the TLS for it."""
+) -> ConnectorOptions:
+    """Like `find_server`, for a server that must be hierfl's; return the options for it."""
     server = find_server(address, root_certificates, insecure, patience)
     if server.is_unchanged:
         hint = (
@@ -74,7 +89,7 @@ def wait_for_server(
             "or `import flwr as fl` in this one."
         )
         raise LinkError(f"the server at {address} is not hierfl's", hint)
-    return server.tls
+    return server.options
 
 
 def find_server(
@@ -84,6 +99,9 @@ def find_server(
     patience: float = SERVER_PATIENCE_S,
 ) -> FoundServer:
     """Wait until a server listens, and find out of which kind it is.
+
+    As in Flower, the proxy of the environment is used. If that does not lead to the server, a
+    direct connection is tried too.
 
     Args:
         address: "host:port" of the server.
@@ -102,37 +120,54 @@ def find_server(
             root_certificates = Path(root_certificates).read_bytes()
         except OSError as error:
             raise ConfigError("root_certificates", f"cannot be read: {error}") from None
-    _parse_address(address)
+    host, _ = _parse_address(address)
     tls = None
     if root_certificates is not None or insecure is False:
         tls = grpc.ssl_channel_credentials(root_certificates)
-    timeout = min(max(patience, HANDSHAKE_TIMEOUT_S), HEARTBEAT_S)
+    direct = ParentConnector(address, "this process", patience=patience, server_tls=tls)
+    proxy = find_environment_proxy(host)
+    routes = [replace(direct, proxy=proxy), direct] if proxy else [direct]
+    retries = RetryPolicy(routes[0])
+    while True:
+        errors = []
+        for route in routes:
+            try:
+                return _probe_server(route, root_certificates)
+            except grpc.RpcError as error:
+                errors.append(error)
+        reason = retries.explain_error(errors[0])
+        try:
+            time.sleep(retries.compute_delay(reason))
+        except ParentUnreachable:
+            hint = "Is it running, and reachable from this machine?"
+            raise LinkError(f"there is no server at {address}: {reason}", hint) from None
 
-    def probe(channel: grpc.Channel) -> None:
+
+def _probe_server(route: ParentConnector, root_certificates: bytes | None) -> FoundServer:
+    """Call a server once; raise grpc.RpcError if it does not answer."""
+    options = ConnectorOptions(
+        server_tls=route.server_tls, proxy=route.proxy, ping_timeout=MAX_OUTAGE_S
+    )
+    timeout = min(max(route.patience, HANDSHAKE_TIMEOUT_S), HEARTBEAT_S)
+    with route.create_channel() as channel:
         try:
             channel.unary_unary(PROBE_METHOD)(b"", timeout=timeout)
         except grpc.RpcError as error:
+            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                return FoundServer(options, is_unchanged=True)
             if error.code() == grpc.StatusCode.UNAVAILABLE:
-                _check_tls(address, tls is not None, root_certificates)
+                _check_tls(route, root_certificates)
             raise
-
-    try:
-        ParentConnector(
-            address, "this process", patience=patience, server_tls=tls
-        ).call_with_retries(probe)
-    except MethodNotServed:
-        return FoundServer(tls, is_unchanged=True)
-    except ParentUnreachable as error:
-        problem = error.message.replace("this process has no parent", "there is no server", 1)
-        raise LinkError(problem, "Is it running, and reachable from this machine?") from None
-    return FoundServer(tls, is_unchanged=False)
+    return FoundServer(options, is_unchanged=False)
 
 
-def _check_tls(address: str, uses_tls: bool, root_certificates: bytes | None) -> None:
+def _check_tls(route: ParentConnector, root_certificates: bytes | None) -> None:
     """Raise an error if a server answers, but its TLS does not suit this client."""
-    if not uses_tls:
-        if is_tls_server(address):
+    address = route.address
+    proxy = parse_proxy_url(route.proxy)
+    if route.server_tls is None:
+        if is_tls_server(address, proxy):
             raise ConfigError("root_certificates", f"they are needed, since {address} uses TLS")
-    elif problem := find_trust_problem(address, root_certificates):
+    elif problem := find_trust_problem(address, root_certificates, proxy):
         hint = "It needs a certificate for this host name, signed by one of root_certificates."
         raise LinkError(f"TLS with {address} has failed: {problem}", hint)
