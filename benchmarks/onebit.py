@@ -1,7 +1,7 @@
 """Measures the accuracy and the bytes of Flower's strategies with compression: docs/results.md.
 
 The nodes run in this process, behind Flower's strategies and the same `OneBit` and `onebit()` as on
-SuperNodes. Their shares of the classes are drawn from Dirichlet(0.5). A saving counts the payload
+SuperNodes. Their shares of the classes are drawn at random. A saving counts the payload
 of both directions, with the first model. `float16` and `int8` round each array of each message.
 
     python -m benchmarks.onebit --setting mlp lenet-sampled --method float32 onebit --seeds 1 2
@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAdam, FedAvg, Strategy
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 from torch import Tensor, nn
 
 from hierfl.flower import OneBit, onebit
@@ -36,7 +36,7 @@ from hierfl.link.responder import RequestResponder
 METHODS = ("float32", "float16", "int8", "sign", "onebit")
 """`sign` is `OneBit` with that codec, and `onebit` is its default."""
 
-REPORTED_ROUNDS = (10, 30)
+REPORTED_ROUNDS = (10, 30, 100)
 TEST_IMAGES = 2000
 CONTROL_PREFIX = "control."
 
@@ -131,20 +131,24 @@ class Setting:
         lr: the learning rate of the nodes.
         optimizer: "sgd" (with momentum 0.9), "adam", or "scaffold" (SGD with control variates).
         server_lr: that of FedAdam; None: FedAvg.
+        takes_median: whether the strategy is FedMedian instead.
         nodes: the number of nodes.
         fraction: the share of the nodes that train in a round.
         images: the number of training images of all nodes together.
         rounds: the number of rounds.
+        concentration: that of the Dirichlet distribution of a node's classes.
     """
 
     build: Callable[[], nn.Module]
     lr: float
     optimizer: str = "sgd"
     server_lr: float | None = None
+    takes_median: bool = False
     nodes: int = 6
     fraction: float = 1.0
     images: int = 2400
     rounds: int = 30
+    concentration: float = 0.5
 
 
 SETTINGS = {
@@ -154,9 +158,12 @@ SETTINGS = {
     "lenet-sampled": Setting(build_lenet, 0.02, nodes=10, fraction=0.3, images=5000),
     "batch-norm": Setting(build_batch_norm, 0.01),
     "fedadam": Setting(build_mlp, 0.01, server_lr=0.01),
+    "median": Setting(build_mlp, 0.01, takes_median=True),
     "lora": Setting(build_lora, 0.002, "adam"),
     "unscaled": Setting(UnscaledColumns, 0.001, "adam"),
-    "pretrained": Setting(PretrainedResNet, 0.002, "adam", nodes=2, images=256, rounds=10),
+    "pretrained": Setting(
+        PretrainedResNet, 0.0005, "adam", nodes=2, images=768, rounds=10, concentration=100
+    ),
 }
 
 
@@ -173,7 +180,7 @@ def draw_shares(setting: Setting, seed: int) -> list[Tensor]:
     """Return the indices of each node's images."""
     rng = np.random.default_rng(seed)
     labels = load_images("train")[1][:50_000].numpy()
-    chances = (rng.dirichlet([0.5] * 10)[labels] for _ in range(setting.nodes))
+    chances = (rng.dirichlet([setting.concentration] * 10)[labels] for _ in range(setting.nodes))
     size = setting.images // setting.nodes
     return [torch.tensor(rng.choice(len(labels), size, p=one / one.sum())) for one in chances]
 
@@ -299,6 +306,8 @@ def run(setting: Setting, method: str, seed: int) -> dict[int, tuple[float, int]
     strategy: Strategy = FedAvg(fraction_train=setting.fraction, fraction_evaluate=0.0)
     if setting.server_lr is not None:
         strategy = FedAdam(fraction_evaluate=0.0, eta=setting.server_lr)
+    if setting.takes_median:
+        strategy = FedMedian(fraction_evaluate=0.0)
     if setting.optimizer == "scaffold":
         strategy = Scaffold()
         first |= {CONTROL_PREFIX + name: torch.zeros_like(one) for name, one in first.items()}
@@ -367,7 +376,7 @@ def main() -> None:
     parser.add_argument("--setting", nargs="+", default=small, choices=[*SETTINGS])
     parser.add_argument("--method", nargs="+", default=[*METHODS], choices=METHODS)
     parser.add_argument("--rounds", type=int, choices=REPORTED_ROUNDS)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--speed", action="store_true", help="measure a round's CPU time instead")
     chosen = parser.parse_args()
     logging.getLogger("flwr").disabled = True

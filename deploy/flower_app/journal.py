@@ -80,6 +80,7 @@ class ReplyJournal:
             release 0.2.0 do not have them.
         earlier_release: the release that began the journal, if that saved compressed exchanges as
             they travelled; None: they are saved by `DecodedReplyRecorder`.
+        has_unmeasured_steps: whether release 0.6.0 or an earlier one has saved compressed replies.
         unused_folder: the subfolder to which this process has moved files; None: it has moved none.
         recalled: the number of exchanges whose replies `recall_replies` has returned.
 
@@ -106,11 +107,20 @@ class ReplyJournal:
                 (folder / "decoded").touch()
             self.earlier_release = None if (folder / "decoded").exists() else release
             self.has_pushes = (folder / "pushes").exists()
+            marker = folder / "measured-steps"
+            self.has_unmeasured_steps = not marker.exists() and self._has_compressed_replies()
+            if not self.has_unmeasured_steps:
+                marker.touch()
             # `run` is written last: a folder that has it without `seed` is from an earlier release.
             self._secret = "" if is_older else _get_or_create_identifier(folder / "seed")
             self.run = _get_or_create_identifier(folder / "run")
         except OSError as error:
             raise self._make_write_error(error) from None
+
+    def _has_compressed_replies(self) -> bool:
+        entries = filter(None, map(_read_entry, self._folder.glob("*.replies")))
+        replies = (reply for entry in entries for reply in _parse_replies(entry.replies))
+        return any(reply.has_content() and _is_compressed(reply) for reply in replies)
 
     @property
     def remaining_exchanges(self) -> int:

@@ -6,8 +6,8 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Mapping
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import asdict
 from functools import partial
 from importlib import import_module
@@ -57,8 +57,14 @@ from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.batching import BatchingGrid
-from hierfl.flower.compression.formats import make_compressor
+from hierfl.flower.compression.formats import (
+    Compressor,
+    exempt_arrays,
+    make_compressor,
+    observe_compressors,
+)
 from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.compression.report import report_compression
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
 from hierfl.link.options import make_parent_options
@@ -104,10 +110,10 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     keep_freed_memory()
     flower_app = read_topology_app(config)
     journal = _open_journal(out)
-    with keep_stored_compression(journal.earlier_release):  # `OneBit` may be made on import
+    compressors: list[Compressor] = []
+    with _adopt_compressors(config, journal, compressors):  # `OneBit` may be made on import
         app = _load_server_app(flower_app, journal)
     wait_for_address(config.cloud.address, report=_print_and_log)
-    display_config = state.config
     tree = config.tree
     observers = LinkEventAdapter(state, out)
 
@@ -156,18 +162,25 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
             closing(rounds),
             interceptor.intercept_strategies(),
             DecodedReplyRecorder(grid, journal).intercept_grids(),
-            keep_stored_compression(journal.earlier_release),
+            _adopt_compressors(config, journal, compressors),
             journal.enforce_refusal(),
         ):
             node_config = AppNodeConfigs(config).resolve(CLOUD)
-            run_app = partial(_run_server_app, app, grid, flower_app.run_config, node_config)
+            run_app = partial(
+                _run_server_app,
+                app,
+                grid,
+                flower_app.run_config,
+                node_config,
+                compressors=compressors,
+            )
             try:
                 seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
             except NodesChanged:
                 journal.seed_global_rngs()  # a resumed run has drawn from other nodes until here
                 seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
         notice.announce()  # if the journal had all replies
-        summary = _build_summary(display_config, grid, rounds, seconds, state.joined_nodes)
+        summary = _build_summary(state.config, grid, rounds, seconds, state.joined_nodes)
         write_summary(out, add_app_aliases(summary.to_json()))
         state.handle(RunFinished(summary))
         traffic_text = _format_message_totals(grid.ledger.traffic(), seconds)
@@ -177,6 +190,21 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         print(f"the ServerApp's working folder, with the files that it saves: {Path.cwd()}")
     absences = [summary.absences] if summary.absences else []
     print(traffic_text, *format_traffic_lines(summary), *absences, f"results: {out}", sep="\n")
+
+
+@contextmanager
+def _adopt_compressors(
+    config: Config, journal: ReplyJournal, compressors: list[Compressor]
+) -> Iterator[None]:
+    """Fit all new compressors to the topology and the journal, and keep the latest in a list."""
+
+    def adopt(compressor: Compressor) -> None:
+        exempt_arrays(compressor, config.app.exact_arrays if config.app else None)
+        # One that has compressed holds models, and an app may start any number of trainings.
+        compressors[:] = [*(one for one in compressors if not one.has_compressed), compressor]
+
+    with keep_stored_compression(journal), observe_compressors(adopt):
+        yield
 
 
 def _open_journal(out: Path) -> ReplyJournal:
@@ -277,14 +305,14 @@ def _run_server_app(
     run_config: Mapping[str, AppConfigValue],
     node_config: dict[str, AppConfigValue] | None = None,
     app_grid: Grid | None = None,
+    compressors: Sequence[Compressor] = (),
 ) -> float:
     """Run the ServerApp on `grid`, or on `app_grid` around it; return the seconds that it took."""
     began = monotonic()
+    context = Context(grid.run.run_id, 0, node_config or {}, RecordDict(), dict(run_config))
     try:
-        app(
-            app_grid or grid,
-            Context(grid.run.run_id, 0, node_config or {}, RecordDict(), dict(run_config)),
-        )
+        with report_compression(lambda: compressors):
+            app(app_grid or grid, context)
     except HierflError:
         raise
     except (Exception, SystemExit) as error:

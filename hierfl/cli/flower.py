@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -95,6 +96,14 @@ def run(
     one_bit: Annotated[
         bool, typer.Option("--one-bit", help="Compress the models to a few bits per coordinate.")
     ] = False,
+    exact_arrays: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--exact-array",
+            metavar="NAME",
+            help="Never round the array with this name or position; may be repeated.",
+        ),
+    ] = None,
     process_count: Annotated[
         int | None,
         typer.Option(
@@ -126,6 +135,8 @@ def run(
 
     if one_bit:
         sets = [*sets, "app.one_bit=true"]
+    if exact_arrays:
+        sets = [*sets, f"app.exact_arrays={json.dumps(exact_arrays, ensure_ascii=False)}"]
     if process_count == 0:
         process_count = count_usable_cores()
     # The fork server imports Flower at the same time as this process.

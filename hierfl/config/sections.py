@@ -629,6 +629,7 @@ class App(ConfigSection):
             `strategy`, the ServerApp sees the edges, which run a strategy; null: `strategy` if the
             app supports it, else `relay`.
         one_bit: whether models are compressed as by `OneBit`, without a change of the app.
+        exact_arrays: the names or positions of arrays that compression never rounds.
     """
 
     path: ConfigPath
@@ -638,6 +639,7 @@ class App(ConfigSection):
     edge_rounds: Annotated[Int, Field(ge=1)] = 1
     edge_mode: Literal["relay", "average", "strategy"] | None = None
     one_bit: Bool | None = None
+    exact_arrays: tuple[Int | NonEmptyText, ...] | None = None
 
     @property
     def relays(self) -> bool:

@@ -16,7 +16,7 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from hierfl.flower.compression.formats import Compressor
+from hierfl.flower.compression.formats import Compressor, exempt_arrays
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.older_messages import has_failed_status
@@ -52,14 +52,18 @@ class BatchingGrid(GridWrapper):
         super().__init__(grid)
         self._allow_averaging = allow_averaging
         self._on_replies = on_replies
+        self.compressors: list[Compressor] = []  # that of `start_compressing`, if it is in use
         self._lock = threading.Lock()
         self._unsent: list[Message] = []
         _adapt_older_server()
 
     def start_compressing(self, compressor: Compressor) -> None:
         """Compress the models of all further messages, unless they are compressed already."""
-        if not isinstance(self._grid, CompressedGrid):
+        if isinstance(self._grid, CompressedGrid):
+            exempt_arrays(self._grid.compressor, getattr(compressor, "exact_arrays", None))
+        else:
             self._grid = CompressedGrid(self._grid, compressor)
+            self.compressors.append(compressor)
 
     def send_batch(self, messages: list[Message], timeout: float | None) -> list[Message]:
         """Send the messages of a round; return a reply to each, in their order."""
@@ -103,6 +107,7 @@ def _adapt_older_server() -> None:
     module: Any = older_server
     server_class = module.Server
     flower_fit_round = server_class.fit_round
+    flower_disconnect = server_class.disconnect_all_clients
 
     @wraps(flower_fit_round)
     def fit_round(server: Any, *args: Any, **kwargs: Any) -> Any:
@@ -114,7 +119,14 @@ def _adapt_older_server() -> None:
         finally:
             _round_needs_only_mean.reset(token)
 
+    @wraps(flower_disconnect)
+    def disconnect_all_clients(server: Any, *args: Any, **kwargs: Any) -> Any:
+        if hasattr(type(server.strategy), "log_compression"):  # `OneBit`, which sees no end
+            server.strategy.log_compression()
+        return flower_disconnect(server, *args, **kwargs)
+
     server_class.fit_round = fit_round
+    server_class.disconnect_all_clients = disconnect_all_clients
     module.fit_clients = _batch_calls(
         module.fit_clients,
         "train",

@@ -8,8 +8,10 @@ from typing import Any
 
 from hierfl.errors import ConfigError
 from hierfl.flower.batching import BatchingGrid, Instructions
+from hierfl.flower.compression.exemptions import ExactArrays
 from hierfl.flower.compression.flat.records import CodecSpec
-from hierfl.flower.compression.formats import make_compressor
+from hierfl.flower.compression.formats import exempt_arrays, make_compressor
+from hierfl.flower.compression.report import log_compression
 
 log = logging.getLogger(__name__)
 
@@ -18,9 +20,15 @@ class OlderOneBit:
     """Has all attributes of a strategy, and lets the clients that it selects compress."""
 
     def __init__(
-        self, strategy: Any, *, codec: CodecSpec | None = None, downlink: CodecSpec | None = None
+        self,
+        strategy: Any,
+        *,
+        codec: CodecSpec | None = None,
+        downlink: CodecSpec | None = None,
+        exact_arrays: ExactArrays | None = None,
     ) -> None:
         compressor = make_compressor(codec, downlink)
+        exempt_arrays(compressor, exact_arrays)
         vars(self).update(strategy=strategy, _compressor=compressor, _wrap=cache(BatchingGrid))
 
     def __getattr__(self, name: str) -> Any:
@@ -44,6 +52,10 @@ class OlderOneBit:
         if server_round == 2 and not self._compressor.has_compressed:  # round 1 may have no model
             log.warning("models are sent without compression, as by a workflow such as SecAgg+")
         return self.strategy.aggregate_fit(server_round, *arguments, **options)
+
+    def log_compression(self) -> None:
+        """Log the bits and the noise; the server calls this after its last round."""
+        log_compression(self._compressor)
 
     def _compress(self, instructions: Instructions) -> Instructions:
         for proxy, _ in instructions or ():

@@ -6,6 +6,7 @@ import os
 from typing import Any
 
 from hierfl.errors import ConfigError
+from hierfl.flower.compression.exemptions import ExactArrays, parse_exact_arrays
 from hierfl.flower.scripts.endpoints import make_server_tls
 from hierfl.flower.scripts.measuring import PowerSettings, record_nodes
 from hierfl.flower.scripts.open_grid import OpenGrid
@@ -24,6 +25,7 @@ def start_server(
     grpc_max_message_length: int | None = None,
     certificates: tuple[bytes, bytes, bytes] | None = None,
     one_bit: bool = False,
+    exact_arrays: ExactArrays | None = None,
     average_at_edges: bool = False,
     nodes_csv: str | os.PathLike[str] | None = None,
     meter: str | None = None,
@@ -40,6 +42,8 @@ def start_server(
         grpc_max_message_length: not needed: a message may have half the size of the memory.
         certificates: for TLS, the CA's certificate, the server's certificate and its key, as PEM.
         one_bit: whether models are compressed in both directions, as by `OneBit`.
+        exact_arrays: with `one_bit`, the positions of arrays that are never rounded, from 0; -1 is
+            the last.
         average_at_edges: says that the strategy needs only the weighted mean of the models, so that
             edges may average them. Flower's own averaging strategies are recognized without it,
             and for those that need each model, such as FedMedian, it is ignored with a warning.
@@ -54,6 +58,7 @@ def start_server(
     """
     if certificates is not None and [*map(type, certificates)] != [bytes] * 3:
         raise ConfigError("certificates", "expected the bytes of three files: CA, certificate, key")
+    exact = parse_exact_arrays(exact_arrays)
     power = PowerSettings(meter, watts)
     server, config = make_server(server, config, strategy, client_manager)
     tls = make_server_tls(server_address, certificates[1:] if certificates else None)
@@ -61,7 +66,9 @@ def start_server(
     with close_when_stopped(grid.link), record_nodes(grid, nodes_csv, power) as create_file:
         flower_log.info("hierfl listens at %s, config: %s", grid.link.open(), config)
         create_file()
-        rounds = ScriptRounds(grid, server, one_bit=one_bit, average_at_edges=average_at_edges)
+        rounds = ScriptRounds(
+            grid, server, one_bit=one_bit, exact_arrays=exact, average_at_edges=average_at_edges
+        )
         return rounds.run(config)
 
 

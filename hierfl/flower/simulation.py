@@ -18,6 +18,7 @@ from typing import Any, cast
 import cloudpickle
 
 from hierfl.errors import ConfigError, HierflError, RunFailed
+from hierfl.flower.compression.exemptions import ExactArrays, parse_exact_arrays
 from hierfl.flower.edges.cluster import EdgeSettings
 from hierfl.flower.edges.edge_strategy import (
     copy_edge_strategy,
@@ -54,6 +55,7 @@ def start_simulation(
     actor_kwargs: Mapping[str, Any] | None = None,
     actor_scheduling: object = "DEFAULT",
     one_bit: bool = False,
+    exact_arrays: ExactArrays | None = None,
     average_at_edges: bool = False,
     edges: int | Sequence[Sequence[int]] = 0,
     edge_rounds: int | None = None,
@@ -77,6 +79,7 @@ def start_simulation(
         actor_kwargs: its `on_actor_init_fn` is called first in each process.
         actor_scheduling: concerns only Ray.
         one_bit: see `start_server`.
+        exact_arrays: see `start_server`.
         average_at_edges: see `start_server`.
         edges: the number of edges, among which the clients are divided in order; or the partition
             ids of each edge's clients, as in `[[0, 2], [1, 3, 4]]`.
@@ -103,6 +106,7 @@ def start_simulation(
     clusters = _assign_clients(edges, num_clients)
     settings = _plan_edges(clusters, edge_rounds, edge_strategy)
     has_cluster_clients = any(one.runs_strategy for one in settings)
+    exact = parse_exact_arrays(exact_arrays)
     server, config = make_server(server, config, strategy, client_manager)
     node_count = len(clusters) if has_cluster_clients else num_clients
     if has_cluster_clients:
@@ -137,7 +141,12 @@ def start_simulation(
                 line = f"{', '.join(minima)} are reduced to {node_count}, the number of edges"
                 flower_log.warning("warning: %s", line)
         history = ScriptRounds(
-            grid, server, one_bit=one_bit, average_at_edges=average_at_edges, is_simulated=True
+            grid,
+            server,
+            one_bit=one_bit,
+            exact_arrays=exact,
+            average_at_edges=average_at_edges,
+            is_simulated=True,
         ).run(config)
     if clusters:
         flower_log.info("the edges %s", describe_traffic(edge_grids))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 from functools import wraps
 from inspect import ismethod, signature
@@ -18,19 +17,18 @@ from flwr.serverapp.strategy import (
 )
 
 from hierfl.errors import ConfigError
+from hierfl.flower.compression.exemptions import ExactArrays, parse_exact_arrays
 from hierfl.flower.compression.flat.records import CodecSpec
-from hierfl.flower.compression.formats import make_compressor
+from hierfl.flower.compression.formats import exempt_arrays, make_compressor
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.refusals import (
     make_insufficient_noise_error,
     make_uncompressed_error,
 )
-from hierfl.flower.compression.server_end import ServerEnd
+from hierfl.flower.compression.report import report_compression
 from hierfl.flower.compression.strategy_messages import StrategyMessages
 from hierfl.flower.older_strategy import OlderOneBit
 from hierfl.link.flower_compat import OlderStrategy
-
-flower_log = logging.getLogger("flwr")  # the log that apps show
 
 CLIENT_SIDE_CLIPPING_STRATEGIES = (
     DifferentialPrivacyClientSideAdaptiveClipping,
@@ -56,6 +54,7 @@ class OneBit(Strategy):
             {name: {option: value}}. All nodes must then get one model, and return its shapes.
         downlink: a codec for the model's changes. If only one of the two is given, the other is
             "sign".
+        exact_arrays: the names or positions of arrays that are never rounded; not with a codec.
 
     Raises:
         ConfigError: `strategy` is not a Flower strategy, or relies on updates that nodes have
@@ -74,6 +73,7 @@ class OneBit(Strategy):
         *,
         codec: CodecSpec | None = None,
         downlink: CodecSpec | None = None,
+        exact_arrays: ExactArrays | None = None,
     ) -> None:
         if not isinstance(strategy, Strategy):
             raise ConfigError(
@@ -85,6 +85,7 @@ class OneBit(Strategy):
         if isinstance(strategy, CLIENT_SIDE_CLIPPING_STRATEGIES):
             raise make_insufficient_noise_error(type(strategy).__name__)
         self._codecs = codec, downlink
+        self._exact_arrays = parse_exact_arrays(exact_arrays)
         self.forget_model()
         self.strategy = strategy  # last: later attributes are set on the wrapped strategy
 
@@ -119,6 +120,7 @@ class OneBit(Strategy):
     def forget_model(self) -> None:
         """Reset the compression: nodes get the whole model again, and drop their residuals."""
         self._compression = make_compressor(*self._codecs)
+        exempt_arrays(self._compression, self._exact_arrays)
         self._messages = StrategyMessages(self._compression)
 
     def start(
@@ -147,16 +149,15 @@ class OneBit(Strategy):
         # These two may have come by name or by position, and the strategy may order them otherwise.
         is_as_named = isinstance(initial_arrays, ArrayRecord) and not isinstance(grid, ArrayRecord)
         has_names = {*given} <= {*signature(start).parameters}
-        if not arguments and (grid is _NOT_GIVEN or (is_as_named and has_names)):
-            result = start(**given, **options)
-        else:
-            result = start(*given.values(), *arguments, **options)
+        with report_compression(lambda: [self._compression]):
+            if not arguments and (grid is _NOT_GIVEN or (is_as_named and has_names)):
+                result = start(**given, **options)
+            else:
+                result = start(*given.values(), *arguments, **options)
         has_trained = isinstance(result, Result) and bool(result.train_metrics_clientapp)
         if has_trained and not self._compression.has_compressed:
             name = type(self.strategy).__name__
             raise make_uncompressed_error(f"{name}.start has not used the grid that it was given")
-        if isinstance(self._compression, ServerEnd) and (line := self._compression.describe_bits()):
-            flower_log.info("%s", line)
         return result
 
     def configure_train(

@@ -7,6 +7,7 @@ from copy import copy
 
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
+from hierfl.flower.compression.payloads import compute_reply_limit, count_towards_limit
 from hierfl.flower.wire import is_train_message
 
 UNCHANGED_ARRAY_STYPE = "hierfl.unchanged"
@@ -31,14 +32,22 @@ def omit_unchanged_arrays(reply: Message, sent: Mapping[str, Array]) -> None:
         return
     empty = Array("uint8", (0,), UNCHANGED_ARRAY_STYPE, b"")
     reply.content = RecordDict({**reply.content})
+    room = compute_reply_limit(sent.values())
     for key, record in reply.content.array_records.items():
-        arrays = {name: empty if one == sent.get(name) else one for name, one in record.items()}
-        reply.content[key] = ArrayRecord(arrays)
+        reply.content[key] = shortened = ArrayRecord({**record})
+        for name, array in record.items():
+            if array == sent.get(name) and (room := room - count_towards_limit(array)) >= 0:
+                shortened[name] = empty
 
 
 def restore_unchanged_arrays(reply: Message, sent: Mapping[str, Array]) -> None:
-    """Replace the placeholders of `omit_unchanged_arrays` in a reply by the arrays in `sent`."""
+    """Replace the placeholders of `omit_unchanged_arrays` in a reply by the arrays in `sent`.
+
+    Those beyond `compute_reply_limit` stay empty, so a short reply cannot fill the memory.
+    """
+    room = compute_reply_limit(sent.values())
     for record in reply.content.array_records.values() if reply.has_content() else ():
         for name, array in record.items():
-            if array.stype == UNCHANGED_ARRAY_STYPE and name in sent:
+            is_placeholder = array.stype == UNCHANGED_ARRAY_STYPE and name in sent
+            if is_placeholder and (room := room - count_towards_limit(sent[name])) >= 0:
                 record[name] = copy(sent[name])

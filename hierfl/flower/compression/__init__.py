@@ -1,7 +1,8 @@
 """How the arrays of Flower's messages travel with `OneBit`: each one rounded by itself.
 
 The rule for one array is in `steps`, `downlink` and `uplink`, and `entropy` codes its integers.
-`server_end` and `node_end` apply it to messages, in the form that `payloads` describes. Each end
-can be used on its own; `grid` puts the server's end around a Flower grid. `flat` is the format of
-releases up to 0.5.0.
+`server_end` and `node_end` apply it to messages, in the form that `payloads` describes. The server
+chooses the steps by what it measures: those of requests in `request_history` and `sensitivity`,
+those of replies in `reply_history` and `rounds`. `grid` puts the server's end around a Flower grid.
+`flat` is the format of releases up to 0.5.0.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import lru_cache
 from io import BytesIO
 from tokenize import TokenError
 from typing import Any
@@ -26,7 +27,7 @@ def read_shape_and_dtype(array: Array) -> tuple[tuple[int, ...], str]:
     if array.dtype:
         return tuple(array.shape), array.dtype
     try:
-        shape, _, dtype = _read_header(BytesIO(array.data[:MAX_HEADER_BYTES]))
+        shape, _, dtype = _parse_header(_cut_header(array.data))
     except ValueError:  # the app has a format of its own
         return (0,), ""
     return shape, dtype.name
@@ -36,15 +37,15 @@ def read_floats(array: Array) -> Floats | None:
     """Return a read-only view of an array's values; None unless they are NumPy's floats."""
     if array.stype != NUMPY_STYPE:
         return None
-    file = BytesIO(array.data[:MAX_HEADER_BYTES])
+    header = _cut_header(array.data)
     try:
-        shape, is_fortran, dtype = _read_header(file)
+        shape, is_fortran, dtype = _parse_header(header)
         if str(dtype) not in FLOAT_DTYPE_NAMES or read_shape_and_dtype(array) != (
             shape,
             dtype.name,
         ):
             return None
-        values = np.frombuffer(array.data, dtype, offset=file.tell())
+        values = np.frombuffer(array.data, dtype, offset=len(header))
         return values.reshape(shape, order="F" if is_fortran else "C")
     except (ValueError, TypeError):
         return None
@@ -70,6 +71,12 @@ def compute_rms(values: Floats) -> float:
         return math.sqrt(float(np.einsum("i,i->", flat, flat)) / flat.size)
 
 
+def compute_spread(values: Floats) -> float:
+    """Return the standard deviation; it is not finite if a value or a square is not."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        return float(values.std(dtype=np.float64))
+
+
 def is_nearly_equal(values: Floats, other: Floats, tolerance: float) -> bool:
     """Return whether all values are within a relative tolerance of those of another array."""
     if (values.shape, values.dtype) != (other.shape, other.dtype):
@@ -84,7 +91,7 @@ def take_sample(values: Floats, size: int = 4096) -> Floats:
     stride = max(1, values.size // size)
     while math.gcd(stride, values.size) != 1:  # or it would meet only some columns
         stride += 1
-    return values.flat[::stride]
+    return values.ravel() if stride == 1 else values.flat[::stride]
 
 
 def list_arrays(content: RecordDict) -> dict[str, Array]:
@@ -104,7 +111,15 @@ def count_coordinates(array: Array) -> int:
     return math.prod(read_shape_and_dtype(array)[0])
 
 
-def _read_header(file: BytesIO) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+def _cut_header(data: bytes) -> bytes:
+    """Return the beginning of a .npy file: magic, version, the length of a text, and that text."""
+    start = 10 if data[6:8] == b"\x01\x00" else 12
+    return data[: min(start + int.from_bytes(data[8:start], "little"), MAX_HEADER_BYTES)]
+
+
+@lru_cache(1024)  # NumPy compiles the text
+def _parse_header(header: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    file = BytesIO(header)
     try:
         if np.lib.format.read_magic(file) == (1, 0):
             return np.lib.format.read_array_header_1_0(file)

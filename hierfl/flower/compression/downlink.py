@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import math
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 
-from hierfl.flower.compression.arrays import Floats, compute_rms, narrow_floats, widen_floats
+from hierfl.errors import PayloadError
+from hierfl.flower.compression.arrays import Floats, narrow_floats, widen_floats
 from hierfl.flower.compression.entropy import (
     Integers,
     PayloadReader,
@@ -22,19 +24,60 @@ from hierfl.flower.compression.entropy import (
     pack_integers,
     read_integers,
 )
-from hierfl.flower.compression.steps import MAX_LEVEL, Scale, Steps, fold_shape
+from hierfl.flower.compression.sensitivity import Sensitivity
+from hierfl.flower.compression.steps import MAX_LEVEL, MIN_RELATIVE_STEP, Scale, Steps, fold_shape
 
-STEP_PER_CHANGE = 2.0
-"""The step, relative to the root mean square of the array's last change."""
+MODEST_STEP_PER_CHANGE = 4.0
+"""See `Sensitivity.limit_step_by_spread`; relative to the root mean square of the last change."""
+
+MAX_STEP_PER_CHANGE = 16.0
+"""The largest step, relative to the same."""
 
 MAX_RELATIVE_STEP = 1 / 3
-"""The largest step, relative to the values."""
+"""The largest step, relative to the spread of the values."""
 
-FIRST_RELATIVE_STEP = 1 / 64
-"""The step of an array without a known change. It may be pretrained, and never change."""
+FIRST_RELATIVE_STEP = 1 / 8
+"""The same after an exact version, when nothing may be known of the nodes' sensitivity."""
 
-MIN_RELATIVE_STEP = 2.0**-16
-"""The smallest step, relative to the values. A smaller change of each value is no change."""
+
+class ValueRange(NamedTuple):
+    """The least and the greatest value of an array, and their indices in C order."""
+
+    least: float
+    greatest: float
+    least_index: int
+    greatest_index: int
+
+    @classmethod
+    def measure(cls, values: Floats) -> ValueRange:
+        """Return the range of finite values."""
+        low = int(values.argmin())
+        high = int(values.argmax())
+        return cls(float(values.flat[low]), float(values.flat[high]), low, high)
+
+    def impose(self, values: Floats) -> Floats:
+        """Return a copy of rounded values that has exactly this range.
+
+        Replies stay within their own range, so a narrower one would wear the extremes down.
+        """
+        with np.errstate(over="ignore"):  # only with a peer's malformed range
+            clipped: Floats = np.clip(values, self.least, self.greatest)
+            clipped.flat[[self.least_index, self.greatest_index]] = self.least, self.greatest
+        return clipped
+
+    def to_bytes(self) -> bytes:
+        """Return the values as float64, and the indices as uint32."""
+        return struct.pack("<ddII", *self)
+
+    @classmethod
+    def read(cls, reader: PayloadReader, size: int) -> ValueRange | None:
+        """Read the range of `size` values, if bytes are left; raise PayloadError if malformed."""
+        if reader.has_ended:
+            return None
+        found = cls(*reader.read_fields("<ddII"))
+        if not (found.least <= found.greatest and max(found[2:]) < size):
+            raise PayloadError("an array has an impossible range")
+        return found
 
 
 @dataclass(frozen=True)
@@ -47,15 +90,22 @@ class RoundedArray:
         steps: the steps.
         has_zeros: whether the level 0 is kept for zeros, and positive levels are higher by 1.
         dtype: the array's dtype.
+        value_range: that of the exact array. Release 0.6.0 neither sends nor reads it.
     """
 
     levels: Integers
     steps: Steps
     has_zeros: bool
     dtype: str
+    value_range: ValueRange | None = None
+
+    def restore_within_range(self) -> Floats:
+        """Return the values that an app gets."""
+        values = self.restore()
+        return values if self.value_range is None else self.value_range.impose(values)
 
     def restore(self) -> Floats:
-        """Return the rounded values."""
+        """Return the middles of the steps, from which the next version is coded."""
         values = self.levels.astype(np.promote_types(self.dtype, np.float32))
         if self.has_zeros:
             values -= np.sign(values) / 2
@@ -74,7 +124,9 @@ class RoundedArray:
         levels = self.levels
         if held is not None:
             levels = (levels - _find_levels(held, self.steps, self.has_zeros)).astype(np.int32)
-        return struct.pack("<?", self.has_zeros) + self.steps.to_bytes() + pack_integers(levels)
+        head = struct.pack("<?", self.has_zeros) + self.steps.to_bytes()
+        tail = b"" if self.value_range is None else self.value_range.to_bytes()
+        return head + pack_integers(levels) + tail
 
     @classmethod
     def read(
@@ -86,36 +138,43 @@ class RoundedArray:
         levels = read_integers(reader, math.prod(shape)).reshape(shape)
         if held is not None:
             levels = _find_levels(held, steps, has_zeros).astype(np.int32) + levels
-        return cls(levels, steps, has_zeros, dtype)
+        return cls(levels, steps, has_zeros, dtype, ValueRange.read(reader, levels.size))
 
 
 def round_array(
-    values: Floats, earlier: Floats | None = None, earlier_step: float = 0.0
+    values: Floats, change: float, sensitivity: Sensitivity, earlier_step: float
 ) -> RoundedArray | None:
     """Round an array; return None if it must travel as it is, as when a value is not finite.
 
     Args:
         values: the array.
-        earlier: its last version, of the same shape, if there is one.
-        earlier_step: the step of that version.
+        change: the root mean square of its change since its last version.
+        sensitivity: how training has responded to its earlier rounding errors.
+        earlier_step: the step of its last version; 0 if that was exact.
     """
-    wide = widen_floats(values)
-    scale = Scale.measure(wide)
-    if not 0 < scale.magnitude < math.inf:
+    scale = Scale.measure(widen_floats(values))
+    if not 0 < scale.spread < math.inf:
         return None
-    if earlier is None:
-        step = FIRST_RELATIVE_STEP * scale.magnitude
-    else:
-        with np.errstate(over="ignore"):
-            step = STEP_PER_CHANGE * compute_rms(wide - earlier)
-        # Each halving costs a bit per coordinate, so the step falls slowly, and does not waver.
-        step = max(step, earlier_step / 2, MIN_RELATIVE_STEP * scale.magnitude)
-        if 0.6 < step / earlier_step < 1.7:
-            step = earlier_step
-    step = min(step, MAX_RELATIVE_STEP * scale.magnitude, scale.max_step)
+    by_change = min(MAX_STEP_PER_CHANGE * change, sensitivity.limit_step_by_change(change))
+    step = min(
+        max(by_change, MIN_RELATIVE_STEP * scale.spread),
+        sensitivity.limit_step_by_spread(scale.spread, MODEST_STEP_PER_CHANGE * change),
+        MAX_RELATIVE_STEP * scale.spread,
+        2 * earlier_step or FIRST_RELATIVE_STEP * scale.spread,
+    )
+    # Each halving costs a bit per coordinate, so the step must not waver.
+    if 0.6 * earlier_step < step < 1.7 * earlier_step:
+        step = earlier_step
+    rounded = round_to_step(values, scale, min(step, scale.max_step))
+    return None if rounded is None else replace(rounded, value_range=ValueRange.measure(values))
+
+
+def round_to_step(values: Floats, scale: Scale, step: float) -> RoundedArray | None:
+    """Round with the power of two that is nearest to `step`; None if levels would be too large."""
     steps = scale.make_steps(2.0 ** round(math.log2(step))) if 0 < step < 2.0**1000 else None
     if steps is None:
         return None
+    wide = widen_floats(values)
     has_zeros = not wide.all()
     levels = _find_levels(wide, steps, has_zeros)
     if max(levels.max(), -levels.min()) >= MAX_LEVEL:

@@ -26,6 +26,11 @@ class PayloadReader:
     def __init__(self, payload: bytes) -> None:
         self._rest = memoryview(payload)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether all bytes have been read."""
+        return not self._rest
+
     def read_fields(self, layout: str) -> tuple[Any, ...]:
         """Return the values of a `struct` format."""
         return struct.unpack(layout, self._read(struct.calcsize(layout)))

@@ -14,7 +14,8 @@ from hierfl.errors import ConfigError
 from hierfl.flower.compression.formats import Compressor
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_missing_model_reply
-from hierfl.link.exchange import is_missing_reply, make_missing_reply, resolve_message_ids
+from hierfl.link.exchange import is_missing_reply, resolve_message_ids
+from hierfl.link.flower_compat import make_error_reply
 
 MAX_UNANSWERED_PER_NODE = 32
 """The maximum number of a node's pushed messages whose replies can still be decoded.
@@ -36,7 +37,7 @@ class CompressedGrid(GridWrapper):
 
     def __init__(self, grid: Grid, compression: Compressor) -> None:
         super().__init__(grid)
-        self._compression = compression
+        self.compressor = compression
         # A resent message gets a new id, but the caller only knows the id of the original message.
         self._pending_by_id: dict[str, _PendingCompressedRequest] = {}
         self._original_id_by_resent_id: dict[str, str] = {}
@@ -45,9 +46,9 @@ class CompressedGrid(GridWrapper):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
-        """Send messages; return the decoded replies sorted by node id, omitting malformed ones."""
+        """Send messages; return the decoded replies sorted by node id; see `pull_messages`."""
         messages = list(messages)
-        pending = list(map(_PendingCompressedRequest, self._compression.encode_requests(messages)))
+        pending = list(map(_PendingCompressedRequest, self.compressor.encode_requests(messages)))
         decoded = []
         while True:  # twice at most, since a message is resent only once
             replies = list(self._grid.send_and_receive(messages, timeout=timeout))
@@ -68,7 +69,7 @@ class CompressedGrid(GridWrapper):
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         """Compress and send messages, and return their ids."""
         messages = list(messages)
-        requests = self._compression.encode_requests(messages)
+        requests = self.compressor.encode_requests(messages)
         message_ids = list(self._grid.push_messages(messages))
         for request in requests:
             metadata = request.message.metadata
@@ -106,7 +107,7 @@ class CompressedGrid(GridWrapper):
             pending = self._pending_by_id.get(first_id)
             is_encoded = reply.has_content() and ONEBIT_RECORD_KEY in reply.content
             # If this grid has compressed nothing, the reply is for another one around it.
-            if pending is None and is_encoded and self._compression.has_compressed:
+            if pending is None and is_encoded and self.compressor.has_compressed:
                 raise ConfigError(
                     "OneBit",
                     f"the reply of node {reply.metadata.src_node_id} cannot be decoded: more than "
@@ -131,13 +132,12 @@ class CompressedGrid(GridWrapper):
 
     def _decode_reply(self, reply: Message, pending: _PendingCompressedRequest) -> Message | None:
         """Return the decoded reply to the caller's message; None if the message must be resent."""
-        is_valid = self._compression.decode_reply(reply, pending.request)
+        is_valid = self.compressor.decode_reply(reply, pending.request)
+        if not is_valid:  # the compressor has logged the details
+            request = pending.original_message or pending.request.message
+            return make_error_reply(request, "its compressed reply is damaged or too large")
         if pending.original_message is None:
-            if is_missing_model_reply(reply):
-                return None
-            return reply if is_valid else make_missing_reply(pending.request.message)
-        if not is_valid:
-            return make_missing_reply(pending.original_message)
+            return None if is_missing_model_reply(reply) else reply
         if reply.has_error():
             return Message(reply.error, reply_to=pending.original_message)
         return Message(reply.content, reply_to=pending.original_message)
@@ -145,7 +145,7 @@ class CompressedGrid(GridWrapper):
     def _encode_retry(self, pending: _PendingCompressedRequest) -> Message:
         """Return the second message for a node that lacks the model."""
         pending.original_message = pending.request.message
-        pending.request = self._compression.encode_whole_model(pending.request)
+        pending.request = self.compressor.encode_whole_model(pending.request)
         message: Message = pending.request.message
         return message
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Mapping
 from copy import copy
 from typing import Any
@@ -21,7 +22,9 @@ from hierfl.flower.compression.arrays import (
     read_shape_and_dtype,
     take_sample,
 )
-from hierfl.flower.compression.downlink import RoundedArray
+from hierfl.flower.compression.downlink import RoundedArray, ValueRange
+from hierfl.flower.compression.entropy import PayloadReader
+from hierfl.flower.compression.exemptions import find_exempt_places
 from hierfl.flower.compression.payloads import VERSION_BYTES, Form
 from hierfl.flower.compression.steps import has_only_whole_numbers, is_small
 from hierfl.flower.compression.uplink import NO_BASE, round_update
@@ -30,6 +33,7 @@ from hierfl.flower.wire import ONEBIT_RECORD_KEY
 _HELD_KEY = f"{ONEBIT_RECORD_KEY}.held"
 _VERSIONS_KEY = f"{ONEBIT_RECORD_KEY}.versions"
 _ERRORS_KEY = f"{ONEBIT_RECORD_KEY}.errors"
+_CHECKSUMS_KEY = f"{ONEBIT_RECORD_KEY}.checksums"
 _SESSION_KEY = f"{ONEBIT_RECORD_KEY}.session"
 
 
@@ -44,6 +48,10 @@ class NodeEnd:
     def __init__(self, state: RecordDict) -> None:
         self._state = state
         self._received: dict[str, Array] = {}
+        self._step_limits: dict[int, float] = {}
+        self._exact_arrays: list[str] = []
+        self._errors = ArrayRecord()
+        self._checksums = ConfigRecord()
 
     def decode_request(self, content: RecordDict) -> RecordDict:
         """Return a compressed request as the strategy has made it, with rounded arrays.
@@ -55,16 +63,21 @@ class NodeEnd:
         payloads.check_coordinate_limit(arrays.values(), payloads.MAX_REQUEST_COORDINATES)
         held = self._state.array_records.get(_HELD_KEY, ArrayRecord())
         held_versions: Any = self._state.config_records.get(_VERSIONS_KEY, ConfigRecord())
+        self._step_limits = payloads.read_step_limits(content)
+        self._exact_arrays = payloads.read_exact_arrays(content)
         versions: dict[str, Any] = {}
+        now_held = {}
         for place, array in arrays.items():
-            self._received[place], versions[place] = _decode_array(
+            now_held[place], versions[place] = _decode_array(
                 array, held.get(place), held_versions.get(place)
             )
-        self._state[_HELD_KEY] = ArrayRecord(payloads.merge_held(held, self._received))
+            self._received[place] = _impose_range(now_held[place], versions[place])
+        self._state[_HELD_KEY] = ArrayRecord(payloads.merge_held(held, now_held))
         self._state[_VERSIONS_KEY] = ConfigRecord(payloads.merge_held(held_versions, versions))
         session = ConfigRecord({"id": str(content[ONEBIT_RECORD_KEY].get("session"))})
         if self._state.get(_SESSION_KEY) != session:  # the errors are those of another training
             self._state.pop(_ERRORS_KEY, None)
+            self._state.pop(_CHECKSUMS_KEY, None)
             self._state[_SESSION_KEY] = session
         decoded = payloads.replace_arrays(content, map(copy, self._received.values()))
         del decoded[ONEBIT_RECORD_KEY]
@@ -80,45 +93,69 @@ class NodeEnd:
         received = self._received
         positions = {place: position for position, place in enumerate(received)}
         bases = {place: read_floats(array) for place, array in received.items()}
-        earlier_errors = self._state.array_records.get(_ERRORS_KEY, ArrayRecord())
-        errors = ArrayRecord()
-        room = payloads.compute_reply_limit(received.values()) if may_round else 0
+        shapes = {base.shape for base in bases.values() if base is not None}
+        exempt = find_exempt_places(content, self._exact_arrays)
+        room = payloads.compute_reply_limit(received.values())
         encoded = []
         for place, array in list_arrays(content).items():
             values = read_floats(array)
-            if values is None or is_small(values):
+            if values is None or is_small(values) or place in exempt:
                 source = next((at for at, one in received.items() if one.data == array.data), "")
             else:
                 source = _find_nearest(values, bases, place)
-            if array.data and source in received and _is_unchanged(array, received[source]):
+            if (size := payloads.count_towards_limit(array)) > room:
+                result = array
+            elif array.data and source in received and _is_unchanged(array, received[source]):
                 position = struct.pack("<i", positions[source])
-                encoded.append(payloads.wrap_payload(array, Form.RETURNED, position))
-                continue
-            if values is None or is_small(values) or values.size > room:
-                encoded.append(array)
-                continue
-            room -= values.size
-            if has_only_whole_numbers(values):
-                encoded.append(payloads.deflate_array(array))
-                continue
-            error = read_floats(earlier_errors[place]) if place in earlier_errors else None
-            rounded = round_update(values, bases.get(source), positions.get(source, NO_BASE), error)
-            if rounded is None:
-                encoded.append(array)
-                continue
-            encoded.append(payloads.wrap_payload(array, Form.UPDATE, rounded[0].to_bytes()))
-            errors[place] = Array(rounded[1])
-        if errors:
-            self._state[_ERRORS_KEY] = ArrayRecord(payloads.merge_held(earlier_errors, errors))
+                result = payloads.wrap_payload(array, Form.RETURNED, position)
+            elif values is None or is_small(values) or not may_round:
+                result = array
+            elif place in exempt or values.shape not in shapes or has_only_whole_numbers(values):
+                result = payloads.deflate_array(array)
+            else:
+                base = bases.get(source)
+                result = self._round(place, array, values, base, positions.get(source, NO_BASE))
+            room -= 0 if result is array else size
+            encoded.append(result)
+        self._save_record(_ERRORS_KEY, self._errors)
+        self._save_record(_CHECKSUMS_KEY, self._checksums)
         reply = payloads.replace_arrays(content, encoded)
         reply[ONEBIT_RECORD_KEY] = payloads.make_reply_record()
         return reply
+
+    def _round(
+        self, place: str, array: Array, values: Floats, base: Floats | None, position: int
+    ) -> Array:
+        """Return an array of the reply as an update; exactly if it is new, or as it was before."""
+        self._checksums[place] = checksum = zlib.crc32(array.data)
+        if checksum == self._state.config_records.get(_CHECKSUMS_KEY, ConfigRecord()).get(place):
+            return payloads.deflate_array(array)
+        errors = self._state.array_records.get(_ERRORS_KEY, ArrayRecord())
+        error = read_floats(errors[place]) if place in errors else None
+        limit = self._step_limits.get(payloads.hash_place(place, values.shape))
+        if (rounded := round_update(values, base, position, error, limit)) is None:
+            return payloads.deflate_array(array)
+        self._errors[place] = Array(rounded[1])
+        return payloads.wrap_payload(array, Form.UPDATE, rounded[0].to_bytes())
+
+    def _save_record(self, key: str, record: Any) -> None:
+        if record:
+            earlier: Any = self._state.get(key, {})
+            self._state[key] = type(record)(payloads.merge_held(earlier, record))
+
+
+def _impose_range(held: Array, version: bytes) -> Array:
+    """Return an array as the app gets it, from the results of `_decode_array`."""
+    if (values := read_floats(held)) is None:
+        return held
+    value_range = ValueRange.read(PayloadReader(version[VERSION_BYTES:]), values.size)
+    return held if value_range is None else Array(value_range.impose(values))
 
 
 def _decode_array(
     array: Array, held: Array | None, held_version: bytes | None
 ) -> tuple[Array, bytes]:
-    """Return an array of a request, and its version."""
+    """Return an array of a request, and its version followed by its `ValueRange`, if any."""
     if array.stype != payloads.COMPRESSED_STYPE:
         return copy(array), payloads.hash_array(array)
     form, reader = payloads.open_payload(array)
@@ -129,16 +166,19 @@ def _decode_array(
     earlier = None
     if form in (Form.HELD, Form.LEVEL_CHANGES):
         (version,) = reader.read_fields(f"{VERSION_BYTES}s")
-        if held is None or version != held_version:
+        if held is None or held_version is None or not held_version.startswith(version):
             raise PayloadError("it lacks an earlier version")
         if form == Form.HELD:
-            return held, version
+            return held, held_version
         if (earlier := read_floats(held)) is None or earlier.shape != shape:
             raise PayloadError("its earlier version has another shape")
     elif form != Form.LEVELS:
         raise PayloadError(f"an array has the unknown form {form}")
     (version,) = reader.read_fields(f"{VERSION_BYTES}s")
-    return Array(RoundedArray.read(reader, shape, array.dtype, earlier).restore()), version
+    rounded = RoundedArray.read(reader, shape, array.dtype, earlier)
+    if rounded.value_range is not None:
+        version += rounded.value_range.to_bytes()
+    return Array(rounded.restore()), version
 
 
 def _is_unchanged(array: Array, received: Array) -> bool:

@@ -2,10 +2,14 @@
 
 A compressed array keeps its place, name, shape and dtype. Its `stype` is `COMPRESSED_STYPE`, and
 its data begin with a byte of `Form`. A ConfigRecord marks the message.
+
+Release 0.6.0 ignores further keys in that record, and further bytes at the end of an array.
 """
 
 from __future__ import annotations
 
+import math
+import struct
 import zlib
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
@@ -43,6 +47,15 @@ MAX_REQUEST_COORDINATES = 2**30
 
 MAX_AXES = 32
 
+STEP_LIMITS_KEY = "limits"
+"""In a request's record, optional: the result of `pack_step_limits`."""
+
+EXACT_ARRAYS_KEY = "exact"
+"""In a request's record, optional: the names and positions of exempt arrays, as texts."""
+
+_STEP_LIMIT = struct.Struct("<Ih")
+_DEFLATE_TRIAL_BYTES = 2**14
+
 _Held = TypeVar("_Held")
 
 
@@ -67,6 +80,34 @@ def make_request_record(session: str) -> ConfigRecord:
     record = ConfigRecord({"format": FORMAT, "session": f"{FORMAT}.{session}", "changes": []})
     record.update(flat)  # type: ignore[arg-type]
     return record
+
+
+def hash_place(place: str, shape: tuple[int, ...]) -> int:
+    """Return the 32 bits that name an array of the replies."""
+    return zlib.crc32(ascii((place, shape)).encode())
+
+
+def pack_step_limits(limits: Mapping[int, float]) -> bytes:
+    """Return each `hash_place` as uint32, with 4 * log2 of its largest step as int16."""
+    return b"".join(
+        _STEP_LIMIT.pack(key, round(4 * math.log2(max(step, 2.0**-1000))))
+        for key, step in sorted(limits.items())
+        if math.isfinite(step)
+    )
+
+
+def read_step_limits(request: RecordDict) -> dict[int, float]:
+    """Undo `pack_step_limits` for a compressed request; raise PayloadError if it is malformed."""
+    packed = request.config_records[ONEBIT_RECORD_KEY].get(STEP_LIMITS_KEY, b"")
+    if not isinstance(packed, bytes) or len(packed) % _STEP_LIMIT.size:
+        raise PayloadError("the limits of the steps are malformed")
+    return {key: 2.0 ** min(power / 4, 1000) for key, power in _STEP_LIMIT.iter_unpack(packed)}
+
+
+def read_exact_arrays(request: RecordDict) -> list[str]:
+    """Return the names and positions of the exempt arrays of a compressed request."""
+    entries = request.config_records[ONEBIT_RECORD_KEY].get(EXACT_ARRAYS_KEY)
+    return [*map(str, entries)] if isinstance(entries, list) else []
 
 
 def make_reply_record() -> ConfigRecord:
@@ -101,9 +142,18 @@ def open_payload(array: Array) -> tuple[int, PayloadReader]:
     return form, reader
 
 
-def deflate_array(array: Array) -> Array:
-    """Return an array of floats compressed without loss, or itself if that is no shorter."""
-    block = pack_block(array.data, zlib.Z_DEFAULT_STRATEGY)
+def deflate_array(array: Array, strategy: int | None = None) -> Array:
+    """Return an array of floats compressed without loss, or itself if that is no shorter.
+
+    Args:
+        array: the array.
+        strategy: that of zlib. None: the slow search for repeats only if it pays on a part.
+    """
+    if strategy is None:
+        part = array.data[-_DEFLATE_TRIAL_BYTES:]
+        pays = len(pack_block(part, zlib.Z_DEFAULT_STRATEGY)) < 0.95 * len(pack_block(part))
+        strategy = zlib.Z_DEFAULT_STRATEGY if pays else zlib.Z_RLE
+    block = pack_block(array.data, strategy)
     return wrap_payload(array, Form.DEFLATED, block) if len(block) < len(array.data) else array
 
 
@@ -122,12 +172,26 @@ def compute_reply_limit(request: Iterable[Array]) -> int:
 
     A node sends further arrays as they are, so a few bytes cannot claim the receiver's memory.
     """
-    return 4 * sum(map(count_coordinates, request)) + 2**22
+    return 4 * sum(map(count_towards_limit, request)) + 2**22
 
 
-def check_coordinate_limit(arrays: Iterable[Array], limit: int) -> None:
-    """Raise PayloadError if decoding a message's arrays would make more coordinates than that."""
+def count_towards_limit(array: Array) -> int:
+    """Return an array's coordinates; of texts and an app's own bytes, eight bytes count as one."""
+    return max(count_coordinates(array), (len(array.data) - MAX_HEADER_BYTES) // 8)
+
+
+def check_coordinate_limit(
+    arrays: Iterable[Array], limit: int, returned: Iterable[Array] = ()
+) -> None:
+    """Raise PayloadError if decoding a message's arrays would make more coordinates than that.
+
+    Args:
+        arrays: the message's arrays.
+        limit: the most coordinates.
+        returned: the array of the request for each reference among `arrays`.
+    """
     count = sum(abs(count_coordinates(array)) for array in arrays if _is_expanded(array))
+    count += sum(map(count_towards_limit, returned))
     if count > limit:
         raise PayloadError(f"the compressed arrays have {count:,} coordinates, more than {limit:,}")
 

@@ -6,28 +6,31 @@ import logging
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 
-import numpy as np
-from flwr.app import Array, Message, RecordDict
+from flwr.app import Array, ConfigRecord, Message, RecordDict
 
 from hierfl.errors import PayloadError
 from hierfl.flower.compression import payloads
 from hierfl.flower.compression.arrays import (
     count_coordinates,
     list_arrays,
-    narrow_floats,
     read_floats,
 )
+from hierfl.flower.compression.exemptions import ExactArrays, find_exempt_places, parse_exact_arrays
 from hierfl.flower.compression.flat.compressor import CompressedRequest, ModelCompressor
-from hierfl.flower.compression.payloads import Form
 from hierfl.flower.compression.refusals import check_clipping, make_missing_mod_error
-from hierfl.flower.compression.uplink import NO_BASE, RoundedUpdate
-from hierfl.flower.compression.versions import SentArray, VersionStore, encode_whole_array
+from hierfl.flower.compression.replies import DecodedArray, decode_arrays
+from hierfl.flower.compression.reply_history import ArrayReply
+from hierfl.flower.compression.request_history import Recipients, RequestHistory
+from hierfl.flower.compression.rounds import TrainingRounds
+from hierfl.flower.compression.steps import is_small
+from hierfl.flower.compression.versions import SentArray, VersionStore
 from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_missing_model_reply, is_train_message
 
 log = logging.getLogger(__name__)
+flower_log = logging.getLogger("flwr")  # the log that apps and scripts show
 
 MAX_KNOWN_NODES = 2**16
 """The most nodes whose versions are known; the others get whole arrays."""
@@ -62,6 +65,17 @@ class EncodedRequest:
 
 
 @dataclass
+class _MessageGroup:
+    """The messages of a batch with the same content, to nodes that hold the same versions."""
+
+    content: RecordDict
+    arrays: dict[str, Array]
+    held: dict[str, bytes]
+    messages: list[Message] = field(default_factory=list)
+    results: dict[str, tuple[SentArray, Array]] = field(default_factory=dict)  # as they travel
+
+
+@dataclass
 class BitCount:
     """The bytes of arrays as they were sent, and their coordinates."""
 
@@ -87,18 +101,33 @@ class ServerEnd:
 
     Args:
         plain_nodes: the ids of the nodes whose messages stay as they are; it may change.
+        exact_arrays: the arrays that are never rounded.
 
     Attributes:
         down: counts the arrays of requests, without those in the flat format.
         up: counts those of the replies.
+        rounds: what was learnt from the replies.
+        exact_arrays: the result of `parse_exact_arrays`.
+        is_reported: whether the user has been told of all replies so far.
+
+    Raises:
+        ConfigError: if `exact_arrays` has anything but names and positions.
     """
 
-    def __init__(self, plain_nodes: Container[int] = ()) -> None:
+    def __init__(
+        self, plain_nodes: Container[int] = (), exact_arrays: ExactArrays | None = None
+    ) -> None:
         self._plain_nodes = plain_nodes
         self.down = BitCount()
         self.up = BitCount()
+        self.rounds = TrainingRounds()
+        self.exact_arrays = parse_exact_arrays(exact_arrays)
+        self.is_reported = False
+        self._known_exemptions: set[str] = set()
+        self._has_warned_of_release = False
         self._session = str(next(_SESSION_COUNTER))
         self._versions = VersionStore()
+        self._history = RequestHistory(self._versions)
         # What a node holds; or, until it has answered, the serial of its latest request.
         self._held_by_node: dict[int, dict[str, bytes] | int] = {}
         self._serial = 0
@@ -111,14 +140,15 @@ class ServerEnd:
         """Whether any message with arrays has been compressed so far."""
         return self._serial > 0
 
-    def describe_bits(self) -> str:
-        """Return the line that tells the user what was really sent; "" if nothing was counted."""
-        if not self.up.coordinates:
-            return ""
-        return (
-            f"compression: {self.down.bits_per_coordinate:.2f} bits per coordinate to the nodes, "
-            f"{self.up.bits_per_coordinate:.2f} from them"
-        )
+    def warn_of_unknown_exemptions(self) -> None:
+        """Warn once of each entry of `exact_arrays` that has matched no array so far."""
+        if unknown := [one for one in self.exact_arrays if one not in self._known_exemptions]:
+            self._known_exemptions.update(unknown)
+            flower_log.warning(
+                "warning: exact_arrays: no message has had an array %s; give its key in the "
+                "ArrayRecord, or its position from 0",
+                ", ".join(unknown),
+            )
 
     def encode_requests(
         self, messages: Iterable[Message]
@@ -139,51 +169,68 @@ class ServerEnd:
         return [*self._flat.encode_requests(flat), *(self._encode_batch(others) if others else ())]
 
     def _encode_batch(self, messages: list[Message]) -> list[EncodedRequest]:
-        held = [self._get_held(message.metadata.dst_node_id) for message in messages]
-        # Nodes that get the same content and hold the same arrays share all work.
-        keys = [(id(one.content), id(own)) for one, own in zip(messages, held, strict=True)]
-        groups = {
-            key: (list_arrays(message.content), own)
-            for key, message, own in zip(keys, messages, held, strict=True)
-        }
+        groups = self._group_messages(messages)
+        self._encode_arrays(groups)
+        if training := [group for group in groups if is_train_message(group.messages[0])]:
+            sent = {(at, id(one)): one for g in training for at, (one, _) in g.results.items()}
+            self.rounds.add_requests(
+                [one.metadata.dst_node_id for group in training for one in group.messages],
+                [(place, one) for (place, _), one in sent.items()],
+            )
+            if self.rounds.count > 1:  # the first round may have other arrays
+                self.warn_of_unknown_exemptions()
+        interned: dict[tuple[tuple[str, bytes], ...], dict[str, bytes]] = {}
+        requests = {}
+        for group in groups:
+            arrays = {place: group.results[place][0] for place in group.arrays}
+            held = payloads.merge_held(group.held, {at: one.version for at, one in arrays.items()})
+            held = interned.setdefault(tuple(held.items()), held)
+            content = self._build_content(group.content, (group.results[at][1] for at in arrays))
+            for message in group.messages:
+                requests[id(message)] = content, [*arrays.values()], held
+        return [self._start_request(message, *requests[id(message)]) for message in messages]
+
+    def _group_messages(self, messages: list[Message]) -> list[_MessageGroup]:
+        groups: dict[tuple[int, int, bool], _MessageGroup] = {}
+        for message in messages:
+            held = self._get_held(message.metadata.dst_node_id)
+            key = id(message.content), id(held), is_train_message(message)
+            if key not in groups:
+                groups[key] = _MessageGroup(message.content, list_arrays(message.content), held)
+            groups[key].messages.append(message)
+        return [*groups.values()]
+
+    def _encode_arrays(self, groups: list[_MessageGroup]) -> None:
+        """Fill in the groups' results; equal arrays in one place are rounded once."""
         sources: dict[tuple[object, ...], bytes] = {}
-        recipients: dict[str, dict[bytes, list[tuple[int, int]]]] = defaultdict(dict)
-        for key, (arrays, _) in groups.items():
-            for place, array in arrays.items():
+        by_place: dict[str, dict[bytes, list[_MessageGroup]]] = defaultdict(dict)
+        exempt = {place for group in groups for place in self._find_exempt_places(group.content)}
+        for group in groups:
+            for place, array in group.arrays.items():
                 identity = id(array.data), array.dtype, tuple(array.shape), array.stype
                 if identity not in sources:
                     sources[identity] = payloads.hash_array(array)
-                recipients[place].setdefault(sources[identity], []).append(key)
-        results: dict[tuple[int, int], dict[str, tuple[SentArray, Array]]] = defaultdict(dict)
-        latest = {}
-        for place, by_source in recipients.items():
-            is_common = len(by_source) == 1 and len(messages) > 1
+                by_place[place].setdefault(sources[identity], []).append(group)
+        has_several = sum(len(group.messages) for group in groups) > 1
+        for place, by_source in by_place.items():
             for source, members in by_source.items():
-                versions = {key: groups[key][1].get(place) for key in members}
-                original = copy(groups[members[0]][0][place])  # the strategy may change its own
-                known = {version for version in versions.values() if version is not None}
-                sent = self._versions.round(place, original, source, known, is_common=is_common)
-                encoded = self._versions.encode(sent, {*versions.values()})
-                latest[place] = sent
-                for key, version in versions.items():
-                    results[key][place] = sent, encoded[version]
-        sizes = [sum(len(one.data) for one in arrays.values()) for arrays, _ in groups.values()]
-        self._versions.finish_batch(latest, max(sizes))
-        shared: dict[tuple[int, int], tuple[RecordDict, list[SentArray], dict[str, bytes]]] = {}
-        interned: dict[tuple[tuple[str, bytes], ...], dict[str, bytes]] = {}
-        requests = []
-        for key, message in zip(keys, messages, strict=True):
-            if key not in shared:
-                arrays, own = groups[key]
-                pairs = {place: results[key][place] for place in arrays}
-                now = payloads.merge_held(own, {at: one.version for at, (one, _) in pairs.items()})
-                shared[key] = (
-                    self._build_content(message.content, (one for _, one in pairs.values())),
-                    [one for one, _ in pairs.values()],
-                    interned.setdefault(tuple(now.items()), now),
-                )
-            requests.append(self._start_request(message, *shared[key]))
-        return requests
+                original = copy(members[0].arrays[place])  # the strategy may change its own
+                sent = SentArray(original, source, None)
+                if place not in exempt:
+                    are_all = has_several and len(by_source) == 1
+                    recipients = _describe_recipients(place, members, are_all=are_all)
+                    sent = self._history.round(place, original, source, recipients)
+                encoded = self._versions.encode(sent, {one.held.get(place) for one in members})
+                for group in members:
+                    group.results[place] = sent, encoded[group.held.get(place)]
+        self._history.finish_batch()
+        sizes = [sum(len(one.data) for one in group.arrays.values()) for group in groups]
+        self._versions.forget_oldest(max(sizes))
+
+    def _find_exempt_places(self, content: RecordDict) -> set[str]:
+        matches = find_exempt_places(content, self.exact_arrays)
+        self._known_exemptions.update(*matches.values())
+        return {*matches}
 
     def _get_held(self, node: int) -> dict[str, bytes]:
         held = self._held_by_node.get(node)
@@ -191,8 +238,16 @@ class ServerEnd:
 
     def _build_content(self, content: RecordDict, arrays: Iterable[Array]) -> RecordDict:
         encoded = payloads.replace_arrays(content, arrays)
-        encoded[ONEBIT_RECORD_KEY] = payloads.make_request_record(self._session)
+        encoded[ONEBIT_RECORD_KEY] = self._make_request_record()
         return encoded
+
+    def _make_request_record(self) -> ConfigRecord:
+        record = payloads.make_request_record(self._session)
+        if self.rounds.step_limits:
+            record[payloads.STEP_LIMITS_KEY] = self.rounds.step_limits
+        if self.exact_arrays:
+            record[payloads.EXACT_ARRAYS_KEY] = [*self.exact_arrays]
+        return record
 
     def _start_request(
         self,
@@ -227,7 +282,7 @@ class ServerEnd:
             if flat:
                 return self._flat.encode_whole_model(flat[0])
             return EncodedRequest(message, content, [], {}, 0)  # its first record is empty
-        encoded = self._build_content(content, map(encode_whole_array, request.arrays))
+        encoded = self._build_content(content, map(self._versions.encode_whole, request.arrays))
         held = {place: request.held[place] for place in list_arrays(content)}
         return self._start_request(message, encoded, request.arrays, held)
 
@@ -245,6 +300,7 @@ class ServerEnd:
             if is_missing_model_reply(reply):
                 if payloads.LACKS_ARRAYS_REASON not in reason:
                     self._flat_nodes.add(node)
+                    self._warn_of_ignored_exemptions(node)
             elif not self._has_decoded and any(words in reason for words in _UNREADABLE_REASONS):
                 raise make_missing_mod_error(f"node {node} cannot read a compressed model")
             return True
@@ -252,21 +308,69 @@ class ServerEnd:
             if is_train_message(reply) and request.arrays:
                 raise make_missing_mod_error(f"node {node} replied with an uncompressed model")
             return True
-        arrays = list_arrays(reply.content).values()
         try:
-            limit = payloads.compute_reply_limit(one.original for one in request.arrays)
-            payloads.check_coordinate_limit(arrays, limit)
-            decoded = [_decode_array(array, request.arrays) for array in arrays]
+            decoded = decode_arrays(list_arrays(reply.content), request.arrays)
         except PayloadError as error:
             log.warning("the reply of node %d is left out: %s", node, error)
             return False
         self._has_decoded = True
         self.up.add(reply.content)
-        reply.content = payloads.replace_arrays(reply.content, decoded)
+        self.is_reported = False
+        if is_train_message(request.message):
+            self._learn_from_reply(reply.content, decoded, request)
+        reply.content = payloads.replace_arrays(reply.content, (one.array for one in decoded))
         del reply.content[ONEBIT_RECORD_KEY]
         if self._held_by_node.get(node) == request.serial:
             self._held_by_node[node] = request.held
         return True
+
+    def _learn_from_reply(
+        self, content: RecordDict, decoded: Sequence[DecodedArray], request: EncodedRequest
+    ) -> None:
+        node = request.message.metadata.dst_node_id
+        exempt = self._find_exempt_places(content)
+        sent = dict(zip(request.held, request.arrays, strict=False))  # it begins with their places
+        weight = _find_weight(content)
+        replies = {}
+        for (place, encoded), one in zip(list_arrays(content).items(), decoded, strict=True):
+            if (values := read_floats(one.array)) is None or is_small(values):
+                continue
+            if place in exempt and one.error:
+                self._warn_of_ignored_exemptions(node)
+            for base in filter(None, (one.base, sent.get(place), *request.arrays)):
+                if getattr(read_floats(base.original), "shape", None) == values.shape:
+                    payload = len(encoded.data), one.error
+                    replies[place] = ArrayReply(values, base, one.error, weight, payload)
+                    break
+        self.rounds.add_reply(node, replies)
+
+    def _warn_of_ignored_exemptions(self, node: int) -> None:
+        if self.exact_arrays and not self._has_warned_of_release:
+            self._has_warned_of_release = True
+            flower_log.warning(
+                "warning: node %d rounds the arrays of exact_arrays; upgrade hierfl to 0.7.0 or "
+                "later there, and at its edge",
+                node,
+            )
+
+
+def _describe_recipients(place: str, groups: list[_MessageGroup], *, are_all: bool) -> Recipients:
+    metadata = [message.metadata for group in groups for message in group.messages]
+    return Recipients(
+        [(one.dst_node_id, one.message_type) for one in metadata],
+        {group.held[place] for group in groups if place in group.held},
+        are_all,
+        any(is_train_message(group.messages[0]) for group in groups),
+    )
+
+
+def _find_weight(content: RecordDict) -> float:
+    """Return the number of examples in a reply of either of Flower's interfaces; else 1."""
+    for record in content.metric_records.values():
+        weight = record.get("num-examples", record.get("num_examples"))
+        if isinstance(weight, int | float) and 0 < weight < 2**63:
+            return weight
+    return 1.0
 
 
 def _is_compressible(message: Message) -> bool:
@@ -280,40 +384,3 @@ def _is_compressible(message: Message) -> bool:
         and any(array.data for array in arrays)
         and sum(map(count_coordinates, arrays)) <= payloads.MAX_REQUEST_COORDINATES
     )
-
-
-def _decode_array(array: Array, sent: Sequence[SentArray]) -> Array:
-    """Return an array of the reply to a request with the arrays `sent`."""
-    if array.stype != payloads.COMPRESSED_STYPE:
-        return array
-    form, reader = payloads.open_payload(array)
-    if form == Form.DEFLATED:
-        return payloads.inflate_array(array, reader)
-    if form == Form.RETURNED:
-        return copy(_get_sent_array(sent, *reader.read_fields("<i")).original)
-    if form != Form.UPDATE:
-        raise PayloadError(f"an array has the unknown form {form}")
-    update = RoundedUpdate.read(reader, tuple(array.shape))
-    values = difference = update.restore_difference(np.promote_types(array.dtype, np.float32))
-    if update.kind.base != NO_BASE:
-        base = _get_sent_array(sent, update.kind.base)
-        start = read_floats(base.original) if update.kind.is_trained else base.restore()
-        if start is None or start.shape != values.shape:
-            raise PayloadError("an update does not fit its base")
-        with np.errstate(over="ignore", invalid="ignore"):
-            values = np.add(start, difference, dtype=difference.dtype, order="C")
-            if update.kind.is_non_negative and values.min() <= 0:
-                # The node has kept its values positive relative to the array that it holds.
-                held = np.add(base.restore(), difference, dtype=values.dtype)  # type: ignore[arg-type]
-                values = np.where(values > 0, values, held)
-    if update.kind.is_non_negative:
-        np.maximum(values, 0, out=values)
-    if update.zeroed is not None:
-        values[update.zeroed] = 0
-    return Array(narrow_floats(values, array.dtype))
-
-
-def _get_sent_array(sent: Sequence[SentArray], position: int) -> SentArray:
-    if not 0 <= position < len(sent):
-        raise PayloadError("an array refers to one that was not sent")
-    return sent[position]

@@ -1,7 +1,7 @@
 """Which arrays are rounded, and the steps to which their values are rounded.
 
 An array has one step, which its change decides (Mitchell et al. 2022, arXiv 2201.02664). A row or a
-column with much smaller values than the rest has a finer step: its input may be in other units,
+column whose values are much closer together has a finer step: its input may be in other units,
 or a normalization may scale its output up.
 """
 
@@ -31,6 +31,12 @@ MAX_HALVINGS = 40
 
 SKIPPED_HALVINGS_OF_CHANGES = 2
 """The rows of a gradient differ much more than those of a model, and its errors are fed back."""
+
+MIN_RELATIVE_STEP = 2.0**-16
+"""The smallest step, relative to the spread of the values. A smaller change is no change."""
+
+DENSEST_EIGHTH_PER_SPREAD = 1 / 4
+"""The shortest range with an eighth of a sample of normal values, in standard deviations."""
 
 MAX_LEVEL = 2**22
 """The most steps in a value; up to here, float32 calculates with levels exactly."""
@@ -108,51 +114,62 @@ def fold_shape(shape: tuple[int, ...]) -> tuple[int, int, int]:
 
 @dataclass(frozen=True)
 class Scale:
-    """How large an array's values are.
+    """How far apart an array's values are. This can only make a step finer.
 
     Attributes:
-        magnitude: their mean absolute value; not finite if a value is not.
+        spread: the standard deviation within a typical row or column, or less if the values form
+            clusters; 0 or not finite if they cannot be rounded.
         rows: see `Steps`.
         columns: see `Steps`.
-        is_non_negative: whether no value is below zero.
-        max_step: the step above which the smaller values of such an array would be lost.
+        max_step: the step above which the smaller values of a non-negative array would be lost.
     """
 
-    magnitude: float
+    spread: float
     rows: NDArray[np.uint8]
     columns: NDArray[np.uint8]
-    is_non_negative: bool
     max_step: float
 
     @classmethod
-    def measure(cls, values: Floats, *, is_model: bool = True) -> Scale:
-        """Measure an array; the smallest values of a change, which is no model, do not matter."""
-        sizes = np.abs(values).reshape(fold_shape(values.shape))
-        with np.errstate(over="ignore"):
-            by_row = sizes.mean(axis=(1, 2))
-            by_column = sizes.mean(axis=(0, 1)) if sizes.shape[2] > 1 else by_row[:0]
-            magnitude = float(by_row.mean())
-        is_non_negative = bool(values.min() >= 0)
+    @np.errstate(all="ignore")
+    def measure(cls, values: Floats, skipped_halvings: int = 0) -> Scale:
+        """Measure an array; each row and column gets `skipped_halvings` fewer halvings."""
+        folded = values.reshape(fold_shape(values.shape))
+        by_row = _measure_slices(folded - folded[:, :1, :1], "i")
+        by_column = _measure_slices(folded - folded[:1, :1], "k") if folded.shape[2] > 1 else None
+        spreads = [compute_rms(one) for one in (by_row, by_column) if one is not None]
+        spread = min(filter(None, spreads), default=0.0)
+        distinct = np.unique(take_sample(values))
+        # Without rows or without columns, no slices may show that values differ in scale.
+        if 1 in folded.shape[::2] and (count := distinct.size // 8) and math.isfinite(spread):
+            densest = float((distinct[count:] - distinct[:-count]).min())
+            spread = min(spread, 2 ** (skipped_halvings + 1) * densest / DENSEST_EIGHTH_PER_SPREAD)
         max_step = math.inf
-        sample = take_sample(sizes)
-        if math.isfinite(magnitude) and (sample := np.sort(sample[sample > 0])).size:
-            if is_non_negative:  # variances, for example, span many orders of magnitude
-                max_step = 2 * float(sample[sample.size // 100])
-            if is_model and max(values.shape) * MIN_SLICE_SIZE > values.size:
-                # No slices show the scales. For normal values, this is about the mean.
-                magnitude = min(magnitude, 8 * float(sample[sample.size // 10]))
-        slack = 0 if is_model else SKIPPED_HALVINGS_OF_CHANGES
-        halvings = (_count_halvings(by_row, slack), _count_halvings(by_column, slack))
-        return cls(magnitude, *halvings, is_non_negative, max_step)
+        if distinct[0] >= 0 and (positive := distinct[distinct > 0]).size:
+            # Variances, for example, span many orders of magnitude.
+            max_step = 2 * float(positive[positive.size // 100])
+        rows = count_halvings(by_row, skipped_halvings)
+        return cls(spread, rows, count_halvings(by_column, skipped_halvings), max_step)
 
     def make_steps(self, step: float) -> Steps | None:
         """Return the steps of the array for a largest step; None if that is out of range."""
         return Steps(step, self.rows, self.columns) if MIN_STEP <= step <= 1 / MIN_STEP else None
 
 
-def _count_halvings(magnitudes: Floats, slack: int) -> NDArray[np.uint8]:
+def _measure_slices(shifted: Floats, axis: str) -> Floats:
+    """Return the standard deviation of each slice along the axis "i" or "k" of a folded array.
+
+    Each slice must be shifted by one of its values, or a large mean would swallow the result.
+    """
+    sums = np.einsum(f"ijk->{axis}", shifted).astype(np.float64)
+    squares = np.einsum(f"ijk,ijk->{axis}", shifted, shifted)
+    count = shifted.size // sums.size
+    spreads: Floats = np.sqrt(np.abs(squares / count - (sums / count) ** 2))
+    return spreads
+
+
+def count_halvings(magnitudes: Floats | None, slack: int) -> NDArray[np.uint8]:
     """Return how often the slices' typical magnitude can be halved before it is below each."""
-    if magnitudes.size < 2:
+    if magnitudes is None or magnitudes.size < 2:
         return np.zeros(1, np.uint8)
     with np.errstate(all="ignore"):
         halvings = np.log2(compute_rms(magnitudes.astype(np.float64)) / magnitudes)

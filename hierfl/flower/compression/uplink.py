@@ -2,7 +2,8 @@
 
 The node rounds the array's difference from an array that it has received, or the array itself, and
 adds the rounding error to its next reply (error feedback, Karimireddy et al. 2019, arXiv
-1901.09847). So the sum of a node's replies stays true, which control variates need.
+1901.09847). So the sum of a node's replies stays true, which control variates need. The server
+limits the step; see `reply_history`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hierfl.errors import PayloadError
 from hierfl.flower.compression.arrays import Floats, compute_rms, take_sample, widen_floats
 from hierfl.flower.compression.entropy import (
     Integers,
@@ -25,16 +27,24 @@ from hierfl.flower.compression.entropy import (
     pack_integers,
     read_integers,
 )
-from hierfl.flower.compression.steps import MAX_LEVEL, MIN_STEP, Scale, Steps, fold_shape
+from hierfl.flower.compression.sensitivity import STEP_PER_ERROR
+from hierfl.flower.compression.steps import (
+    MAX_LEVEL,
+    MIN_STEP,
+    SKIPPED_HALVINGS_OF_CHANGES,
+    Scale,
+    Steps,
+    fold_shape,
+)
 
-STEP_PER_CHANGE = 1.5
-"""The step, relative to the root mean square of the difference."""
+STEP_PER_CHANGE = 4.0
+"""The largest step, relative to the root mean square of the difference."""
+
+FIRST_STEP_PER_CHANGE = 1.0
+"""The same as long as the server has set no limit, and for the mean of an edge."""
 
 MAX_RELATIVE_STEP = 3 / 4
-"""The largest step, relative to the values. It is the step of gradients and other changes."""
-
-MAX_UPDATE_SHARE = 1 / 2
-"""A difference below this share of the values shows that they were trained from the base."""
+"""The largest step, relative to the spread of the values."""
 
 MAX_ERROR_PER_CHANGE = 4.0
 """A larger earlier error is dropped, or one wild reply would spoil those after it."""
@@ -47,13 +57,13 @@ class UpdateKind(NamedTuple):
 
     Attributes:
         base: the position of the request's array from which they are the difference, or `NO_BASE`.
-        is_trained: whether the receiver adds them to its own exact array, and not to the rounded
-            one that it has sent. So the downlink's rounding never enters the strategy's model.
+        adds_to_exact: whether the receiver adds them to its own exact array, and not to the rounded
+            one that it has sent. Only nodes of release 0.6.0 ask for the latter.
         is_non_negative: whether the array has no value below zero.
     """
 
     base: int
-    is_trained: bool
+    adds_to_exact: bool
     is_non_negative: bool
 
 
@@ -66,12 +76,18 @@ class RoundedUpdate:
         levels: the difference in steps, in the array's shape.
         steps: the steps.
         zeroed: bool, in the array's shape: the values that have become zero; None: none has.
+        least: the array's least value. Release 0.6.0 neither sends nor reads this and what follows.
+        greatest: its greatest value.
+        error: the root mean square of the rounding error.
     """
 
     kind: UpdateKind
     levels: Integers
     steps: Steps
     zeroed: NDArray[np.bool_] | None
+    least: float
+    greatest: float
+    error: float = 0.0
 
     def restore_difference(self, dtype: np.dtype[np.floating]) -> Floats:
         """Return the rounded difference, in float32 or float64."""
@@ -81,10 +97,11 @@ class RoundedUpdate:
         return folded.reshape(self.levels.shape)
 
     def to_bytes(self) -> bytes:
-        """Return the payload: the kind, whether `zeroed` follows, the steps and the levels."""
+        """Return the payload: the kind, whether `zeroed` follows, and the other attributes."""
         head = struct.pack("<i???", *self.kind, self.zeroed is not None)
         zeroed = b"" if self.zeroed is None else pack_block(np.packbits(self.zeroed).tobytes())
-        return head + zeroed + self.steps.to_bytes() + pack_integers(self.levels)
+        tail = struct.pack("<ddd", self.least, self.greatest, self.error)
+        return head + zeroed + self.steps.to_bytes() + pack_integers(self.levels) + tail
 
     @staticmethod
     def read_kind(reader: PayloadReader) -> UpdateKind:
@@ -101,11 +118,18 @@ class RoundedUpdate:
             bits = np.frombuffer(reader.read_block((size + 7) // 8), np.uint8)
             zeroed = np.unpackbits(bits, count=size).view(bool).reshape(shape)
         steps = Steps.read(reader, shape)
-        return cls(kind, read_integers(reader, size).reshape(shape), steps, zeroed)
+        levels = read_integers(reader, size).reshape(shape)
+        if reader.has_ended:
+            least = 0.0 if kind.is_non_negative else -math.inf
+            return cls(kind, levels, steps, zeroed, least, math.inf, steps.step / STEP_PER_ERROR)
+        least, greatest, error = reader.read_fields("<ddd")
+        if not (least <= greatest and 0 <= error < math.inf):
+            raise PayloadError("an array has an impossible range")
+        return cls(kind, levels, steps, zeroed, least, greatest, error)
 
 
 def round_update(
-    values: Floats, base: Floats | None, position: int, error: Floats | None
+    values: Floats, base: Floats | None, position: int, error: Floats | None, max_step: float | None
 ) -> tuple[RoundedUpdate, Floats] | None:
     """Round an array of a reply; return it with its error, or None if it must travel as it is.
 
@@ -114,6 +138,8 @@ def round_update(
         base: a received array of the same shape; it is used if it is nearer than zero is.
         position: the position of `base` among the request's arrays.
         error: the error of the last reply, if there is one.
+        max_step: the server's limit. None: the server has not seen this array yet. It then has a
+            history only if it is nearer to `base` than its values are to each other.
     """
     values = widen_floats(values)
     size = compute_rms(values)
@@ -129,27 +155,39 @@ def round_update(
         base = is_kept = None
         difference = values
         distance = size
-    scale = Scale.measure(values, is_model=base is not None)
+    scale = Scale.measure(values, SKIPPED_HALVINGS_OF_CHANGES if base is None else 0)
+    if max_step is None:
+        if base is None or not distance < scale.spread:
+            return None
+        max_step = FIRST_STEP_PER_CHANGE * distance or math.inf
     wanted = _add_error(difference, distance, error)
-    limit = min(MAX_RELATIVE_STEP * (size if base is None else scale.magnitude), scale.max_step)
-    change = compute_rms(wanted if is_kept is None else wanted * is_kept)
-    steps = scale.make_steps(min(STEP_PER_CHANGE * change, limit) or limit)
+    limit = min(MAX_RELATIVE_STEP * scale.spread, scale.max_step, max_step)
+    steps = scale.make_steps(min(STEP_PER_CHANGE * distance, limit) or limit)
     if steps is None or (found := _find_levels(wanted, steps)) is None:
         return None
-    kind = UpdateKind(
-        NO_BASE if base is None else position,
-        base is not None and (distance < MAX_UPDATE_SHARE * size or _has_grown_from(values, base)),
-        scale.is_non_negative,
-    )
+    least = float(values.min())
+    kind = UpdateKind(NO_BASE if base is None else position, base is not None, least >= 0)
     zeroed = None if is_kept is None else ~is_kept & (base != 0)
-    update = RoundedUpdate(kind, *found, zeroed if zeroed is not None and zeroed.any() else None)
-    if scale.is_non_negative:
+    if zeroed is not None and not zeroed.any():
+        zeroed = None
+    update = RoundedUpdate(kind, *found, zeroed, least, float(values.max()))
+    if kind.is_non_negative:
         update = _keep_positive(update, values, base)
-    left = update.restore_difference(values.dtype)
-    np.subtract(wanted, left, out=left)
+    left = _compute_error(update, wanted, 0.0 if base is None else base)
+    error_size = compute_rms(left)
+    return (replace(update, error=error_size), left) if math.isfinite(error_size) else None
+
+
+def _compute_error(update: RoundedUpdate, wanted: Floats, base: Floats | float) -> Floats:
+    """Return what the server lacks of a difference, once it has kept the values in their range."""
+    error = update.restore_difference(wanted.dtype)
+    error += base
+    np.clip(error, update.least, update.greatest, out=error)
+    error -= base
+    np.subtract(wanted, error, out=error)
     if update.zeroed is not None:
-        left[update.zeroed] = 0
-    return update, left
+        error[update.zeroed] = 0
+    return error
 
 
 def average_updates(
@@ -169,6 +207,9 @@ def average_updates(
     mean = first.restore_difference(dtype) * dtype.type(share)
     steps = first.steps
     zeroed = first.zeroed
+    least = first.least
+    greatest = first.greatest
+    errors = [share * first.error]
     for update, share in pairs:
         mean += update.restore_difference(dtype) * dtype.type(share)
         steps = Steps(
@@ -177,25 +218,22 @@ def average_updates(
             np.maximum(steps.columns, update.steps.columns),
         )
         zeroed = None if zeroed is None or update.zeroed is None else zeroed & update.zeroed
+        least = min(least, update.least)
+        greatest = max(greatest, update.greatest)
+        errors.append(share * update.error)
     distance = compute_rms(mean)
     if not math.isfinite(distance):
         return None
     wanted = _add_error(mean, distance, error)
     # The error of a mean is not averaged out by those of other nodes, so its step is finer.
-    finer = min(steps.step, STEP_PER_CHANGE * compute_rms(wanted) or steps.step) / 1.5
+    finer = min(steps.step / 2, FIRST_STEP_PER_CHANGE * compute_rms(wanted) or math.inf)
     if (found := _find_levels(wanted, replace(steps, step=max(finer, 2 * MIN_STEP)))) is None:
         return None
-    result = RoundedUpdate(first.kind, *found, zeroed)
+    result = RoundedUpdate(first.kind, *found, zeroed, least, greatest)
     left = wanted - result.restore_difference(dtype)
     if zeroed is not None:
         left[zeroed] = 0
-    return result, left
-
-
-def _has_grown_from(values: Floats, base: Floats) -> bool:
-    """Return whether values contain nearly all of a base, as in the first rounds from zero."""
-    new, old = (take_sample(one).astype(np.float64) for one in (values, base))
-    return bool((new * old).sum() >= 0.9 * (old * old).sum())
+    return replace(result, error=math.hypot(*errors, compute_rms(left))), left
 
 
 def _add_error(difference: Floats, distance: float, error: Floats | None) -> Floats:

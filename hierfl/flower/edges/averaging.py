@@ -71,7 +71,8 @@ class ReplyAverager:
                 payloads.check_coordinate_limit(model.values(), limit)
         except PayloadError:
             return  # the server names the node
-        session = requests[0].content.config_records.get(ONEBIT_RECORD_KEY)
+        record = requests[0].content.config_records.get(ONEBIT_RECORD_KEY)
+        session = None if record is None else record.get("session")
         earlier_errors = self._errors if session == self._session else {}
         self._errors = {}
         self._session = session

@@ -14,6 +14,7 @@ from typing import Any
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
 
 from hierfl.errors import PayloadError
+from hierfl.flower.compression.payloads import check_coordinate_limit, compute_reply_limit
 
 BUNDLE_KEY = "hierfl.bundle"
 """The ConfigRecord with the `index`, and in a request with the options of the exchange."""
@@ -69,8 +70,9 @@ def unpack_replies(bundle: RecordDict) -> dict[int, Message]:
             if "error" in one:
                 reply = Message(Error(int(one["error"]), str(one["reason"])), reply_to=request)
             else:
-                content = _build_content(bundle, index["contents"][one["content"]])
-                reply = Message(content, reply_to=request)
+                records = index["contents"][one["content"]]
+                _check_repetitions(bundle, records)
+                reply = Message(_build_content(bundle, records), reply_to=request)
             replies[int(one["position"])] = reply
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
         raise PayloadError("a malformed bundle of replies") from None
@@ -79,6 +81,18 @@ def unpack_replies(bundle: RecordDict) -> dict[int, Message]:
 
 def _read_index(bundle: RecordDict) -> Any:
     return json.loads(str(bundle.config_records[BUNDLE_KEY]["index"]))
+
+
+def _check_repetitions(bundle: RecordDict, records: Mapping[str, Any]) -> None:
+    """Raise PayloadError if one reply refers to the same arrays so often that they fill memory."""
+    stored = [one for one in records.values() if isinstance(one, str)]
+    if ARRAYS_KEY in stored or len({*stored}) < len(stored):
+        raise PayloadError("a bundle that repeats a record within a reply")
+    keys = [key for one in records.values() if not isinstance(one, str) for key in one.values()]
+    if len({*keys}) < len(keys):
+        arrays = bundle.array_records[ARRAYS_KEY]
+        limit = compute_reply_limit(arrays[key] for key in {*keys})
+        check_coordinate_limit((), limit, [arrays[key] for key in keys])
 
 
 def _build_content(bundle: RecordDict, records: Mapping[str, Any]) -> RecordDict:
@@ -124,13 +138,14 @@ class _BundleWriter:
 
     def _add_record(self, name: str, record: Any) -> str | dict[str, str]:
         if isinstance(record, ArrayRecord):
-            return {key: self._add_array(key, array) for key, array in record.items()}
+            owner = name if self._direction == "up" else ""  # see `_check_repetitions`
+            return {key: self._add_array((owner, key), array) for key, array in record.items()}
         values = tuple((key, _freeze_value(value)) for key, value in record.items())
         key = self._keys.setdefault((name, type(record), values), f"{len(self._keys)}:{name}")
         self._records[key] = record
         return key
 
-    def _add_array(self, name: str, array: Array) -> str:
+    def _add_array(self, name: tuple[str, str], array: Array) -> str:
         value = name, array.dtype, tuple(array.shape), array.stype, array.data
         key = self._keys.setdefault(value, f"{self._direction}{len(self._keys)}")
         self._arrays[key] = array

@@ -15,9 +15,9 @@ from flwr.serverapp.strategy import Strategy
 
 from hierfl.errors import RunFailed
 from hierfl.flower.compression.flat.records import DownlinkRecord
-from hierfl.flower.compression.formats import make_compressor
+from hierfl.flower.compression.formats import exempt_arrays, make_compressor, observe_compressors
 from hierfl.flower.compression.grid import CompressedGrid
-from hierfl.flower.compression.payloads import is_compressed
+from hierfl.flower.compression.payloads import is_compressed, read_exact_arrays
 from hierfl.flower.edges import further_records, node_metrics
 from hierfl.flower.edges.reply_checks import (
     choose_expected_arrays,
@@ -165,11 +165,13 @@ class EdgeClientApp(ClientApp):
         # A new session has a new base model, so the old compression state is void.
         if down.session != self._session:
             self._session = down.session
-            if isinstance(self.strategy, OneBit):
-                self.strategy.forget_model()
-            else:
-                codecs = () if is_compressed(message.content) else down.parse_codec_specs()
-                self._grid = CompressedGrid(self.grid, make_compressor(*codecs))
+            exact_arrays = read_exact_arrays(message.content)
+            with observe_compressors(lambda one: exempt_arrays(one, exact_arrays)):
+                if isinstance(self.strategy, OneBit):
+                    self.strategy.forget_model()
+                else:
+                    codecs = () if is_compressed(message.content) else down.parse_codec_specs()
+                    self._grid = CompressedGrid(self.grid, make_compressor(*codecs))
         return onebit()(message, context, self._handle_instruction)
 
     def _handle_instruction(self, message: Message, context: Context) -> Message:

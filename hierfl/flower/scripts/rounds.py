@@ -11,6 +11,7 @@ from flwr.app import Message
 
 from hierfl.errors import ConfigError
 from hierfl.flower.batching import BatchingGrid
+from hierfl.flower.compression.report import report_compression
 from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import CLUSTER_MEAN_KEY
 from hierfl.flower.edges.further_records import describe_left_out, pop_left_out_names
@@ -50,6 +51,7 @@ class ScriptRounds:
         server: Flower's `Server`.
         one_bit: whether models are compressed.
         average_at_edges: whether edges average even if the strategy is not known to allow it.
+        exact_arrays: the result of `parse_exact_arrays`.
         is_simulated: whether a client's node id is also its `partition_id`.
     """
 
@@ -60,6 +62,7 @@ class ScriptRounds:
         *,
         one_bit: bool,
         average_at_edges: bool,
+        exact_arrays: Sequence[str] = (),
         is_simulated: bool = False,
     ) -> None:
         self._grid = grid
@@ -67,9 +70,8 @@ class ScriptRounds:
         self._always_averages = average_at_edges
         self._is_simulated = is_simulated
         self._batches = BatchingGrid(grid, self._allow_averaging, self._handle_replies)
-        self._compression = ServerEnd(plain_nodes=grid.classic.node_ids)
         if one_bit:
-            self._batches.start_compressing(self._compression)
+            self._batches.start_compressing(ServerEnd(grid.classic.node_ids, exact_arrays))
         self._proxies: dict[int, Any] = {}
         self._late_clients: set[int] = set()  # they have missed a timeout, and are not back
         self._warnings: set[str] = set()
@@ -80,13 +82,14 @@ class ScriptRounds:
         """Run all rounds of a `ServerConfig`, and return Flower's `History`."""
         self._update_clients()
         try:
-            with PeriodicThread(self._update_clients, REGISTRATION_INTERVAL_S, "clients"):
+            with (
+                report_compression(lambda: self._batches.compressors),
+                PeriodicThread(self._update_clients, REGISTRATION_INTERVAL_S, "clients"),
+            ):
                 history = older_server.run_fl(self._server, config)
         finally:
             for proxy in self._proxies.values():  # the script may use its manager again
                 self._server.client_manager().unregister(proxy)
-        if line := self._compression.describe_bits():
-            flower_log.info("%s", line)
         flower_log.info("the server %s", describe_traffic([self._grid]))
         return history
 

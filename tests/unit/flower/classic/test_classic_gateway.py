@@ -94,7 +94,7 @@ def test_a_client_gets_plain_arrays_and_its_own_bytes_are_counted(cluster, is_di
     result = compat.recorddict_to_fitres(reply.content, True)
     error = fl.parameters_to_ndarrays(result.parameters)[0] - WEIGHTS - WEIGHTS[::-1] / 100
     assert result.num_examples == 3 and error.std() < (1e-6 if is_direct else 0.01)
-    assert np.array_equal(received, WEIGHTS) == is_direct
+    assert np.array_equal(received, WEIGHTS)
     assert (0 < compression.up.bits_per_coordinate < 4) != is_direct
     assert [cluster.grid.link.ledger.total(way).messages for way in ("down", "up")] == sizes
 

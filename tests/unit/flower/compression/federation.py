@@ -27,7 +27,15 @@ class Federation:
         grid: the same with compression.
     """
 
-    def __init__(self, fit, count=2, mods=lambda index: [onebit()]):
+    def __init__(
+        self,
+        fit,
+        count=2,
+        mods=lambda index: [onebit()],
+        weigh=lambda index: index + 1,
+        exact_arrays=None,
+    ):
+        self._weigh = weigh
         self.seen = {}
         self.contexts = [Context(1, index, {}, RecordDict(), {}) for index in range(count)]
         self.link = MemoryGrid(
@@ -36,7 +44,7 @@ class Federation:
                 for index, context in enumerate(self.contexts)
             }
         )
-        self.server = ServerEnd()
+        self.server = ServerEnd(exact_arrays=exact_arrays)
         self.grid = CompressedGrid(self.link, self.server)
         self.nodes = sorted(self.link.get_node_ids())
 
@@ -46,7 +54,7 @@ class Federation:
             self.seen[index] = message.content["arrays"].to_numpy_ndarrays()
             arrays = fit(index, message.content["arrays"].to_numpy_ndarrays())
             record = ArrayRecord([np.asarray(one) for one in arrays])
-            metrics = MetricRecord({"num-examples": index + 1})
+            metrics = MetricRecord({"num-examples": self._weigh(index)})
             return Message(RecordDict({"arrays": record, "metrics": metrics}), reply_to=message)
 
         app = ClientApp(mods=mods)
@@ -63,9 +71,17 @@ class Federation:
             for index, arrays in models.items()
         ]
 
-    def exchange(self, models, kind="train"):
-        """Return the arrays of each reply."""
-        replies = self.grid.send_and_receive(self.make_messages(models, kind))
+    def exchange(self, models, kind="train", averagers=None):
+        """Return the arrays of each reply; `averagers` are edges, by the indices of their nodes."""
+        messages = self.make_messages(models, kind)
+        if averagers:
+            requests = self.server.encode_requests(messages)
+            replies = self.link.send_and_receive(messages)
+            for indices, averager in averagers.items():
+                averager.average(messages, [replies[one] for one in indices], "num-examples")
+            assert all(map(self.server.decode_reply, replies, requests))
+        else:
+            replies = self.grid.send_and_receive(messages)
         assert not [reply.error.reason for reply in replies if reply.has_error()]
         assert all({*reply.content} == {"arrays", "metrics"} for reply in replies)
         return [reply.content["arrays"].to_numpy_ndarrays() for reply in replies]

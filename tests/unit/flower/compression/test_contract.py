@@ -52,7 +52,7 @@ def check_arrival(sent, arrived, slack=0.0):
         assert arrived.tobytes() == sent.tobytes()
         return
     assert np.isfinite(arrived).all() and not arrived[sent == 0].any()
-    assert sent.min() < 0 or arrived.min() >= 0
+    assert sent.min() <= arrived.min() and arrived.max() <= sent.max()
     assert rms(arrived.astype(float) - sent) <= 0.6 * rms(sent) + slack
 
 
@@ -167,7 +167,7 @@ def test_each_node_gets_its_own_model_as_finely_as_that_changes():
         models = {index: [draw(index) + 0.005 * number * draw(9)] for index in range(3)}
         federation.exchange(models)
         assert all(rms(federation.seen[i][0] - models[i][0]) < 0.01 for i in range(3))
-    assert federation.server.down.bits_per_coordinate < 4
+    assert federation.server.down.bits_per_coordinate < (30 + 3 * 3) / 4  # the first is exact
 
 
 def test_sampled_nodes_get_the_same_model_as_all_others():

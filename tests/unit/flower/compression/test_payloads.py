@@ -1,5 +1,6 @@
 """The bytes of compressed arrays: they are pinned, and a peer's malformed ones do no harm."""
 
+import re
 import struct
 import tracemalloc
 from contextlib import suppress
@@ -14,6 +15,8 @@ from hierfl.errors import PayloadError
 from hierfl.flower.compression import entropy, payloads
 from hierfl.flower.compression.node_end import NodeEnd
 from hierfl.flower.compression.server_end import ServerEnd
+from hierfl.flower.edges import bundle
+from hierfl.flower.unchanged_arrays import omit_unchanged_arrays, restore_unchanged_arrays
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from tests.effort import cases
 
@@ -121,3 +124,43 @@ def test_a_block_is_not_inflated_beyond_its_arrays_size():
         assert tracemalloc.get_traced_memory()[1] < 2 * 10**6
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("count", "is_decoded"), [(4, True), (3000, False)])
+def test_references_count_towards_the_limit_with_the_size_of_what_was_sent(count, is_decoded):
+    content = make_content(struct.pack("<Bi", payloads.Form.RETURNED, 0), shape=(1,))
+    content["arrays"].update(dict.fromkeys(map(str, range(count)), content["arrays"]["0"]))
+    assert (decode_reply(content) is not None) == is_decoded
+
+
+LARGE = Array(np.zeros(2**20, "f4"))
+
+
+def make_repeating_reply(count):
+    content = RecordDict({str(number): ArrayRecord({"0": LARGE}) for number in range(count)})
+    return Message(content, reply_to=Message(RecordDict(), 1, "evaluate"))
+
+
+def test_a_node_sends_unchanged_arrays_beyond_the_limit_in_full():
+    reply = make_repeating_reply(10)
+    omit_unchanged_arrays(reply, {"0": LARGE})
+    assert sum(bool(record["0"].data) for record in reply.content.values()) == 2
+    restore_unchanged_arrays(reply, {"0": LARGE})
+    assert reply.content == make_repeating_reply(10).content
+
+
+def test_unchanged_arrays_are_not_restored_beyond_the_limit():
+    reply = make_repeating_reply(1)
+    omit_unchanged_arrays(reply, {"0": LARGE})
+    reply.content.update({str(one): ArrayRecord({**reply.content["0"]}) for one in range(100)})
+    restore_unchanged_arrays(reply, {"0": LARGE})
+    assert sum(bool(record["0"].data) for record in reply.content.values()) == 8
+
+
+def test_a_bundle_does_not_repeat_an_array_beyond_the_limit():
+    packed = bundle.pack_replies({0: make_repeating_reply(10)})
+    assert len(bundle.unpack_replies(packed)[0].content) == 10
+    head = packed[bundle.BUNDLE_KEY]
+    head["index"] = re.sub(r'"up\d+"', '"up0"', head["index"])
+    with pytest.raises(PayloadError, match="more than"):
+        bundle.unpack_replies(packed)

@@ -51,8 +51,8 @@ def test_fedavg_ends_near_its_result_without_compression():
     (exact,) = train(Federation(approach_own_goal), make_fedavg())
     federation = Federation(approach_own_goal)
     (model,) = train(federation, OneBit(make_fedavg()))
-    assert rms(model - exact) < 0.1
-    assert federation.count_bytes("down") + federation.count_bytes("up") < 48 * model.nbytes / 10
+    assert rms(model - exact) < 0.01
+    assert federation.count_bytes("down") + federation.count_bytes("up") < 48 * model.nbytes / 4
 
 
 @pytest.mark.usefixtures("calling_pattern")
@@ -206,7 +206,7 @@ def test_an_edge_sends_one_rounded_mean_whose_errors_do_not_add_up(count):
             model, size = exchange_through_edge(federation, averager, model)
         results.append((model, size))
     (relayed, relayed_size), (averaged, averaged_size) = results
-    assert averaged_size < min(relayed_size, 1.5 * first[0].nbytes)  # the counts stay exact
+    assert averaged_size < min(relayed_size, 2.5 * first[0].nbytes)  # two arrays stay exact
     step = np.average([0.02 * draw(i) for i in range(count)], 0, range(1, count + 1))
     assert rms(averaged[0] - (first[0] + 6 * step) * mask) < 0.5 * rms(step) + 0.03
     assert not averaged[0][~mask].any() and rms(averaged[3] - step) < 0.5 * rms(step)

@@ -1,0 +1,187 @@
+"""What a server learns from replies: how finely nodes must round, and what noise is left.
+
+Nodes that disagree send large updates for ever, although their mean has settled. So the server
+limits their step by how far that mean has lately moved. Rounding noise moves the mean too, but
+by only a tenth of a step, even if the strategy takes a single reply. So the limit falls to zero
+when training converges.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Hashable
+from dataclasses import dataclass
+from statistics import median_low
+
+import numpy as np
+
+from hierfl.flower.compression.arrays import (
+    Floats,
+    compute_rms,
+    compute_spread,
+    read_floats,
+    take_sample,
+)
+from hierfl.flower.compression.sensitivity import ERROR_PER_SPREAD, STEP_PER_ERROR, Sensitivity
+from hierfl.flower.compression.steps import MIN_RELATIVE_STEP
+from hierfl.flower.compression.versions import SentArray
+
+STEP_PER_MOVEMENT = 5.0
+"""The largest step, relative to the root mean square of the recent movement."""
+
+DECAY = 3 / 4
+"""A movement is the sum of all changes, each times this for each round since then. Its moving
+average, with the same decay, keeps a steady drift and little of the noise."""
+
+MODEST_STEP_PER_CHANGE = 1.5
+"""See `Sensitivity.limit_step_by_spread`; relative to the last change of the replies' mean."""
+
+STEP_PER_UPDATE = 1.0
+"""The largest step, relative to a typical update, unless the next model is the replies' mean.
+Errors cancel only in a mean: the median of coarse updates, mostly zeros, would hardly move."""
+
+MEAN_TOLERANCE = 0.1
+"""A model counts as that mean if it differs by less than this share of the mean update."""
+
+SAMPLE_SIZE = 1024
+
+
+@dataclass(frozen=True)
+class ArrayReply:
+    """An array of one reply.
+
+    Attributes:
+        values: the array as the strategy gets it.
+        sent: the request's array of the same shape to which it belongs.
+        error: the root mean square of its rounding error.
+        weight: the node's number of examples.
+        payload: equal for the replies that have the same mean of an edge, and so the same error.
+    """
+
+    values: Floats
+    sent: SentArray
+    error: float
+    weight: float
+    payload: Hashable
+
+
+class ReplyHistory:
+    """Follows one array of the replies from round to round, by a sample of its values.
+
+    Attributes:
+        max_step: the limit for the nodes' next step; None before the first round has ended.
+        noise: the rounding noise in the last round's mean, relative to the spread of the values.
+    """
+
+    def __init__(self) -> None:
+        self.max_step: float | None = None
+        self.noise = 0.0
+        self._round = _RoundSums()
+        self._error = 0.0
+        self._last_mean: Floats | None = None
+        self._updates: Floats | float = 0.0
+        self._movements: Floats | float = 0.0
+        self._averages: Floats | None = None  # the moving averages of `_RoundSums.samples`
+
+    def add(self, reply: ArrayReply) -> None:
+        """Count an array in the present round."""
+        self._round.add(reply)
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def close_round(self, next_model: SentArray | None) -> None:
+        """Calculate `max_step` and `noise`, if there were replies since the last call.
+
+        Args:
+            next_model: the array in the same place of the next request, if there is one.
+        """
+        sums = self._round
+        if not sums.weight:
+            return
+        self._round = _RoundSums()
+        means = sums.samples / sums.weight
+        spread = max(map(compute_spread, means))
+        of_updates, of_replies, of_model = self._measure_movements(means)
+        # Each can be the only one that settles: with momentum at the server, with replies that are
+        # statistics, and with a median that ignores wild replies. Otherwise the units may differ.
+        movement = min(of_updates, of_replies, of_model if self._becomes_model() else math.inf)
+        sensitivity = sums.sensitivity
+        if next_model is not None and next_model.rounded is not None:
+            sensitivity = next_model.sensitivity
+        last_mean = means[1] if self._last_mean is None else self._last_mean
+        self._last_mean = means[0]
+        modest_step = MODEST_STEP_PER_CHANGE * compute_rms(means[0] - last_mean)
+        step = min(
+            STEP_PER_MOVEMENT * movement, sensitivity.limit_step_by_spread(spread, modest_step)
+        )
+        if sums.update_sizes and not _is_mean(next_model, means):
+            step = min(step, STEP_PER_UPDATE * median_low(sums.update_sizes))
+        if sums.has_distant_reply and self._becomes_model():
+            # Such a reply is not added to the model, so its node's sensitivity does not show.
+            step = min(step, STEP_PER_ERROR * ERROR_PER_SPREAD * spread)
+        self.max_step = max(step, MIN_RELATIVE_STEP * spread)
+        # A node sends its last error again, although training may have removed that already.
+        repeated = min(abs(sensitivity.slope), 1.0) * self._error
+        self._error = sums.compute_error_of_mean()
+        self.noise = math.hypot(self._error, repeated) / spread if spread else 0.0
+
+    def _measure_movements(self, means: Floats) -> list[float]:
+        """Return the movements of the updates' sum, the replies and the model, in this order."""
+        replies, model = means
+        is_first = self._averages is None
+        self._updates = DECAY * self._updates + (replies - model)
+        differences = means - (means if self._averages is None else self._averages)
+        self._averages = means - DECAY * differences
+        latest = np.vstack([self._updates, differences])
+        self._movements = smoothed = DECAY * self._movements + (1 - DECAY) * latest
+        of_updates, of_replies, of_model = map(compute_rms, smoothed)
+        if is_first:
+            of_replies = (1 - DECAY) * compute_rms(replies)
+        return [of_updates, of_replies, of_model or math.inf]
+
+    def _becomes_model(self) -> bool:
+        """Return whether the mean of the replies has lately been as near the model as near zero."""
+        assert self._averages is not None
+        replies, model = self._averages
+        return compute_rms(replies - model) <= compute_rms(replies)
+
+
+def _is_mean(array: SentArray | None, means: Floats) -> bool:
+    values = None if array is None else read_floats(array.original)
+    replies, model = means
+    if values is None or (sample := take_sample(values, SAMPLE_SIZE)).size != replies.size:
+        return False
+    return compute_rms(sample - replies) < MEAN_TOLERANCE * compute_rms(replies - model)
+
+
+class _RoundSums:
+    """The weighted sums over the replies of one round."""
+
+    def __init__(self) -> None:
+        self.samples: Floats = np.zeros((2, 1))  # of the replies, and of the arrays that were sent
+        self.weight = 0.0
+        self.update_sizes: list[float] = []
+        self.has_distant_reply = False  # whether one is no nearer to the model than to zero
+        self.sensitivity = Sensitivity()
+        self._weights: dict[bytes, float] = defaultdict(float)  # by the version that was sent
+        self._errors: dict[tuple[bytes, Hashable], float] = defaultdict(float)
+
+    def add(self, reply: ArrayReply) -> None:
+        sent = read_floats(reply.sent.original)
+        assert sent is not None
+        samples = np.array([take_sample(one, SAMPLE_SIZE) for one in (reply.values, sent)], float)
+        if not math.isfinite(compute_rms(samples)):
+            return
+        self.samples = self.samples + reply.weight * samples
+        self.weight += reply.weight
+        if distance := compute_rms(samples[0] - samples[1]):
+            self.update_sizes.append(distance)
+        self.has_distant_reply |= distance >= compute_rms(samples[0])
+        self.sensitivity = reply.sent.sensitivity
+        self._weights[reply.sent.version] += reply.weight
+        self._errors[reply.sent.version, reply.payload] += reply.weight * reply.error
+
+    def compute_error_of_mean(self) -> float:
+        """Return the typical error in the mean over the nodes that got the same model."""
+        shares = [error / self._weights[version] for (version, _), error in self._errors.items()]
+        return math.hypot(*shares) / math.sqrt(len(self._weights))

@@ -1,0 +1,82 @@
+"""Tells the user what compression has done in a run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+
+from hierfl.errors import HierflError, sanitize_peer_message
+from hierfl.flower.compression.formats import Compressor
+from hierfl.flower.compression.server_end import ServerEnd
+
+flower_log = logging.getLogger("flwr")  # the log that apps and scripts show
+
+LARGE_NOISE = 0.05
+"""Above this share of an array's standard deviation, its noise causes a warning."""
+
+MAX_NAMED_ARRAYS = 3
+
+FAILURE_NOTE = (
+    "compression has rounded this run's arrays: if the error does not occur without it, exempt "
+    "the arrays concerned with exact_arrays or --exact-array"
+)
+
+
+@contextmanager
+def report_compression(get_compressors: Callable[[], Iterable[Compressor]]) -> Iterator[None]:
+    """Log the bits and the noise after a training, or add a note to its exception."""
+    try:
+        yield
+    except HierflError:
+        raise
+    except Exception as error:
+        is_noted = FAILURE_NOTE in getattr(error, "__notes__", ())
+        if not is_noted and any(one.has_compressed for one in get_compressors()):
+            error.add_note(FAILURE_NOTE)
+        raise
+    for compressor in get_compressors():
+        log_compression(compressor)
+
+
+def log_compression(compressor: Compressor) -> None:
+    """Log what a server has sent and what noise it has left, unless that was logged before."""
+    if not isinstance(compressor, ServerEnd) or compressor.is_reported:
+        return
+    if not compressor.up.coordinates:
+        return
+    compressor.is_reported = True
+    flower_log.info(
+        "compression: %.2f bits per coordinate to the nodes, %.2f from them",
+        compressor.down.bits_per_coordinate,
+        compressor.up.bits_per_coordinate,
+    )
+    _log_noise(compressor.rounds.estimate_noise())
+    compressor.warn_of_unknown_exemptions()
+
+
+def _log_noise(noise_by_place: Mapping[str, float]) -> None:
+    ranked = sorted(
+        ((noise, place.partition("/")[2]) for place, noise in noise_by_place.items() if noise > 0),
+        reverse=True,
+    )
+    if not ranked:
+        flower_log.info("compression: the last round has added no rounding noise")
+        return
+    names = [sanitize_peer_message(name) for _, name in ranked]
+    flower_log.info(
+        "compression: rounding noise in the final model is about %.2g%% of the standard deviation "
+        "in array %s%s",
+        min(100 * ranked[0][0], 99),
+        names[0],
+        ", and less in the others" if len(names) > 1 else "",
+    )
+    if count := sum(noise > LARGE_NOISE for noise, _ in ranked):
+        named = names[: min(count, MAX_NAMED_ARRAYS)]
+        flower_log.warning(
+            "warning: the rounding noise is large in array %s%s; train for more rounds, or "
+            "exempt arrays with exact_arrays=%r or --exact-array",
+            ", ".join(named),
+            f" and {count - len(named)} more" if count > len(named) else "",
+            named,
+        )

@@ -1,0 +1,58 @@
+"""A run says what rounding did."""
+
+import logging
+import re
+
+import pytest
+from flwr.app import ArrayRecord
+from flwr.serverapp.strategy import FedAvg
+
+from hierfl.flower import OneBit
+from tests.unit.flower.compression.federation import Federation, draw, rms
+
+
+@pytest.fixture(autouse=True)
+def _flower_log(_quiet_flower, monkeypatch, caplog):
+    for name, value in {"disabled": False, "propagate": True}.items():
+        monkeypatch.setattr(logging.getLogger("flwr"), name, value)
+    caplog.set_level(logging.INFO, "flwr")
+
+
+def train(strategy, rounds):
+    federation = Federation(lambda index, got: [got[0], (2 * got[1] + draw(index)) / 3])
+    first = ArrayRecord([draw(8), draw(9)])
+    return strategy.start(federation.link, first, num_rounds=rounds).arrays["1"].numpy()
+
+
+def make_fedavg():
+    return FedAvg(fraction_evaluate=0.0)
+
+
+@pytest.mark.parametrize(("rounds", "warns"), [(1, True), (10, False)])
+def test_the_last_lines_have_the_noise_and_warn_if_it_is_large(caplog, rounds, warns):
+    plain = train(make_fedavg(), rounds)
+    percent = 100 * rms(train(OneBit(make_fedavg()), rounds) - plain) / plain.std()
+    (shown,) = re.findall(r"noise in the final model is about (\S+)% .* array 1\b", caplog.text)
+    assert percent / 2 < float(shown) < 2 * percent
+    assert ("exact_arrays=['1']" in caplog.messages[-1]) == warns
+
+
+def test_the_remedy_of_the_warning_removes_the_noise(caplog):
+    model = train(OneBit(make_fedavg(), exact_arrays=["1"]), 1)
+    assert "no rounding noise" in caplog.messages[-1]
+    assert rms(model - train(make_fedavg(), 1)) == 0
+
+
+def test_an_exemption_that_matches_nothing_is_named_once(caplog):
+    train(OneBit(make_fedavg(), exact_arrays=["centers", 0]), 4)
+    assert caplog.text.count("no message has had an array centers;") == 1
+
+
+def test_a_strategys_exception_mentions_compression():
+    class Failing(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            raise ValueError("not positive definite")
+
+    with pytest.raises(ValueError, match="not positive definite") as caught:
+        train(OneBit(OneBit(Failing())), 1)
+    assert ["compression" in note for note in caught.value.__notes__] == [True]
