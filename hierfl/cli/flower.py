@@ -176,6 +176,30 @@ def _make_pem_option(flag: str, help_text: str) -> Any:
 def edge(
     listen: Annotated[str, _make_address_option("The address at which clients connect.")],
     server: Annotated[str, _make_address_option("The address of the server, or of another edge.")],
+    each_client: Annotated[
+        bool,
+        typer.Option("--each-client", help="Join Flower's server once for each client below."),
+    ] = False,
+    one_bit: Annotated[
+        bool, typer.Option("--one-bit", help="With --each-client, compress the links below.")
+    ] = False,
+    exact_arrays: Annotated[
+        list[int],
+        typer.Option(
+            "--exact-array",
+            min=0,
+            metavar="POSITION",
+            help="With --one-bit, never round this array, counted from 0. Repeatable.",
+        ),
+    ] = [],  # noqa: B006
+    nodes_csv: Annotated[
+        Path | None,
+        typer.Option(
+            dir_okay=False,
+            metavar="FILE",
+            help="With --each-client, write each node's time, bytes and energy in each round.",
+        ),
+    ] = None,
     root_certificates: Annotated[
         Path | None,
         _make_pem_option("--ssl-ca-certfile", "Connect with TLS, and trust these certificates."),
@@ -197,8 +221,7 @@ def edge(
         str | None,
         typer.Option(
             metavar="MODULE:ATTR",
-            help="The strategy of these rounds, for example flwr.server.strategy:FedMedian."
-            " Default: FedAvg.",
+            help="The strategy of these rounds, as in the last example. Default: FedAvg.",
         ),
     ] = None,
     min_clients: Annotated[
@@ -209,26 +232,39 @@ def edge(
         typer.Option(
             min=0.001,
             metavar="SECONDS",
-            help="Go on without a client after this time. Default: that of hierfl's start_server.",
+            help="Go on without a client after this time. Default: the server decides.",
         ),
     ] = None,
     stay: Annotated[bool, typer.Option("--stay", help="Serve one run after another.")] = False,
     meter: Annotated[
         str | None,
-        typer.Option(
-            metavar="COMMAND", help="For the server's nodes.csv, a command that prints the watts."
-        ),
+        typer.Option(metavar="COMMAND", help="For nodes.csv, a command that prints the watts."),
     ] = None,
     watts: Annotated[
         float | None, typer.Option(help="Without a meter, the power of a busy CPU core.")
     ] = None,
 ) -> None:
-    """Run an edge between scripts that call hierfl.flower's start_server and start_client.
+    """Run an edge between a Flower server and its clients, whose scripts need no change.
 
-    Example: hierfl flower edge --listen 0.0.0.0:8081 --server 192.0.2.1:8080
+    Start one with --each-client beside the server, and one at each site that connects to it.
+    Without that option, Flower's server sees an edge as one client with its clients' mean.
 
-    Example: hierfl flower edge --listen 0.0.0.0:8081 --server 192.0.2.1:8080 --edge-rounds 3
+    Example: hierfl flower edge --listen 0.0.0.0:9000 --server 127.0.0.1:8080 --each-client
+    --one-bit
+
+    Example: hierfl flower edge --listen 0.0.0.0:8080 --server 192.0.2.1:9000
+
+    Example: hierfl flower edge --listen 0.0.0.0:8080 --server 192.0.2.1:8080 --edge-rounds 3
+    --edge-strategy flwr.server.strategy:FedMedian
     """
+    if (one_bit or nodes_csv) and not each_client:
+        hint = "Give both to the edge beside the server; the edges below it follow."
+        raise ConfigError("--one-bit" if one_bit else "--nodes-csv", "it needs --each-client", hint)
+    if exact_arrays and not one_bit:
+        raise ConfigError("--exact-array", "it needs --one-bit", "Without it, all are exact.")
+    if each_client and (edge_rounds or edge_strategy):
+        problem = "--edge-rounds and --edge-strategy make an edge one client"
+        raise ConfigError("--each-client", problem, "Give them to an edge below this one.")
     if (certificate is None) != (key is None):
         raise ConfigError(
             "--ssl-certfile", "it belongs with --ssl-keyfile", "Give both, or neither."
@@ -236,7 +272,7 @@ def edge(
     from hierfl.cli.roles import setup_node_logging
     from hierfl.flower.edges.cluster import EdgeSettings
     from hierfl.flower.edges.edge_strategy import load_edge_strategy
-    from hierfl.flower.scripts.edge import STRATEGY_OPTION, run_script_edge
+    from hierfl.flower.scripts.edge import STRATEGY_OPTION, EachClientSettings, run_script_edge
     from hierfl.flower.scripts.measuring import PowerSettings
 
     setup_node_logging()
@@ -245,7 +281,10 @@ def edge(
     strategy = None if edge_strategy is None else load_edge_strategy(edge_strategy, STRATEGY_OPTION)
     settings = EdgeSettings(edge_rounds, strategy, min_clients, round_timeout)
     power = PowerSettings(meter, watts)
-    run_script_edge(listen, server, root_certificates, pair, settings, stays=stay, power=power)
+    each = EachClientSettings(one_bit, exact_arrays, nodes_csv) if each_client else None
+    run_script_edge(
+        listen, server, root_certificates, pair, settings, stays=stay, power=power, each_client=each
+    )
 
 
 @up.command("local")

@@ -212,3 +212,31 @@ def test_an_edge_is_one_client_of_an_unchanged_server(federation, release):
     result, outputs = federation.finish()
     assert result == pytest.approx(compute_result([1, 2, 3]), rel=1e-5)
     assert "as one Flower client" in outputs
+
+
+@pytest.mark.slow(cases=3)
+@pytest.mark.parametrize("release", PYTHONS)
+def test_an_unchanged_server_sees_each_client(federation, release):
+    server = federation.reserve_address()
+    federation.start_server(release, server, "3")
+    top = federation.start_edge(server, "--each-client")
+    site = federation.start_edge(top)
+    federation.start_client("1.0.0", site, "1")
+    federation.start_client("1.9.0", site, "2")
+    federation.start_client(release, top, "3")
+    result, _ = federation.finish()
+    assert result == pytest.approx(compute_result([1, 2, 3]), rel=1e-5)
+
+
+def test_links_below_an_unchanged_server_have_tls_and_compression(federation):
+    federation.make_certificate()
+    server = federation.reserve_address()
+    federation.start_server("1.9.0", server, "3 tls")
+    tls = "--ssl-ca-certfile own.crt --ssl-certfile own.crt --ssl-keyfile own.key"
+    top = federation.start_edge(server, f"{tls} --each-client --one-bit --nodes-csv nodes.csv")
+    site = federation.start_edge(top, tls)
+    for number, release in enumerate(["1.0.0", "1.9.0", "hierfl"], start=1):
+        federation.start_client(release, site, f"{number} tls")
+    result, outputs = federation.finish()
+    assert result == pytest.approx(compute_result([1, 2, 3]), rel=0.03)
+    assert "once for each client" in outputs

@@ -14,37 +14,30 @@ from flwr.app import Context, Message, RecordDict
 
 from hierfl.errors import (
     LinkError,
-    ParentUnreachable,
     PayloadError,
     RunFailed,
-    sanitize_peer_message,
 )
 from hierfl.flower.classic import classic_pb2 as pb
 from hierfl.flower.classic import records
+from hierfl.flower.classic.server_watch import LEFT_RESULT, ServerWatch
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.relay_grid import RelayGrid
 from hierfl.link import frames
 from hierfl.link.base_grid import DEFAULT_RUN_ID
-from hierfl.link.channel_options import HEARTBEAT_S, MAX_FRAME_BYTES
+from hierfl.link.channel_options import MAX_FRAME_BYTES
 from hierfl.link.client import SIGNAL_POLL_S
-from hierfl.link.connector import ParentConnector, RetryPolicy
+from hierfl.link.connector import ParentConnector
 from hierfl.link.host_names import NameNotResolved
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.responder import log_failure
 from hierfl.link.stream_server import FLUSH_TIMEOUT_S
 from hierfl.process.log_throttle import LogThrottle
-from hierfl.units import format_bytes
 
 log = logging.getLogger(__name__)
 
 CLIENT_POLL_S = 0.05
 
 REJOIN_DELAY_S = 0.5
-
-IDLE_HEARTBEAT_S = 720.0
-"""Gives a ping every six minutes; Flower's server disconnects who pings within five."""
-
-_LEFT = pb.Result(leave=pb.Result.Left(reason=1)).SerializeToString()
 
 
 class _CallEnded(RunFailed):
@@ -70,7 +63,6 @@ class ClassicUplink:
         link: LinkGrid,
         settings: EdgeSettings,
     ) -> None:
-        connector.idle_heartbeat = IDLE_HEARTBEAT_S
         self._connector = connector
         self._grid = grid
         self._link = link
@@ -78,10 +70,8 @@ class ClassicUplink:
         self._context = Context(DEFAULT_RUN_ID, 0, {}, RecordDict(), {})
         self._min_clients = settings.min_clients
         self._round = 0  # the protocol has no numbers for rounds
-        self._retries = RetryPolicy(connector)
+        self._server = ServerWatch(connector)
         self._throttle = LogThrottle()
-        self._sent_bytes = 0
-        self._received_bytes = 0
         self._asking_call: _ServerCall | None = None  # for which the clients are at work
 
     def serve(self) -> None:
@@ -99,15 +89,14 @@ class ClassicUplink:
             except (NameNotResolved, _CallEnded) as error:
                 self._throttle.log(log.warning, "server", f"this edge has left the server: {error}")
                 time.sleep(REJOIN_DELAY_S)
-                self._wait_for_server()
+                self._server.wait()
                 self._wait_for_clients(1)
                 continue
             if pause <= 0:
                 break
             log.info("the server asks this edge to return in %d s", pause)
             time.sleep(min(pause, threading.TIMEOUT_MAX / 2))
-        sizes = map(format_bytes, (self._sent_bytes, self._received_bytes))
-        log.info("this edge sent %s to the server and received %s from it", *sizes)
+        self._server.log_traffic()
 
     def _serve_call(self, channel: grpc.Channel) -> int:
         """Serve one call; return the seconds after which the server wants another, or 0."""
@@ -119,11 +108,11 @@ class ClassicUplink:
                         continue
                     call.finish()
                     raise _CallEnded("the edge has no client")
-                self._received_bytes += len(data)
+                self._server.received_bytes += len(data)
                 try:
                     instruction = frames.parse_protobuf(pb.Instruction, data, "an instruction")
                     if instruction.HasField("leave"):
-                        call.write(_LEFT)
+                        call.write(LEFT_RESULT)
                         call.finish()
                         return instruction.leave.return_after_s
                     kind, content = records.read_instruction(instruction)
@@ -134,7 +123,7 @@ class ClassicUplink:
                 self._asking_call = call
                 if not call.ended.is_set():
                     result = self._ask_cluster(kind, content)
-                    self._sent_bytes += len(result)
+                    self._server.sent_bytes += len(result)
                     call.write(result)
                 self._asking_call = None
                 if not self._grid.find_connected_devices():  # or the server would ask in vain
@@ -160,35 +149,9 @@ class ClassicUplink:
     def _wait_for_clients(self, count: int) -> None:
         if len(self._grid.find_connected_devices()) < count:
             log.info("the server is joined once this edge has %d client(s)", count)
-        checked_at = time.monotonic()
         while len(self._grid.find_connected_devices()) < count:
             time.sleep(CLIENT_POLL_S)
-            if time.monotonic() > checked_at + HEARTBEAT_S:  # the run may end without this edge
-                self._wait_for_server()
-                checked_at = time.monotonic()
-
-    def _wait_for_server(self) -> None:
-        """Return once the server answers, with whatever protocol; a call of `Join` would join."""
-        self._retries.reset_timeout()
-        while True:
-            try:
-                with self._connector.create_channel() as channel:
-                    channel.unary_unary(frames.PROBE_METHOD)(b"", timeout=HEARTBEAT_S)
-                return
-            except NameNotResolved as error:
-                reason = str(error)
-            except grpc.RpcError as error:
-                if error.code() == grpc.StatusCode.UNIMPLEMENTED:
-                    return
-                reason = sanitize_peer_message(str(error.details()))
-            self._pause_before_retry(reason)
-
-    def _pause_before_retry(self, reason: str) -> None:
-        try:
-            time.sleep(self._retries.compute_delay(reason))
-        except ParentUnreachable:
-            problem = f"the server at {self._connector.address} is gone: {reason}"
-            raise ParentUnreachable(problem, "With --stay, an edge waits for the next.") from None
+            self._server.check_now_and_then()
 
     def _interrupt_clients(self, call: _ServerCall) -> None:
         """Stop waiting for the clients if the call has ended for which they work; any thread."""
@@ -202,16 +165,10 @@ class ClassicUplink:
     def _explain_end(self, error: grpc.RpcError | None) -> str:
         """Return why the call has ended, or raise LinkError if another would fail too."""
         address = self._connector.address
-        if error is None:
-            has_clients = self._grid.find_connected_devices()
-            return "the server has ended the call" if has_clients else "the edge has no client"
-        details = sanitize_peer_message(str(error.details()))
-        match error.code():
-            case grpc.StatusCode.UNIMPLEMENTED:
-                raise LinkError(
-                    f"the server at {address} is neither hierfl's start_server nor Flower's",
-                    "Is the address right? For a SuperLink or a topology, see `hierfl flower run`.",
-                )
+        if error is None and not self._grid.find_connected_devices():
+            return "the edge has no client"
+        details = self._server.explain_end(error)
+        match None if error is None else error.code():
             case grpc.StatusCode.RESOURCE_EXHAUSTED:
                 raise LinkError(
                     f"the server at {address} has refused this edge or its result: {details}",

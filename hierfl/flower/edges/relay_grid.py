@@ -211,9 +211,12 @@ def _split_answer(answer: Message, sent: Message, requests: list[Message]) -> It
             log.warning("an edge has sent %s", error)
             replies = dict.fromkeys(replies, make_error_reply(sent, f"its edge has sent {error}"))
     for position, request in enumerate(requests):
-        if (reply := replies.get(position)) is None:
-            continue
-        if reply.has_error():
-            yield Message(reply.error, reply_to=request)
-        else:
-            yield Message(reply.content, reply_to=request)
+        if (reply := replies.get(position)) is not None:
+            yield readdress_reply(reply, request)
+
+
+def readdress_reply(reply: Message, request: Message) -> Message:
+    """Return the content or the error of a reply as the reply to another message."""
+    if reply.has_error():
+        return Message(reply.error, reply_to=request)
+    return Message(reply.content, reply_to=request)

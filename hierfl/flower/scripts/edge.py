@@ -6,7 +6,9 @@ import logging
 import math
 import sys
 import time
-from dataclasses import replace
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -15,12 +17,16 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import ParentUnreachable, RunFailed
+from hierfl.flower.classic.each_client import EachClientUplink
+from hierfl.flower.classic.session_relay import SessionRelay, is_session_bundle
 from hierfl.flower.classic.uplink import ClassicUplink
+from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.edge_strategy import copy_edge_strategy, make_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
 from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, find_server, make_server_tls
-from hierfl.flower.scripts.measuring import PowerSettings, ScriptSensors
+from hierfl.flower.scripts.measuring import PowerSettings, ScriptSensors, record_nodes
 from hierfl.flower.scripts.open_grid import OpenGrid, draw_node_id
 from hierfl.flower.scripts.rounds import describe_traffic
 from hierfl.link import link_pb2 as pb
@@ -36,6 +42,21 @@ STRATEGY_OPTION = "--edge-strategy"
 
 RUN_PAUSE_S = 1.0
 """Seconds between two runs of an edge that stays, in which the last server can stop listening."""
+
+
+@dataclass(frozen=True)
+class EachClientSettings:
+    """What an edge that shows an unchanged server each client does in that server's place.
+
+    Attributes:
+        one_bit: whether the links below the edge are compressed.
+        exact_arrays: the positions of the arrays that are never rounded.
+        nodes_csv: the file for each node's time, bytes and energy; None: nothing is measured.
+    """
+
+    one_bit: bool = False
+    exact_arrays: Sequence[int] = ()
+    nodes_csv: Path | None = None
 
 
 class ScriptEdge(ClientApp):
@@ -81,17 +102,22 @@ class ScriptEdge(ClientApp):
             **options,
         )
         self._reporter = DeviceReporter(self._list_nodes, self._client.progress)
+        self._relay = SessionRelay(grid.dispatcher, grid.link.requests.inbox, self._client.progress)
+        grid.dispatcher.max_timeout = settings.round_timeout or math.inf
 
     def serve(self) -> None:
         """Relay until the run is over; see `LinkClient.serve` for the errors."""
-        with self._grid.link, self._reporter, self._sensors:
+        with self._grid.link, self._reporter, self._sensors, closing(self._relay):
             self._client.serve()
 
     def __call__(self, message: Message, context: Context) -> Message:
         try:
-            if self._cluster is None:
+            if self._cluster is not None:
+                return self._cluster.answer_bundle(message, context)
+            with self._relay.borrow_grid():
+                if is_session_bundle(message):
+                    return self._relay.answer_bundle(message)
                 return self._grid.answer_bundle(message, self._settings.round_timeout)
-            return self._cluster.answer_bundle(message, context)
         finally:
             self._reporter.report()  # the next round must not sample a client that has just left
 
@@ -123,6 +149,7 @@ def run_script_edge(
     *,
     stays: bool = False,
     power: PowerSettings | None = None,
+    each_client: EachClientSettings | None = None,
 ) -> None:
     """Run `hierfl flower edge`. Errors are HierflError.
 
@@ -134,6 +161,7 @@ def run_script_edge(
         settings: the rounds, the strategy and the limits; None: the defaults.
         stays: whether the edge waits for another run after each, and without a limit.
         power: see `ScriptEdge`.
+        each_client: None: an unchanged server sees the edge as one client.
     """
     settings = settings or EdgeSettings()
     own_tls = make_server_tls(listen, pair)
@@ -154,15 +182,17 @@ def run_script_edge(
                     grid.link.release_children("the edge waits for its server")
                     log.info("clients can connect at %s", grid.link.open())
                     time.sleep(RUN_PAUSE_S if run else 0)
-                    tls, is_unchanged = find_server(server, root_certificates, patience=patience)
-                    if is_unchanged:
+                    found = find_server(server, root_certificates, patience=patience)
+                    connector = ParentConnector(server, "this edge", **found.options)
+                    if found.is_unchanged and each_client is not None:
+                        _serve_each_client(connector, grid, loop, settings, each_client, power)
+                    elif found.is_unchanged:
                         grid.link.admit_children()
-                        connector = ParentConnector(server, "this edge", server_tls=tls)
                         ClassicUplink(connector, grid, grid.link, run_settings).serve()
                     else:
                         log.info("the server at %s is hierfl's", server)
                         ScriptEdge(
-                            grid, server, run_settings, power=power, loop=loop, server_tls=tls
+                            grid, server, run_settings, power=power, loop=loop, **found.options
                         ).serve()
             except (RunFailed, ParentUnreachable) as error:
                 if not stays:
@@ -171,3 +201,20 @@ def run_script_edge(
             log.info("the run is over; this edge %s", describe_traffic([grid]))
             if not stays:
                 return
+
+
+def _serve_each_client(
+    connector: ParentConnector,
+    grid: OpenGrid,
+    loop: LinkLoop,
+    settings: EdgeSettings,
+    each_client: EachClientSettings,
+    power: PowerSettings | None,
+) -> None:
+    server_end = ServerEnd(grid.classic.node_ids)
+    sender = CompressedGrid(grid, server_end) if each_client.one_bit else grid
+    grid.dispatcher.max_timeout = settings.round_timeout or math.inf
+    with record_nodes(grid, each_client.nodes_csv, power or PowerSettings()) as create_file:
+        create_file()
+        grid.link.admit_children()
+        EachClientUplink(connector, grid.dispatcher, sender, loop, settings.min_clients).serve()

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+import math
 import re
 import secrets
 import sys
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
 from flwr.app import DEFAULT_TTL, Message
 
 from hierfl.errors import PayloadError
+from hierfl.flower.classic.dispatcher import READY_NOTICE, MessageDispatcher
 from hierfl.flower.classic.gateway import ClassicGateway
-from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, Parcel, RelayGrid
+from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, RelayGrid
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionRefused
-from hierfl.link.exchange import MessageExchange
+from hierfl.link.exchange import MessageExchange, resolve_message_ids
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRecord
 from hierfl.process.file_limits import raise_open_file_limit
@@ -61,6 +62,7 @@ class OpenGrid(RelayGrid):
     Attributes:
         link: the grid of the children, which the owner opens and closes.
         classic: serves unchanged Flower clients at the same port.
+        dispatcher: sends the pushed messages.
     """
 
     def __init__(self, address: str, capacity: int = MAX_CHILDREN, **options: Any) -> None:
@@ -77,6 +79,7 @@ class OpenGrid(RelayGrid):
         )
         super().__init__(self.link)
         self.classic = ClassicGateway(self.link, draw_node_id)
+        self.dispatcher = MessageDispatcher(self, self.link)
         self._callers: dict[str, str] = {}  # their own names, by the roster's names
         self._on_costs: Callable[[CostsMessage], None] = lambda message: None
         self._on_messages: Callable[[Sequence[Message]], None] = lambda messages: None
@@ -127,16 +130,29 @@ class OpenGrid(RelayGrid):
         return sorted(replies, key=lambda reply: reply.metadata.src_node_id)
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Like `RelayGrid.push_messages`; the time to live of the messages is their timeout."""
+        """Send messages whose clients do not wait for each other; see `MessageDispatcher`.
+
+        The time to live of the messages is their timeout, unless it is Flower's default.
+        """
         messages = list(messages)
+        if not messages:
+            return []
+        self._on_messages(messages)
+        ttl = max(message.metadata.ttl for message in messages)
+        ttl = math.inf if ttl == DEFAULT_TTL else ttl
         own, relayed = self._split_messages(messages)
-        if own:
-            ttl = max(message.metadata.ttl for message in own)
-            timeout = max(ttl - TTL_MARGIN_S, TTL_SHARE * ttl)
-            exchange = self._start_exchange(own, timeout, pushed=True)
-            self._pushed.add(own, _ExpiringExchange(exchange, timeout))
-        super().push_messages(relayed)
+        self.dispatcher.push(own, max(ttl - TTL_MARGIN_S, TTL_SHARE * ttl))
+        self.dispatcher.push(relayed, TTL_SHARE * ttl)
         return [message.metadata.message_id for message in messages]
+
+    def pull_messages(  # type: ignore[override]  # the first name is that of Flower 1.43
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> list[Message]:
+        """Return the replies that have arrived; see `BaseGrid.pull_messages`."""
+        return self.dispatcher.pull(resolve_message_ids(reply_to_message_ids, message_ids))
 
     def _split_messages(self, messages: Iterable[Message]) -> tuple[list[Message], list[Message]]:
         """Return the messages to own clients, and those that go through edges."""
@@ -155,14 +171,6 @@ class OpenGrid(RelayGrid):
     def _extend_timeout(self, timeout: float) -> float:
         # An edge that waits for a hung client still needs the time for both transfers.
         return timeout + max(EDGE_GRACE_S, timeout)
-
-    def _make_parcels(
-        self, child: int, messages: list[Message], timeout: float | None
-    ) -> Iterator[Parcel]:
-        ttl = max(message.metadata.ttl for message in messages)
-        if timeout is None and ttl < DEFAULT_TTL:  # the timeout of a `ClientProxy`
-            timeout = TTL_SHARE * ttl
-        return super()._make_parcels(child, messages, timeout)
 
     def _assign_name(self, caller: str) -> str:
         if not _CALLER_NAME.fullmatch(caller):
@@ -183,6 +191,10 @@ class OpenGrid(RelayGrid):
     def _handle_progress(self, child: str, progress: bytes) -> None:
         if self.reports.receive(child, progress):
             return
+        if progress == READY_NOTICE:
+            node_id = self.link.roster[child].node_id
+            self.link.requests.inbox.call(self.dispatcher.note_ready_edge, node_id)
+            return
         caller = self._callers[child]
         with suppress(PayloadError):
             message = decode_progress_json(progress)
@@ -199,23 +211,5 @@ class OpenGrid(RelayGrid):
         child = self.link.roster[name]
         if child.outbox is None:  # it may be back by the time that the grid's thread gets here
             self.link.requests.withdraw_requests(child, "its connection was lost")
+            self.dispatcher.give_up_edge(child.node_id, "its connection was lost")
             self.link.drop({*child.overdue})  # or the next holder of the name would get them
-
-
-class _ExpiringExchange:
-    """Ends an exchange at its timeout even if it is only polled, so that a hung child is known."""
-
-    def __init__(self, exchange: MessageExchange, timeout: float) -> None:
-        self._exchange = exchange
-        self._expires_at = time.monotonic() + timeout
-
-    @property
-    def is_over(self) -> bool:
-        return self._exchange.is_over
-
-    @property
-    def needed_nodes(self) -> Collection[int]:
-        return self._exchange.needed_nodes
-
-    def collect(self, *, wait: bool) -> list[Message]:
-        return self._exchange.collect(wait=wait or time.monotonic() > self._expires_at)

@@ -1,0 +1,222 @@
+"""Delivers messages to clients independently of each other, also through edges.
+
+A link has one message in flight, so a bundle that waits for all its clients would let a slow client
+hold up the others. An edge therefore answers the bundles of a *session* at once, with the replies
+that it has so far, and sends `READY_NOTICE` when it has more; see `SessionRelay`. The messages of a
+session are numbered, and a reply's position in a bundle is the number of its message.
+
+An edge that is one client, or of a release up to 0.6.0, ignores the session and answers each bundle
+as a whole. Its answer shows that, since it names no session.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+import uuid
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from flwr.app import Message
+
+from hierfl.errors import PayloadError
+from hierfl.flower.classic.held_arrays import SentArrays
+from hierfl.flower.edges import bundle
+from hierfl.flower.edges.relay_grid import RelayGrid, readdress_reply
+from hierfl.flower.wire import get_error_reason
+from hierfl.link import link_pb2 as pb
+from hierfl.link.exchange import make_missing_reply
+from hierfl.link.flower_compat import make_error_reply, set_message_id
+from hierfl.link.link_grid import LinkGrid
+
+READY_NOTICE = b"replies"
+"""The progress message of an edge that has replies for the next bundle of its session."""
+
+SESSION_OPTION = "session"
+
+
+class _ClientRequest(NamedTuple):
+    message: Message
+    deadline: float
+
+
+class MessageDispatcher:
+    """Sends messages, and has exactly one reply for each. It belongs to the grid's thread.
+
+    Args:
+        grid: knows where the clients are.
+        link: the grid of the children.
+
+    Attributes:
+        max_timeout: the most seconds for which a client may work on a message.
+    """
+
+    def __init__(self, grid: RelayGrid, link: LinkGrid) -> None:
+        self.max_timeout = math.inf
+        self.grid = grid
+        self.link = link
+        self._answers: deque[Message] = deque()  # of the children
+        self._requests: dict[str, _ClientRequest] = {}  # to own clients, by their ids on the link
+        self._sessions: dict[int, _EdgeSession] = defaultdict(_EdgeSession)  # by child
+        self._replies: dict[str, Message] = {}  # by the ids of the messages
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether `pull` still has something to send or to return."""
+        sessions = self._sessions.values()
+        return bool(self._requests or self._replies) or any(one.is_busy for one in sessions)
+
+    def push(self, messages: Iterable[Message], timeout: float = math.inf) -> None:
+        """Give messages their ids and send them; a client has `timeout` seconds for its reply."""
+        timeout = min(timeout, self.max_timeout)
+        routes = self.grid.find_routes()
+        own = []
+        sent = []
+        for message in messages:
+            set_message_id(message, uuid.uuid4().hex)
+            metadata = message.metadata
+            if (child := routes.get(metadata.dst_node_id)) is None:
+                self._add_replies([make_missing_reply(message)])
+            elif self.grid.get_device_id(child) is None:
+                self._sessions[child].unsent.append((message, timeout))
+            else:
+                own.append(_ClientRequest(message, time.monotonic() + timeout))
+                kind = metadata.message_type
+                sent.append(Message(message.content, child, kind, group_id=metadata.group_id))
+        link_ids = self.link.requests.send_requests(sent, self._answers, timeout)
+        self._requests.update(zip(link_ids, own, strict=True))
+        self._send_bundles()
+
+    def pull(self, message_ids: Iterable[str] | None = None) -> list[Message]:
+        """Return the replies that have arrived for some messages, or for all; never wait."""
+        while self.link.requests.inbox.run_one(-math.inf):
+            pass
+        self._read_answers()
+        now = time.monotonic()
+        if late := [key for key, one in self._requests.items() if now > one.deadline]:
+            self.link.requests.abandon_requests(late)
+            self._add_replies(make_missing_reply(self._requests.pop(key).message) for key in late)
+        self._send_bundles()
+        wanted = list(self._replies if message_ids is None else message_ids)
+        return [self._replies.pop(key) for key in wanted if key in self._replies]
+
+    def dismiss(self, node_id: int, error: str) -> None:
+        """End a client's connection with an error or, if that is "", as after a whole run."""
+        if (child := self.grid.find_routes().get(node_id)) is None:
+            return
+        if self.grid.get_device_id(child) is None:
+            self._sessions[child].dismissals[node_id] = error
+            self._send_bundles()
+        else:
+            code = pb.Goodbye.FAILED if error else pb.Goodbye.DONE
+            self.link.exchange.thread.call(self.link.roster.of(child).disconnect, code, error)
+
+    def note_ready_edge(self, child: int) -> None:
+        """Note an edge's `READY_NOTICE`; the next `pull` fetches its replies."""
+        if child in self._sessions:
+            self._sessions[child].has_replies = True
+
+    def give_up_edge(self, child: int, reason: str) -> None:
+        """Fail all messages that a child has not answered, if it is an edge."""
+        self._read_answers()
+        self._end_session(child, reason)
+
+    def _end_session(self, child: int, reason: str) -> None:
+        if session := self._sessions.pop(child, None):
+            self._add_replies(make_error_reply(one, reason) for one in session.list_messages())
+
+    def _read_answers(self) -> None:
+        while self._answers:
+            answer = self._answers.popleft()
+            child = answer.metadata.src_node_id
+            if request := self._requests.pop(answer.metadata.reply_to_message_id, None):
+                self._add_replies([readdress_reply(answer, request.message)])
+            elif answer.has_error():
+                self._end_session(child, get_error_reason(answer))
+            else:
+                try:
+                    self._add_replies(self._sessions[child].read_answer(answer))
+                except PayloadError as error:
+                    self._end_session(child, f"its edge has sent {error}")
+
+    def _add_replies(self, replies: Iterable[Message]) -> None:
+        self._replies.update((one.metadata.reply_to_message_id, one) for one in replies)
+
+    def _send_bundles(self) -> None:
+        bundles = [one.make_bundle(child) for child, one in self._sessions.items() if one.is_due]
+        self.link.requests.send_requests(bundles, self._answers)
+        is_waiting = any(one.is_busy for one in self._sessions.values())
+        self.link.roster.usage.clock.set_waiting(self, is_waiting)
+
+
+class _EdgeSession:
+    """The parent's end of a session with one edge.
+
+    Attributes:
+        unsent: the messages for the next bundles, with their timeouts.
+        dismissals: by node id, the errors of `MessageDispatcher.dismiss` for the next bundle.
+        has_replies: whether the edge has sent a notice since the last bundle.
+    """
+
+    def __init__(self) -> None:
+        self.unsent: deque[tuple[Message, float]] = deque()
+        self.dismissals: dict[int, str] = {}
+        self.has_replies = False
+        self._name = uuid.uuid4().hex[:8]
+        self._arrays = SentArrays()
+        self._unanswered: dict[int, Message] = {}  # by number, in order
+        self._count = 0
+        self._awaits_answer = False
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a bundle is to be sent now."""
+        return not self._awaits_answer and bool(self.unsent or self.dismissals or self.has_replies)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the edge owes an answer or a reply."""
+        return self._awaits_answer or bool(self._unanswered)
+
+    def list_messages(self) -> list[Message]:
+        """Return the messages that have no reply yet."""
+        return [*self._unanswered.values(), *(message for message, _ in self.unsent)]
+
+    def make_bundle(self, child: int) -> Message:
+        """Return the next bundle, whose answer must be read before another is made."""
+        options: dict[str, str | float] = {SESSION_OPTION: self._name, "first": self._count}
+        timeout = self.unsent[0][1] if self.unsent else math.inf
+        messages = []
+        while self.unsent and self.unsent[0][1] == timeout:
+            messages.append(self.unsent.popleft()[0])
+        if timeout < math.inf:
+            options["timeout"] = timeout
+        if self.dismissals:
+            options["dismiss"] = json.dumps(self.dismissals)
+        content = bundle.pack_requests(messages, options)
+        if messages:
+            self._arrays.omit_held_arrays(content, messages)
+        self._unanswered.update(enumerate(messages, self._count))
+        self._count += len(messages)
+        self.dismissals = {}
+        self.has_replies = False
+        self._awaits_answer = True
+        return Message(content, child, "query")
+
+    def read_answer(self, answer: Message) -> list[Message]:
+        """Return the replies in the edge's answer; raise PayloadError if it is malformed."""
+        replies = bundle.unpack_replies(answer.content)
+        self._awaits_answer = False
+        if SESSION_OPTION not in answer.content[bundle.BUNDLE_KEY]:
+            self._arrays = SentArrays()
+            replies = {
+                number: replies.get(position) or make_missing_reply(message)
+                for position, (number, message) in enumerate(self._unanswered.items())
+            }
+        return [
+            readdress_reply(reply, self._unanswered.pop(number))
+            for number, reply in replies.items()
+            if number in self._unanswered
+        ]

@@ -1,0 +1,111 @@
+"""An edge's end of the session of its parent's `MessageDispatcher`."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from flwr.app import Message
+
+from hierfl.errors import RunFailed
+from hierfl.flower.classic.dispatcher import READY_NOTICE, SESSION_OPTION, MessageDispatcher
+from hierfl.flower.classic.held_arrays import HeldArrays
+from hierfl.flower.edges import bundle
+from hierfl.link.loop import CallInbox
+
+TIMEOUT_POLL_S = 0.05
+
+NOTICE_INTERVAL_S = 2.0
+"""Seconds after which a notice is sent again, since progress can be lost."""
+
+
+def is_session_bundle(request: Message) -> bool:
+    """Return whether a bundle is to be answered by a `SessionRelay`."""
+    return SESSION_OPTION in request.content[bundle.BUNDLE_KEY]
+
+
+class SessionRelay:
+    """Passes the messages of bundles on, and collects their replies between the bundles.
+
+    Args:
+        dispatcher: reaches the edge's clients.
+        inbox: that of the dispatcher's link.
+        send_progress: sends progress to the parent; any thread may call it.
+    """
+
+    def __init__(
+        self,
+        dispatcher: MessageDispatcher,
+        inbox: CallInbox,
+        send_progress: Callable[[bytes], None],
+    ) -> None:
+        self._dispatcher = dispatcher
+        self._inbox = inbox
+        self._send_progress = send_progress
+        self._session = ""
+        self._arrays = HeldArrays()
+        self._numbers: dict[str, int] = {}  # of the unanswered messages, by their ids
+        self._replies: dict[int, Message] = {}
+        self._collector: threading.Thread | None = None
+        self._is_collecting = False
+
+    @contextmanager
+    def borrow_grid(self) -> Iterator[None]:
+        """Let the calling thread use the grid, which only one thread at a time may do."""
+        self.close()
+        try:
+            yield
+        finally:
+            if self._replies or self._dispatcher.is_busy:
+                self._is_collecting = True
+                self._collector = threading.Thread(target=self._collect, name="relay", daemon=True)
+                self._collector.start()
+
+    def close(self) -> None:
+        """Stop collecting replies."""
+        if self._collector is not None:
+            self._is_collecting = False
+            self._inbox.call(lambda: None)  # wakes the thread
+            self._collector.join()
+            self._collector = None
+
+    def answer_bundle(self, request: Message) -> Message:
+        """Within `borrow_grid`, send a bundle's messages, and return the replies so far."""
+        options: Any = request.content[bundle.BUNDLE_KEY]
+        if options[SESSION_OPTION] != self._session:  # the parent has given up the last one
+            self._session = options[SESSION_OPTION]
+            self._arrays = HeldArrays()
+            self._numbers.clear()
+            self._replies.clear()
+        self._arrays.restore_held_arrays(request.content)
+        messages = bundle.unpack_requests(request.content)
+        self._dispatcher.push(messages, options.get("timeout", math.inf))
+        for number, message in enumerate(messages, options["first"]):
+            self._numbers[message.metadata.message_id] = number
+        for node_id, error in json.loads(options.get("dismiss", "{}")).items():
+            self._dispatcher.dismiss(int(node_id), error)
+        self._pull_replies()
+        content = bundle.pack_replies(self._replies)
+        content.config_records[bundle.BUNDLE_KEY][SESSION_OPTION] = self._session
+        self._replies = {}
+        return Message(content, reply_to=request)
+
+    def _pull_replies(self) -> None:
+        for reply in self._dispatcher.pull():
+            if (number := self._numbers.pop(reply.metadata.reply_to_message_id, None)) is not None:
+                self._replies[number] = reply
+
+    def _collect(self) -> None:
+        notice_due_at = 0.0
+        with suppress(RunFailed):  # the link was aborted, since the run is over
+            while self._is_collecting:
+                self._inbox.run_one(self._inbox.now() + TIMEOUT_POLL_S)
+                self._pull_replies()
+                if self._replies and self._is_collecting and time.monotonic() > notice_due_at:
+                    self._send_progress(READY_NOTICE)
+                    notice_due_at = time.monotonic() + NOTICE_INTERVAL_S
