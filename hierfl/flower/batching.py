@@ -6,6 +6,7 @@ round's messages together. Flower's own adapters translate the instructions and 
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -23,7 +24,9 @@ from hierfl.flower.older_messages import has_failed_status
 from hierfl.flower.strategy_checks import needs_only_mean
 from hierfl.flower.wire import get_error_reason
 from hierfl.link.exchange import make_missing_reply
-from hierfl.link.flower_compat import older_records, older_server
+from hierfl.link.flower_compat import GridClientProxy, older_records, older_server
+
+flower_log = logging.getLogger("flwr")  # the log that apps and scripts show
 
 THREAD_POLL_S = 0.02
 """Seconds for which the calls of a server's own threads are gathered, and between their polls."""
@@ -101,6 +104,26 @@ class BatchingGrid(GridWrapper):
         return [make_missing_reply(message)]
 
 
+class ScriptClientProxy(GridClientProxy):
+    """A proxy whose results have plain dicts, as those of Flower's `start_server` do."""
+
+    def get_properties(self, *args: Any, **kwargs: Any) -> Any:
+        return _replace_records(super().get_properties(*args, **kwargs))
+
+    def fit(self, *args: Any, **kwargs: Any) -> Any:
+        return _replace_records(super().fit(*args, **kwargs))
+
+    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        return _replace_records(super().evaluate(*args, **kwargs))
+
+
+def _replace_records(result: Any) -> Any:
+    """Return a result with dicts where Flower's adapters have left their records."""
+    for name in vars(result).keys() & {"metrics", "properties"}:
+        setattr(result, name, dict(getattr(result, name)))
+    return result
+
+
 @cache
 def _adapt_older_server() -> None:
     """Patch Flower's older server, which has no hook; this affects only a `BatchingGrid`."""
@@ -159,20 +182,28 @@ def _batch_calls(
         grids = {getattr(proxy, "grid", None) for proxy, _ in client_instructions}
         if len(grids) != 1 or not isinstance(grid := grids.pop(), BatchingGrid):
             return call_in_threads(client_instructions, max_workers, timeout, group_id)
-        pairs = sorted(client_instructions, key=lambda pair: pair[0].node_id)
-        contents = {id(ins): to_content(ins, keep_input=True) for _, ins in pairs}
+        results: list[Any] = []
+        failures: list[Any] = []
+        pairs = []
+        contents = {}
+        for proxy, ins in sorted(client_instructions, key=lambda pair: pair[0].node_id):
+            try:
+                if id(ins) not in contents:
+                    contents[id(ins)] = to_content(ins, keep_input=True)
+                pairs.append((proxy, ins))
+            except (AttributeError, TypeError, ValueError) as error:  # a failure in Flower too
+                flower_log.warning("client %s cannot get its instruction: %s", proxy.cid, error)
+                failures.append(error)
         messages = [
             Message(contents[id(ins)], proxy.node_id, message_type, group_id=str(group_id or ""))
             for proxy, ins in pairs
         ]
-        results: list[Any] = []
-        failures: list[Any] = []
         for (proxy, _), reply in zip(pairs, grid.send_batch(messages, timeout), strict=True):
             try:
                 if reply.has_error():
                     raise ValueError(f"client {proxy.cid} failed: {get_error_reason(reply)}")
                 outcomes = failures if has_failed_status(reply.content) else results
-                outcomes.append((proxy, to_result(reply.content)))
+                outcomes.append((proxy, _replace_records(to_result(reply.content))))
             except (KeyError, TypeError, ValueError) as error:
                 failures.append(error)
         return results, failures

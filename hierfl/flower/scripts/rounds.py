@@ -10,7 +10,7 @@ from typing import Any
 from flwr.app import Message
 
 from hierfl.errors import ConfigError
-from hierfl.flower.batching import BatchingGrid
+from hierfl.flower.batching import BatchingGrid, ScriptClientProxy
 from hierfl.flower.compression.report import report_compression
 from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import CLUSTER_MEAN_KEY
@@ -24,7 +24,7 @@ from hierfl.flower.strategy_checks import (
 )
 from hierfl.flower.wire import get_error_reason
 from hierfl.link.exchange import is_missing_reply
-from hierfl.link.flower_compat import GridClientProxy, older_server
+from hierfl.link.flower_compat import older_server
 from hierfl.process.periodic import PeriodicThread
 from hierfl.units import format_bytes
 
@@ -143,7 +143,7 @@ class ScriptRounds:
                 manager.unregister(self._proxies.pop(node_id))
             added = sorted(connected - self._proxies.keys())
             for node_id in added:
-                proxy: Any = GridClientProxy(node_id, self._batches, self._grid.run.run_id)
+                proxy: Any = ScriptClientProxy(node_id, self._batches, self._grid.run.run_id)
                 if self._is_simulated:
                     proxy.partition_id = node_id
                 self._proxies[node_id] = proxy
