@@ -276,7 +276,8 @@ def edge(
     from hierfl.flower.scripts.measuring import PowerSettings
 
     setup_node_logging()
-    silence_flower_log()
+    if not one_bit:  # the compression reports in that log
+        silence_flower_log()
     pair = (certificate.read_bytes(), key.read_bytes()) if certificate and key else None
     strategy = None if edge_strategy is None else load_edge_strategy(edge_strategy, STRATEGY_OPTION)
     settings = EdgeSettings(edge_rounds, strategy, min_clients, round_timeout)

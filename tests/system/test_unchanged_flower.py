@@ -239,4 +239,4 @@ def test_links_below_an_unchanged_server_have_tls_and_compression(federation):
         federation.start_client(release, site, f"{number} tls")
     result, outputs = federation.finish()
     assert result == pytest.approx(compute_result([1, 2, 3]), rel=0.03)
-    assert "once for each client" in outputs
+    assert "bits per coordinate" in outputs

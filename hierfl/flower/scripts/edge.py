@@ -21,6 +21,7 @@ from hierfl.flower.classic.each_client import EachClientUplink
 from hierfl.flower.classic.session_relay import SessionRelay, is_session_bundle
 from hierfl.flower.classic.uplink import ClassicUplink
 from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.compression.report import log_compression
 from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.edge_strategy import copy_edge_strategy, make_edge_strategy
@@ -211,10 +212,11 @@ def _serve_each_client(
     each_client: EachClientSettings,
     power: PowerSettings | None,
 ) -> None:
-    server_end = ServerEnd(grid.classic.node_ids)
+    server_end = ServerEnd(grid.classic.node_ids, each_client.exact_arrays)
     sender = CompressedGrid(grid, server_end) if each_client.one_bit else grid
     grid.dispatcher.max_timeout = settings.round_timeout or math.inf
     with record_nodes(grid, each_client.nodes_csv, power or PowerSettings()) as create_file:
         create_file()
         grid.link.admit_children()
         EachClientUplink(connector, grid.dispatcher, sender, loop, settings.min_clients).serve()
+    log_compression(server_end)
