@@ -21,7 +21,7 @@ from hierfl.deploy.flower_app.app import (
     route_flower_log_to_node,
 )
 from hierfl.deploy.flower_app.attendance import PLACEMENT_KEY, PlacementNotice, pop_record
-from hierfl.flower import unchanged_arrays
+from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges.node_metrics import NODE_METRICS_KEY
 from hierfl.flower.mod import onebit
 from hierfl.link import link_pb2 as pb

@@ -30,7 +30,7 @@ from hierfl.deploy.flower_app.rounds import AppRoundTracker, find_server_round
 from hierfl.deploy.flower_app.sizes import compute_float32_payload
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import PayloadError, RunFailed, TooFewMembers
-from hierfl.flower import unchanged_arrays
+from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges import bundle
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply, is_train_message
 from hierfl.link.exchange import MessageExchange, is_missing_reply

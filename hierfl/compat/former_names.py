@@ -1061,11 +1061,12 @@ hierfl.flower.tensors hierfl.flower.compression.flat.tensors
 hierfl.flower.tensors:FLOATS hierfl.flower.compression.arrays:FLOAT_DTYPE_NAMES
 hierfl.flower.tensors:Tensors hierfl.flower.compression.flat.tensors:ArrayRecordSchema
 hierfl.flower.tensors:WHOLE hierfl.flower.compression.flat.tensors:UNCOMPRESSED_NAME_SUFFIXES
-hierfl.flower.unchanged hierfl.flower.unchanged_arrays
-hierfl.flower.unchanged:UNCHANGED hierfl.flower.unchanged_arrays:UNCHANGED_ARRAY_STYPE
-hierfl.flower.unchanged:arrays_of hierfl.flower.unchanged_arrays:copy_request_arrays
-hierfl.flower.unchanged:leave_out hierfl.flower.unchanged_arrays:omit_unchanged_arrays
-hierfl.flower.unchanged:put_back hierfl.flower.unchanged_arrays:restore_unchanged_arrays
+hierfl.flower.unchanged hierfl.flower.compression.unchanged_arrays
+hierfl.flower.unchanged_arrays hierfl.flower.compression.unchanged_arrays
+hierfl.flower.unchanged:UNCHANGED hierfl.flower.compression.unchanged_arrays:UNCHANGED_ARRAY_STYPE
+hierfl.flower.unchanged:arrays_of hierfl.flower.compression.unchanged_arrays:copy_request_arrays
+hierfl.flower.unchanged:leave_out hierfl.flower.compression.unchanged_arrays:omit_unchanged_arrays
+hierfl.flower.unchanged:put_back hierfl.flower.compression.unchanged_arrays:restore_unchanged_arrays
 hierfl.flower.wire:CLIPPING_NORM hierfl.flower.wire:CLIPPING_NORM_KEY
 hierfl.flower.wire:Down hierfl.flower.compression.flat.records:DownlinkRecord
 hierfl.flower.wire:FINER hierfl.flower.compression.flat.records:EARLY_ROUNDS_CODEC

@@ -15,7 +15,7 @@ import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 
 from hierfl.errors import ConfigError, PayloadError
-from hierfl.flower import unchanged_arrays
+from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.compression.flat.exact_vectors import (
     encode_exact_vectors,
     find_exact_vectors,

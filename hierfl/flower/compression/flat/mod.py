@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from hierfl.codecs import AnyCodec, encode
 from hierfl.errors import PayloadError
-from hierfl.flower import unchanged_arrays
+from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.compression.flat.exact_vectors import encode_exact_vectors, insert_exact_vectors
 from hierfl.flower.compression.flat.fractions import list_fractions, restore_fractions
 from hierfl.flower.compression.flat.predictive_codec import PredictiveCodec

@@ -15,8 +15,11 @@ from hierfl.errors import PayloadError
 from hierfl.flower.compression import entropy, payloads
 from hierfl.flower.compression.node_end import NodeEnd
 from hierfl.flower.compression.server_end import ServerEnd
+from hierfl.flower.compression.unchanged_arrays import (
+    omit_unchanged_arrays,
+    restore_unchanged_arrays,
+)
 from hierfl.flower.edges import bundle
-from hierfl.flower.unchanged_arrays import omit_unchanged_arrays, restore_unchanged_arrays
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from tests.effort import cases
 
