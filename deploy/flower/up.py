@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower.commands import SuperLinkSpec, SuperNodeSpec
 from hierfl.deploy.flower.home import build_flower_environment, lock_flower_home
 from hierfl.deploy.flower.own_app import write_hierfl_app
+from hierfl.deploy.flower.parent_check import wait_for_admission, wait_for_parent
 from hierfl.deploy.flower.programs import (
     get_wrapper_folder,
     write_program_wrappers,
@@ -162,13 +163,18 @@ def run_flower_engine(
     has_cloud = any(link.name == CLOUD for link in links)
     needs_torch = has_cloud or any(node.role == "device" for node in nodes)
     imports = (*PRELOADED_MODULES, *(PRELOADED_TORCH_MODULES if needs_torch else ()))
+    own_addresses = {link.address for link in links}
+    joining = [node for node in nodes if node.superlink not in own_addresses]
+    report = partial(print, flush=True)
     with (
         lock_flower_home(home, components),
         ProcessManager(imports, build_flower_environment(home)) as processes,
         PortReservations() as ports,
     ):
         for link in links:  # a leftover SuperLink at the address would be mistaken for ours
-            wait_for_address(link.address, report=partial(print, flush=True))
+            wait_for_address(link.address, report=report)
+        for node in joining:
+            wait_for_parent(node, report)
         processes.send_setup_request({"listen": str(write_program_wrappers(home))})
         add_connections(home, links, nodes)
         logs = home / "logs"
@@ -176,26 +182,35 @@ def run_flower_engine(
         shutil.rmtree(state, ignore_errors=True)  # may be left from another topology
         state.mkdir()
         commands = [link.build_command(logs, state) for link in links]
+        admissions = []
         for node in nodes:
-            commands.append(
-                node.build_command(logs, ports.reserve_port("--port", f"127.0.0.1:{node.port}"))
-            )
+            address = ports.reserve_port("--port", f"127.0.0.1:{node.port}")
+            command = node.build_command(logs, address)
+            commands.append(command)
+            if node in joining:
+                offset = command.log.stat().st_size if command.log.exists() else 0
+                admissions.append(partial(wait_for_admission, node, command.log, offset, report))
         # In a thread, because registration needs the SuperLinks, which the blocking call below
         # starts.
         threading.Thread(
-            target=_register_and_announce, args=(home, links, nodes), daemon=True
+            target=_register_and_announce, args=(home, links, nodes, admissions), daemon=True
         ).start()
         ProcessSupervisor(processes, restart=True, endless=True).run(commands)
 
 
 def _register_and_announce(
-    home: Path, links: Sequence[SuperLinkSpec], nodes: Sequence[SuperNodeSpec]
+    home: Path,
+    links: Sequence[SuperLinkSpec],
+    nodes: Sequence[SuperNodeSpec],
+    admissions: Sequence[Callable[[], None]],
 ) -> None:
-    """Register the children's public keys, then print the `flwr run` command for the user."""
+    """Register the children's keys, wait for `admissions`, and print the `flwr run` command."""
     for link in links:
         wait_until_listening(*split_address(link.address))
         for key in link.list_public_keys():
             _register_key(home, link.name, key)
+    for wait in admissions:
+        wait()
     components = [f"SuperLink {link.name} at {link.address}" for link in links]
     components += [f"SuperNode {node.name}" for node in nodes]
     print(f"up: {', '.join(components)}; logs in {home / 'logs'}", flush=True)

@@ -162,6 +162,35 @@ def make_run_status_reader(superlink: str, run_id: int) -> Callable[[], RunStatu
     return status
 
 
+def probe_fleet_api(address: str, authority: bytes | None) -> int:
+    """Send a SuperLink an empty heartbeat, which it refuses; return the HTTP status.
+
+    The request takes a SuperNode's way, through proxies too.
+
+    Args:
+        address: the SuperLink's `HOST:PORT`.
+        authority: the root certificates as PEM; None: plain text.
+
+    Raises:
+        ConnectionError: if there is no answer in HTTP.
+    """
+    try:  # only few processes need these
+        import httpx
+        from flwr.proto.heartbeat_pb2 import SendNodeHeartbeatRequest
+        from flwr.supernode.fleet_http_client import FleetHttpClient
+    except ImportError as error:
+        raise _make_version_error(error.msg) from error
+
+    try:
+        with FleetHttpClient.from_server_address(address, not authority, authority, []) as client:
+            client.SendNodeHeartbeat(SendNodeHeartbeatRequest())
+    except httpx.HTTPStatusError as error:
+        return error.response.status_code
+    except (httpx.HTTPError, ValueError) as error:  # the latter: the answer is no protobuf
+        raise ConnectionError(str(error) or type(error).__name__) from error
+    return httpx.codes.OK
+
+
 def set_message_id(message: Message, message_id: str) -> None:
     """Set the id of a message that a grid sends."""
     # The property has no setter, and Flower's own grids write this field, too. A copy would not do:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from hierfl.process.ports import PortReservations
 from tests.system.harness import hierfl, line_with, started
 
 
@@ -28,7 +29,7 @@ def test_whatever_a_power_failure_has_left_the_nodes_start_again(tmp_path: Path)
     down = ("down", "--home", str(tmp_path))
     assert hierfl(*down).returncode == 2
     with started(*device) as up:
-        line_with(up, "up: SuperNode a")
+        line_with(up, "not up: SuperNode a is waiting for 127.0.0.1:1")
         second = hierfl(*device)
         assert second.returncode == 1
         assert f"{tmp_path} is in use by process {up.pid}" in second.stderr
@@ -64,3 +65,15 @@ def test_an_address_that_no_certificate_has_is_refused(tmp_path: Path) -> None:
     )
     refused = hierfl(*up, str(tmp_path))
     assert refused.returncode == 2 and "0.0.0.0:8000 is in no certificate" in refused.stderr
+
+
+@pytest.mark.slow
+def test_an_edge_that_starts_first_is_up_once_the_cloud_has_admitted_it(tmp_path: Path) -> None:
+    with PortReservations() as ports:
+        cloud, own = (ports.reserve_port("", "127.0.0.1:0") for _ in range(2))
+        options = ["--name", "east", "--cloud", cloud, "--address", own, "--home", str(tmp_path)]
+        with started("flower", "up", "edge", *options) as edge:
+            line_with(edge, "not up: SuperNode east is waiting")
+            with started("flower", "up", "cloud", "--address", cloud, "--home", f"{tmp_path}/c"):
+                line_with(edge, "up: SuperLink east")
+                assert "SuperNode ID" in (tmp_path / "logs/supernode-east.log").read_text()
