@@ -42,19 +42,25 @@ from hierfl.deploy.flower.submission import (
     get_own_superlink,
     start_flower_run,
 )
+from hierfl.deploy.flower.tier_refusal import (
+    REFUSAL_ERROR_CODE,
+    describe_refusal,
+    make_refusal_reply,
+)
 from hierfl.deploy.flower.tier_settings import (
     EdgeRunSettings,
     EdgeTierSettings,
 )
 from hierfl.deploy.flower_app.app import iter_app_modules, load_app_component
-from hierfl.errors import HierflError, RunFailed, sanitize_peer_message
+from hierfl.errors import ConfigError, HierflError, RunFailed, format_error, sanitize_peer_message
 from hierfl.flower.edges.edge_app import EdgeClientApp
-from hierfl.flower.edges.edge_strategy import create_edge_strategy
+from hierfl.flower.edges.edge_strategy import create_edge_strategy, load_edge_strategy
 from hierfl.flower.strategy_checks import (
     PER_MODEL_STRATEGY_NAMES,
     check_sources_for_per_node_dp,
     find_names_in_sources,
 )
+from hierfl.flower.wire import is_train_message
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import (
     frame_to_message,
@@ -82,19 +88,22 @@ class _EdgeTierClientApp(ClientApp):
         """Answer a message.
 
         Raises:
-            ConfigError: if [tool.hierfl] is wrong, or the app's ClientApp cannot be loaded.
+            ConfigError: on a device, if [tool.hierfl] is wrong or the ClientApp cannot be loaded.
         """
-        with print_expected_errors():
-            folder = find_app_folder()
-            tier = EdgeTierSettings.from_pyproject(folder)
-            is_edge = "superlink" in context.node_config
-            device_app = (
-                None
-                if is_edge
-                else load_app_component(tier.clientapp, "clientapp", ClientApp, folder)
-            )
-        if device_app is not None:
+        if "superlink" not in context.node_config:
+            with print_expected_errors():
+                folder = find_app_folder()
+                tier = EdgeTierSettings.from_pyproject(folder)
+                device_app = load_app_component(tier.clientapp, "clientapp", ClientApp, folder)
             return device_app(message, context)
+        try:
+            with print_expected_errors():
+                folder = find_app_folder()
+                tier = EdgeTierSettings.from_pyproject(folder)
+                if STATE_RECORD_KEY not in context.state:
+                    _check_app(folder, tier)
+        except ConfigError as error:
+            return make_refusal_reply(message, context, describe_refusal(error))
         try:
             with print_expected_errors():
                 return _forward_to_edge_run(message, context, folder, tier)
@@ -102,8 +111,38 @@ class _EdgeTierClientApp(ClientApp):
             return Message(Error(CLIENT_APP_ERROR_CODE, str(error)), reply_to=message)
 
 
+class _RefusingEdgeApp(EdgeClientApp):
+    """An edge whose error replies tell a refusal to train the app from a failed round."""
+
+    def __call__(self, message: Message, context: Context) -> Message:
+        try:
+            return super().__call__(message, context)
+        except RunFailed as error:
+            # Only refusals have a remedy. After a failure of devices, the next round may succeed.
+            if error.hint is None or not is_train_message(message):
+                raise
+            print(format_error(error), flush=True)
+            return Message(Error(REFUSAL_ERROR_CODE, describe_refusal(error)), reply_to=message)
+
+
 client = _EdgeTierClientApp()
 server = ServerApp()
+
+
+def _check_app(folder: Path, tier: EdgeTierSettings) -> None:
+    """Raise ConfigError if edges cannot run an app; warn if they change its strategy's result."""
+    strategy_module = folder.joinpath(*(tier.edge_strategy or "").partition(":")[0].split("."))
+    files = [file for file in iter_app_modules(folder) if file.with_suffix("") != strategy_module]
+    check_sources_for_per_node_dp(files)
+    if tier.edge_strategy:
+        load_edge_strategy(tier.edge_strategy, "edge-strategy", folder)
+    else:
+        for place, name in find_names_in_sources(files, PER_MODEL_STRATEGY_NAMES):
+            print(
+                f"warning: {name} ({place}) gets each edge's mean, not its devices' models; to "
+                "replace that, too, set edge-strategy in [tool.hierfl]",
+                flush=True,
+            )
 
 
 def _forward_to_edge_run(
@@ -121,6 +160,8 @@ def _forward_to_edge_run(
     reply = message_from_bytes(
         send_relay_request(get_socket_path(token, node.name), message_to_bytes(message))
     )
+    if reply.has_error() and reply.error.code == REFUSAL_ERROR_CODE:
+        return make_refusal_reply(message, context, reply.error.reason or "")
     if reply.has_error():
         return Message(Error(reply.error.code, reply.error.reason), reply_to=message)
     return Message(reply.content, reply_to=message)
@@ -130,16 +171,6 @@ def _start_edge_run(
     node: FlowerNode, context: Context, folder: Path, tier: EdgeTierSettings, token: str
 ) -> int:
     """Submit the app to the edge's own SuperLink; return the run id."""
-    strategy_module = folder.joinpath(*(tier.edge_strategy or "").partition(":")[0].split("."))
-    files = [file for file in iter_app_modules(folder) if file.with_suffix("") != strategy_module]
-    check_sources_for_per_node_dp(files)
-    if not tier.edge_strategy:
-        for place, name in find_names_in_sources(files, PER_MODEL_STRATEGY_NAMES):
-            print(
-                f"warning: {name} ({place}) gets each edge's mean, not its devices' models; to "
-                "replace that, too, set edge-strategy in [tool.hierfl]",
-                flush=True,
-            )
     edges = node.get_config_number("edges")
     parent = str(node.config.get("parent", CLOUD))
     cluster = EdgeRunSettings(
@@ -190,7 +221,7 @@ def run_edge_tier(grid: Grid, context: Context) -> None:
         wait_for_nodes(
             grid, cluster.node, cluster.children, START_TIMEOUT_S, parent_run.has_completed
         )
-        app = EdgeClientApp(
+        app = _RefusingEdgeApp(
             cluster.node,
             grid,
             create_edge_strategy(tier.edge_strategy, folder, cluster.children),

@@ -209,7 +209,7 @@ def needs_device_replies(strategy: Strategy) -> bool:
 
 
 def check_sources_for_per_node_dp(files: Iterable[Path]) -> None:
-    """Raise ConfigError if Python files name a strategy that needs the reply of each node.
+    """Raise ConfigError if Python files use a strategy that needs the reply of each node.
 
     On Flower's engine, hierfl does not run in the ServerApp's process and cannot inspect its
     strategy, so the edges search the app's source code instead.
@@ -221,14 +221,41 @@ def check_sources_for_per_node_dp(files: Iterable[Path]) -> None:
 def find_names_in_sources(
     files: Iterable[Path], names: Collection[str]
 ) -> Iterator[tuple[str, str]]:
-    """Yield "FILE, line N" and the name, wherever Python files import or use one of `names`."""
+    """Yield "FILE, line N" and the name, wherever Python files use one of `names`.
+
+    An import, a type annotation and a test with `isinstance` or `issubclass` are no use.
+    """
+    modules = {}
     for file in files:
         with suppress(SyntaxError, ValueError):  # a file that does not parse cannot be imported
-            for part in ast.walk(ast.parse(file.read_bytes())):
-                if isinstance(part, ast.alias | ast.Attribute):
-                    name = part.name if isinstance(part, ast.alias) else part.attr
-                    if name in names:
-                        yield f"{file.name}, line {part.lineno}", name
+            modules[file] = [*_walk_without_types(ast.parse(file.read_bytes()))]
+    # One file can import a name that another has imported with `as`.
+    imports = [part for parts in modules.values() for part in parts if isinstance(part, ast.alias)]
+    originals = {name: name for name in names}
+    while aliases := {
+        one.asname: originals[one.name]
+        for one in imports
+        if one.name in originals and one.asname and one.asname not in originals
+    }:
+        originals |= aliases
+    for file, parts in modules.items():
+        for part in parts:
+            if isinstance(part, ast.Name | ast.Attribute) and isinstance(part.ctx, ast.Load):
+                name = part.id if isinstance(part, ast.Name) else part.attr
+                if name in originals:
+                    yield f"{file.name}, line {part.lineno}", originals[name]
+
+
+def _walk_without_types(tree: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes of a syntax tree, except annotations and the classes of type tests."""
+    parts = [tree]
+    for part in parts:  # the list grows during the loop
+        yield part
+        types = [getattr(part, "annotation", None), getattr(part, "returns", None)]
+        match part:
+            case ast.Call(func=ast.Name(id="isinstance" | "issubclass"), args=[_, classes]):
+                types.append(classes)
+        parts += [child for child in ast.iter_child_nodes(part) if child not in types]
 
 
 def _find_dp_wrappers(strategy: Strategy | OlderStrategy) -> list[object]:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.engine import LIMIT_S, engine, seen
+from tests.system.flower_apps import write_app
 from tests.system.harness import wait_until
 from tests.system.test_edge_tier import APPS, assert_equal, run_app
 
@@ -60,3 +61,29 @@ def test_fedavg_with_a_region_is_flat_fedavg(tmp_path: Path) -> None:
         links = ("north", "east", "west", "south")
         wait_until(lambda: all(here.status(each) == ["finished:completed"] for each in links))
     assert_equal(json.loads(results.read_text()), flat)
+
+
+PRIVATE_APP = """
+import numpy as np
+from flwr.client import ClientApp
+from flwr.common import ndarrays_to_parameters
+from flwr.server import ServerApp, ServerAppComponents, strategy
+
+inner = strategy.FedAvg(initial_parameters=ndarrays_to_parameters([np.ones(2)]))
+private = strategy.DifferentialPrivacySIDEFixedClipping(inner, 1.0, 1.0, 2)
+server = ServerApp(server_fn=lambda context: ServerAppComponents(strategy=private))
+client = ClientApp()
+"""
+
+
+@pytest.mark.parametrize("side", ["ServerSide", "ClientSide"])
+def test_a_refused_app_fails_in_flwr_run_with_the_reason(side: str, tmp_path: Path) -> None:
+    """Clipping at the server is found in the code; at the clients, in the first message."""
+    app = write_app(tmp_path / "app", PRIVATE_APP.replace("SIDE", side))
+    with_an_edge_tier(app, "edge-rounds = 2")
+    with engine(tmp_path / "home") as here:
+        here.app = app
+        with here.run(results="") as run:
+            assert "too small" in seen(run, "hierfl's edge tier refuses this app")
+            run.communicate(timeout=LIMIT_S)
+        assert here.status("cloud") == ["finished:failed"]

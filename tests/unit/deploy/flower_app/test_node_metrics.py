@@ -228,7 +228,7 @@ def test_the_noise_of_an_edges_strategy_is_for_its_own_devices() -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        "from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping as P",
+        "from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping as P; P()",
         "strategy.DifferentialPrivacyClientSideAdaptiveClipping(inner, 1.0, 4)",
     ],
 )

@@ -1,0 +1,87 @@
+"""Which apps the edge tier refuses, and what Flower's strategies make of a refusal."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from hierfl.deploy.flower import edge_tier
+from hierfl.errors import ConfigError
+from hierfl.flower.strategy_checks import check_sources_for_per_node_dp
+from hierfl.link.flower_compat import ensure_task_identity, import_older_module, older_records
+from tests.unit.deploy.flower.test_edge_tier import CLIENT, write
+
+WRAPPER = "DifferentialPrivacyServerSideFixedClipping"
+IMPORT = f"from flwr.serverapp.strategy import {WRAPPER}"
+
+
+def check_sources(folder: Path, *sources: str) -> None:
+    for number, source in enumerate(sources):
+        (folder / f"m{number}.py").write_text(source)
+    check_sources_for_per_node_dp(sorted(folder.glob("*.py")))
+
+
+@pytest.mark.parametrize(
+    "line", ["", "def f(s: P) -> P: ...", "s: P | None = None", "isinstance(s, (P, int))"]
+)
+def test_the_line_that_uses_a_wrapper_is_refused_not_those_that_name_it(line, tmp_path):
+    source = f"{IMPORT} as P\n{line}\n"
+    check_sources(tmp_path, source)
+    with pytest.raises(ConfigError, match=r"m0\.py, line 3"):
+        check_sources(tmp_path, source + "P(s)")
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from m0 import P as Q\nQ(s)",
+        "import m0\nclass Mine(m0.P): ...",
+        "from m0 import P\nkinds = {'private': P}",
+        f"from flwr.serverapp.strategy import *\n{WRAPPER}(s)",
+    ],
+)
+def test_an_indirect_use_of_a_wrapper_is_refused(source, tmp_path):
+    with pytest.raises(ConfigError, match=rf"m1\.py, line 2: {WRAPPER}"):
+        check_sources(tmp_path, f"{IMPORT} as P", source)
+
+
+@pytest.fixture(
+    params=[
+        ("", f"{IMPORT}\n{WRAPPER}()", "noise would be too small. Use Diff"),
+        ("edge-rounds = '二'", "", "edge-rounds should be 1 or more"),
+        ("edge-strategy = 'nowhere:Median'", "", "edge-strategy.*nowhere"),
+    ]
+)
+def reason(request, tmp_path, monkeypatch):
+    """Give the edge an app that it refuses; return a pattern for the reason."""
+    line, source, pattern = request.param
+    app = write(tmp_path, f"{CLIENT}\n{line}")
+    (app / "more.py").write_text(source)
+    monkeypatch.setattr(edge_tier, "find_app_folder", lambda: app)
+    ensure_task_identity(1)
+    return f"refuses this app.*{pattern}"
+
+
+@pytest.fixture
+def context():
+    return Context(1, 1, {"superlink": "east"}, RecordDict(), {})
+
+
+def test_a_strategy_of_the_message_api_gets_the_reason_and_then_fails(reason, context):
+    content = RecordDict({"arrays": ArrayRecord([np.ones(2)]), "config": ConfigRecord()})
+    first, second = (edge_tier.client(Message(content, 1, "train"), context) for _ in range(2))
+    assert "refuses this app" in first.error.reason
+    with pytest.raises(ValueError, match=reason):
+        FedAvg().aggregate_train(2, [second])
+
+
+def test_an_older_strategy_fails_with_the_reason(reason, context):
+    common = import_older_module("common")
+    instruction = common.FitIns(common.ndarrays_to_parameters([np.ones(2)]), {})
+    content = older_records.fitins_to_recorddict(instruction, True)
+    reply = edge_tier.client(Message(content, 1, "train"), context)
+    result = older_records.recorddict_to_fitres(reply.content, False)
+    with pytest.raises(ValueError, match=reason):
+        import_older_module("server.strategy").FedAvg().aggregate_fit(1, [(None, result)], [])
