@@ -28,13 +28,17 @@ from hierfl.flower.compression.steps import MIN_RELATIVE_STEP
 from hierfl.flower.compression.versions import SentArray
 
 STEP_PER_MOVEMENT = 5.0
-"""The largest step, relative to the root mean square of the recent movement."""
+"""The largest step, relative to the standard deviation of the recent movement."""
+
+MIN_STEP_PER_DRIFT = 1 / 5
+"""Sensitive nodes need no finer step than this share of the movement that the last change does not
+explain. A model that is still under way gains nothing from more bits."""
 
 DECAY = 3 / 4
 """A movement is the sum of all changes, each times this for each round since then. Its moving
 average, with the same decay, keeps a steady drift and little of the noise."""
 
-MODEST_STEP_PER_CHANGE = 1.5
+MODEST_STEP_PER_CHANGE = 1.25
 """See `Sensitivity.limit_step_by_spread`; relative to the last change of the replies' mean."""
 
 STEP_PER_UPDATE = 1.0
@@ -101,32 +105,32 @@ class ReplyHistory:
         self._round = _RoundSums()
         means = sums.samples / sums.weight
         spread = max(map(compute_spread, means))
-        of_updates, of_replies, of_model = self._measure_movements(means)
-        # Each can be the only one that settles: with momentum at the server, with replies that are
-        # statistics, and with a median that ignores wild replies. Otherwise the units may differ.
-        movement = min(of_updates, of_replies, of_model if self._becomes_model() else math.inf)
         sensitivity = sums.sensitivity
         if next_model is not None and next_model.rounded is not None:
             sensitivity = next_model.sensitivity
-        last_mean = means[1] if self._last_mean is None else self._last_mean
+        change = compute_rms(means[0] - (means[1] if self._last_mean is None else self._last_mean))
         self._last_mean = means[0]
-        modest_step = MODEST_STEP_PER_CHANGE * compute_rms(means[0] - last_mean)
-        step = min(
-            STEP_PER_MOVEMENT * movement, sensitivity.limit_step_by_spread(spread, modest_step)
-        )
-        if sums.update_sizes and not _is_mean(next_model, means):
-            step = min(step, STEP_PER_UPDATE * median_low(sums.update_sizes))
+        movement = self._measure_movement(means)
+        step = sensitivity.limit_step_by_spread(spread, MODEST_STEP_PER_CHANGE * change)
         if sums.has_distant_reply and self._becomes_model():
             # Such a reply is not added to the model, so its node's sensitivity does not show.
-            step = min(step, STEP_PER_ERROR * ERROR_PER_SPREAD * spread)
+            step = STEP_PER_ERROR * ERROR_PER_SPREAD * spread
+        step = max(step, MIN_STEP_PER_DRIFT * (compute_rms(movement) - change))
+        step = min(step, STEP_PER_MOVEMENT * compute_spread(movement))
+        if sums.update_sizes and not _is_mean(next_model, means):
+            step = min(step, STEP_PER_UPDATE * median_low(sums.update_sizes))
         self.max_step = max(step, MIN_RELATIVE_STEP * spread)
         # A node sends its last error again, although training may have removed that already.
         repeated = min(abs(sensitivity.slope), 1.0) * self._error
         self._error = sums.compute_error_of_mean()
         self.noise = math.hypot(self._error, repeated) / spread if spread else 0.0
 
-    def _measure_movements(self, means: Floats) -> list[float]:
-        """Return the movements of the updates' sum, the replies and the model, in this order."""
+    def _measure_movement(self, means: Floats) -> Floats:
+        """Return the least movement of the updates' sum, the replies and the model.
+
+        Each can be the only one that settles: with momentum at the server, with replies that are
+        statistics, and with a median that ignores wild replies.
+        """
         replies, model = means
         is_first = self._averages is None
         self._updates = DECAY * self._updates + (replies - model)
@@ -134,10 +138,10 @@ class ReplyHistory:
         self._averages = means - DECAY * differences
         latest = np.vstack([self._updates, differences])
         self._movements = smoothed = DECAY * self._movements + (1 - DECAY) * latest
-        of_updates, of_replies, of_model = map(compute_rms, smoothed)
-        if is_first:
-            of_replies = (1 - DECAY) * compute_rms(replies)
-        return [of_updates, of_replies, of_model or math.inf]
+        movements: list[Floats] = [smoothed[0], (1 - DECAY) * replies if is_first else smoothed[1]]
+        if self._becomes_model() and smoothed[2].any():  # or the model may have other units
+            movements.append(smoothed[2])
+        return min(movements, key=compute_rms)
 
     def _becomes_model(self) -> bool:
         """Return whether the mean of the replies has lately been as near the model as near zero."""

@@ -59,7 +59,7 @@ class _VersionSample:
     errors: Floats
     step: float  # 0: the version is exact
     sensitivity: Sensitivity
-    noise: float  # see `SentArray`
+    accumulated_error: float  # see `Sensitivity.accumulate_errors`
     requests: set[tuple[int, str]]  # those in which it was sent; see `Recipients`
 
     def shorten(self) -> _VersionSample:
@@ -108,7 +108,11 @@ class RequestHistory:
         elif sent.rounded and not known.requests.isdisjoint(recipients.requests):
             sent = SentArray(array, source, None)
             known = replace(
-                known, values=sample, errors=_sample_errors(sent, sample), step=0.0, noise=0.0
+                known,
+                values=sample,
+                errors=_sample_errors(sent, sample),
+                step=0.0,
+                accumulated_error=0.0,
             )
             self._store.add(sent, source)
         else:
@@ -116,7 +120,8 @@ class RequestHistory:
         self._remember(sent, known, recipients)
         if recipients.will_train:
             self._batch[place] = sent, known  # with its own original, so that tiny changes add up
-        return replace(sent, original=array, sensitivity=known.sensitivity, noise=known.noise)
+        noise = known.sensitivity.estimate_noise(known.accumulated_error, compute_rms(known.errors))
+        return replace(sent, original=array, sensitivity=known.sensitivity, noise=noise)
 
     def finish_batch(self) -> None:
         """Let the arrays since the last call become the history of later ones."""
@@ -178,9 +183,11 @@ def _round_new_version(
             rounded = round_array(values, size, sensitivity, earlier.step)
     sent = SentArray.from_rounded(array, source, rounded)
     errors = _sample_errors(sent, sample)
-    noise = sensitivity.estimate_noise(earlier.noise if earlier else 0.0, compute_rms(errors))
+    total = sensitivity.accumulate_errors(
+        earlier.accumulated_error if earlier else 0.0, compute_rms(errors)
+    )
     step = rounded.steps.step if rounded else 0.0
-    return sent, _VersionSample(values.shape, sample, errors, step, sensitivity, noise, set())
+    return sent, _VersionSample(values.shape, sample, errors, step, sensitivity, total, set())
 
 
 def _sample_errors(sent: SentArray, sample: Floats) -> Floats:

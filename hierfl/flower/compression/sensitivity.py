@@ -81,15 +81,22 @@ class Sensitivity:
         )
         return min(max(modest_step, cautious), bold)
 
-    def estimate_noise(self, earlier_noise: float, error: float) -> float:
-        """Return the noise in the version after one with this noise and this rounding error.
+    def accumulate_errors(self, earlier: float, error: float) -> float:
+        """Return the size of a new rounding error together with those that still have an effect."""
+        kept = self._share if self.slope > self._standard_error else 1 - self._share
+        return math.hypot(kept * earlier, error)
 
-        All three are root mean squares.
+    def estimate_noise(self, accumulated: float, error: float) -> float:
+        """Return the noise in the next version, for `accumulate_errors` and the last error.
+
+        All three are root mean squares. While the slope is uncertain, the result is too high.
         """
-        share = min(math.hypot(self.slope, self._standard_error), 1.0)
-        kept = share if self.slope > self._standard_error else 1 - share
         # The first holds if all directions are equally sensitive, the second if only a few are.
-        return max(math.hypot(kept * earlier_noise, share * error), math.sqrt(share / 2) * error)
+        return max(self._share * accumulated, math.sqrt(self._share / 2) * error)
+
+    @property
+    def _share(self) -> float:
+        return min(math.hypot(self.slope, self._standard_error), 1.0)
 
     @property
     def _standard_error(self) -> float:

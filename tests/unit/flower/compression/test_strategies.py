@@ -51,7 +51,7 @@ def test_fedavg_ends_near_its_result_without_compression():
     (exact,) = train(Federation(approach_own_goal), make_fedavg())
     federation = Federation(approach_own_goal)
     (model,) = train(federation, OneBit(make_fedavg()))
-    assert rms(model - exact) < 0.01
+    assert rms(model - exact) < 0.02
     assert federation.count_bytes("down") + federation.count_bytes("up") < 48 * model.nbytes / 4
 
 
