@@ -1,18 +1,21 @@
-# Four unchanged clients of Flower 1.9, two edges and a server: `docker compose up` in this folder.
-# The links from the edges to the server are compressed. No port is published.
+# An unchanged server and four unchanged clients of Flower 1.9: `docker compose up` in this folder.
+# The edge `hub` stands beside the server, and compresses its links to the sites east and west.
+# No port is published.
+
+x-flower: &flower
+  build: {context: ../.., dockerfile: examples/flower-scripts/Dockerfile, target: flower}
+  volumes: [".:/scripts:ro"]
 
 x-client: &client
-  build: {context: ../.., dockerfile: examples/flower-scripts/Dockerfile, target: client}
-  volumes: [".:/scripts:ro"]
+  <<: *flower
   restart: on-failure  # Podman 4 starts a client without waiting for its edge's health check
 
 x-hierfl: &hierfl
   build: {context: ../.., dockerfile: examples/flower-scripts/Dockerfile, target: hierfl}
-  volumes: [".:/scripts:ro"]
 
 x-edge: &edge
   <<: *hierfl
-  command: hierfl flower edge --listen 0.0.0.0:8081 --server server:8080
+  command: hierfl flower edge --listen 0.0.0.0:8081 --server hub:9000
   # Flower's client gives up if nothing listens, so it starts after this check has passed.
   healthcheck:
     test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 8081))"]
@@ -21,8 +24,11 @@ x-edge: &edge
 
 services:
   server:
-    <<: *hierfl
+    <<: *flower
     command: python server.py 0.0.0.0:8080 4
+  hub:
+    <<: *hierfl
+    command: hierfl flower edge --listen 0.0.0.0:9000 --server server:8080 --each-client --one-bit
   east: *edge
   west: *edge
   east-0:

@@ -21,12 +21,14 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "flower-scripts"
 
 
 class Scripts(ExitStack):
-    """A copy of the example whose clients use hierfl, and the processes that a test starts."""
+    """A copy of the example whose scripts use hierfl, and the processes that a test starts."""
 
     def __init__(self, folder):
         super().__init__()
         self.folder = shutil.copytree(EXAMPLE, folder)
-        self.edit("client.py", "import flwr as", "import hierfl.flower as")
+        for file in ("server.py", "client.py"):
+            self.edit(file, "import flwr as", "import hierfl.flower as")
+        self.edit("server.py", "config=config", "config=config, one_bit=True")
         ports = self.enter_context(PortReservations())
         self.server, self.edge = (ports.reserve_port("", "127.0.0.1:0") for _ in range(2))
 

@@ -57,10 +57,10 @@ def check_compose_commands(folder, python=sys.executable):
             command = re.sub(r"([\w-]+):\d+", lambda found: addresses[found[1]], command)
             processes.append(stack.enter_context(start_without_torch(command, folder, python)))
             stack.callback(processes[-1].kill)
-        output, *_ = map(finish, processes)
+        output, hub, *_ = map(finish, processes)
     assert "4 results and 0 failures" in output, output
-    down, up = re.search(r"([\d.]+) bits per coordinate to the nodes, ([\d.]+)", output).groups()
-    assert float(down) < 8 and float(up) < 8, output
+    down, up = re.search(r"([\d.]+) bits per coordinate to the nodes, ([\d.]+)", hub).groups()
+    assert float(down) < 8 and float(up) < 8, hub
     assert float(output.split()[-1]) == pytest.approx(compute_plain_loss(), rel=0.25), output
 
 
