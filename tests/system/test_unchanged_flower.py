@@ -1,5 +1,6 @@
 """Real clients and servers of several Flower releases, each in an environment without hierfl."""
 
+import csv
 import json
 import os
 import shutil
@@ -13,6 +14,7 @@ import numpy as np
 import pytest
 
 from hierfl.process.ports import PortReservations, wait_until_listening
+from tests.released.history import unpack_release
 from tests.system.harness import ENVIRONMENT, LIMIT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
@@ -46,7 +48,7 @@ fl.client.start_numpy_client(server_address=sys.argv[2], client=Client(), **tls)
 """
 
 SERVER = """
-import importlib, json, sys
+import hashlib, importlib, json, sys
 
 fl = importlib.import_module(sys.argv[1])
 count = int(sys.argv[3])
@@ -68,6 +70,13 @@ strategy = fl.server.strategy.FedAvg(
     evaluate_metrics_aggregation_fn=average("steps"),
 )
 strategy.inplace = False  # or Flower rounds the weights of integer arrays to 0
+if "digest" in sys.argv:
+    def aggregate_fit(number, results, failures, aggregate=strategy.aggregate_fit):
+        results.sort(key=lambda pair: pair[1].num_examples)  # Flower's order is random
+        data = b"".join(b"".join(result.parameters.tensors) for _, result in results)
+        found["round %d" % number] = hashlib.sha256(data).hexdigest()
+        return aggregate(number, results, failures)
+    strategy.aggregate_fit = aggregate_fit
 history = fl.server.start_server(
     server_address=sys.argv[2], config=fl.server.ServerConfig(3), strategy=strategy, **options
 )
@@ -134,11 +143,14 @@ class Federation(ExitStack):
         self._start_script(release, "server.py", f"{address} {arguments}")
         wait_until_listening("127.0.0.1", int(address.rpartition(":")[2]))
 
-    def start_edge(self, server, options=""):
+    def start_edge(self, server, options="", python=None):
         """Return the address of a new edge."""
         address = self.reserve_address()
         command = f"-m hierfl flower edge --listen {address} --server {server} {options}"
-        self._start(sys.executable, command, ENVIRONMENT)
+        environment = {**ENVIRONMENT, "PYTHONPATH": ""} if python else ENVIRONMENT
+        self._start(python or sys.executable, command, environment)
+        if "--stay" in options:
+            self._processes.pop()
         wait_until_listening("127.0.0.1", int(address.rpartition(":")[2]))
         return address
 
@@ -152,6 +164,7 @@ class Federation(ExitStack):
             output, _ = process.communicate(timeout=LIMIT_S)
             assert process.returncode == 0 and "Traceback" not in output, output
             outputs += output
+        self._processes.clear()
         return json.loads((self._folder / "result.json").read_text()), outputs
 
     def _start_script(self, release, script, arguments):
@@ -216,16 +229,44 @@ def test_an_edge_is_one_client_of_an_unchanged_server(federation, release):
 
 @pytest.mark.slow(cases=3)
 @pytest.mark.parametrize("release", PYTHONS)
-def test_an_unchanged_server_sees_each_client(federation, release):
+def test_a_server_that_sees_each_client_gets_the_same_bits_as_without_edges(federation, release):
+    results = []
+    for has_edges in (False, True):
+        server = federation.reserve_address()
+        federation.start_server(release, server, "3 digest")
+        top = federation.start_edge(server, "--each-client") if has_edges else server
+        site = federation.start_edge(top) if has_edges else server
+        federation.start_client("1.0.0", site, "1")
+        federation.start_client("1.9.0", site, "2")
+        federation.start_client(release, top, "3")
+        results.append(federation.finish()[0])
+    assert results[0] == results[1] and "round 3" in results[0]
+
+
+def test_edges_that_stay_write_a_table_for_each_run(federation, tmp_path):
     server = federation.reserve_address()
-    federation.start_server(release, server, "3")
-    top = federation.start_edge(server, "--each-client")
-    site = federation.start_edge(top)
+    top = federation.start_edge(server, "--each-client --one-bit --nodes-csv nodes.csv --stay")
+    site = federation.start_edge(top, "--stay")
+    for numbers in ([1, 2], [3]):
+        federation.start_server("1.9.0", server, len(numbers))
+        for number in numbers:
+            federation.start_client("1.9.0", site, number)
+        assert federation.finish()[0] == pytest.approx(compute_result(numbers), rel=0.03)
+    for name, clients in (("nodes.csv", 2), ("nodes-2.csv", 1)):
+        rows = csv.DictReader((tmp_path / name).read_text().splitlines())
+        last = [row for row in rows if (row["round"], row["phase"]) == ("3", "train")]
+        assert [row["role"] for row in last] == ["cloud", "edge", *["device"] * clients]
+        assert int(last[1]["bytes_up"]) < 4 * 20000 < int(last[2]["bytes_up"])
+
+
+def test_a_released_edge_works_below_one_that_shows_each_client(federation, tmp_path_factory):
+    server = federation.reserve_address()
+    federation.start_server("1.9.0", server, "2")
+    top = federation.start_edge(server, "--each-client --one-bit")
+    site = federation.start_edge(top, python=unpack_release("73caa65e", tmp_path_factory).python)
     federation.start_client("1.0.0", site, "1")
     federation.start_client("1.9.0", site, "2")
-    federation.start_client(release, top, "3")
-    result, _ = federation.finish()
-    assert result == pytest.approx(compute_result([1, 2, 3]), rel=1e-5)
+    assert federation.finish()[0] == pytest.approx(compute_result([1, 2]), rel=0.03)
 
 
 def test_links_below_an_unchanged_server_have_tls_and_compression(federation):
@@ -233,10 +274,11 @@ def test_links_below_an_unchanged_server_have_tls_and_compression(federation):
     server = federation.reserve_address()
     federation.start_server("1.9.0", server, "3 tls")
     tls = "--ssl-ca-certfile own.crt --ssl-certfile own.crt --ssl-keyfile own.key"
-    top = federation.start_edge(server, f"{tls} --each-client --one-bit --nodes-csv nodes.csv")
+    top = federation.start_edge(server, f"{tls} --each-client --one-bit --exact-array 7")
     site = federation.start_edge(top, tls)
     for number, release in enumerate(["1.0.0", "1.9.0", "hierfl"], start=1):
         federation.start_client(release, site, f"{number} tls")
     result, outputs = federation.finish()
     assert result == pytest.approx(compute_result([1, 2, 3]), rel=0.03)
     assert "bits per coordinate" in outputs
+    assert "no message has had an array 7" in outputs

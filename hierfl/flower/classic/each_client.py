@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 
 CLIENT_POLL_S = 0.05
 
+END_POLL_S = 0.2
+
 GATHER_S = 0.02
 """The most seconds for which an instruction waits for those to other clients, to share a bundle."""
 
@@ -34,6 +36,12 @@ DISMISSAL_DELAY_S = 1.0
 """Seconds by which a client's connection outlasts its call.
 
 If the whole run ends meanwhile, a client that connects again at once does not meet the old run.
+"""
+
+REJOIN_DELAY_S = 5.0
+"""Seconds after which a client that a failed call has not ended joins again, once it has replied.
+
+That is an edge with rounds of its own, or a client of an edge of a release up to 0.6.0.
 """
 
 
@@ -99,9 +107,7 @@ class EachClientUplink:
             log.info("the server is joined once this edge has %d client(s)", self._min_clients)
         link = self._dispatcher.link
         try:
-            while self._has_calls() or not self._is_ending:
-                if not self._has_calls():
-                    self._check_server()
+            while self._has_calls() or self._is_run_open():
                 self._update_clients()
                 link.wait_for_event(min(link.now() + CLIENT_POLL_S, self._send_at))
                 self._send_instructions()
@@ -115,13 +121,19 @@ class EachClientUplink:
     def _has_calls(self) -> bool:
         return any(client.call for client in self._clients.values())
 
-    def _check_server(self) -> None:
-        """Without a call, find out in another way whether the server is still there."""
+    def _is_run_open(self) -> bool:
+        """Find out without a call whether the run goes on; raise if the server has failed."""
+        if self._is_ending:  # a server may also send its clients away, and wait for others
+            if self._server.probe():
+                return False
+            time.sleep(END_POLL_S)
+            return True
         if self._last_error and self._server.probe():
             problem = f"the server at {self._connector.address} is gone: {self._last_error}"
             raise ParentUnreachable(problem, STAY_HINT)
         self._last_error = ""
         self._server.check_now_and_then()
+        return True
 
     def _update_clients(self) -> None:
         connected = self._grid.find_connected_devices()
@@ -146,7 +158,7 @@ class EachClientUplink:
                     self._join_server(node_id)
 
     def _join_server(self, node_id: int) -> None:
-        if not self._has_calls():
+        if not (self._has_calls() or self._is_ending):
             self._server.wait()  # it may have been restarted while it had no client
         post = self._dispatcher.link.requests.inbox.call
         on_instruction = partial(post, self._read_instruction, node_id)
@@ -226,4 +238,5 @@ class EachClientUplink:
         self._last_error = self._server.explain_end(error)
         client.error = f"the call to the server has ended: {self._last_error}"
         client.dismiss_at = time.monotonic() + DISMISSAL_DELAY_S
-        self._throttle.log(log.warning, "server", f"client {node_id} is let go: {client.error}")
+        client.rejoin_at = client.dismiss_at + REJOIN_DELAY_S
+        self._throttle.log(log.warning, "server", f"client {node_id} is dropped: {client.error}")

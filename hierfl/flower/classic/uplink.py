@@ -105,6 +105,7 @@ class ClassicUplink:
             while True:
                 if (data := call.read()) is None:
                     if self._grid.find_connected_devices():
+                        self._cluster.warn_if_idle()
                         continue
                     call.finish()
                     raise _CallEnded("the edge has no client")

@@ -6,7 +6,7 @@ import logging
 import math
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -16,17 +16,27 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
 from hierfl.errors import RunFailed
+from hierfl.flower.compression.arrays import list_arrays, read_shape_and_dtype
 from hierfl.flower.edges import bundle
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import make_edge_strategy
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.strategy_checks import check_dp_sample_size
-from hierfl.flower.wire import is_train_message
+from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_train_message
 
 log = logging.getLogger(__name__)
 
 CLUSTER_MEAN_KEY = "hierfl.cluster_mean"
 """An empty ConfigRecord that marks the model of a reply as the mean of a cluster's models."""
+
+IDLE_WARNING_S = 60.0
+
+_IDLE_PROBLEM = (
+    "the server has asked this edge nothing for a minute; it may be waiting for more clients, "
+    "since it counts the edge as one"
+)
+_BYTES_PROBLEM = "the model is made of bytes, as XGBoost's is, which this edge cannot average"
+_PROPERTIES_PROBLEM = "the server gets the properties of only one of this edge's clients"
 
 
 @dataclass(frozen=True)
@@ -67,7 +77,10 @@ class ClusterClientApp(ClientApp):
 
     def __init__(self, grid: Grid, settings: EdgeSettings) -> None:
         super().__init__()
-        self._grid = _ClusterGrid(grid, settings.round_timeout)
+        self._grid = _ClusterGrid(grid, settings.round_timeout, self._check_model)
+        self._settings = settings
+        self._problems: set[str] = set()
+        self._idle_since: float | None = None  # None: not yet seen idle; infinite: at work
         self._app = EdgeClientApp(
             "edge",
             self._grid,
@@ -95,7 +108,14 @@ class ClusterClientApp(ClientApp):
         is_training = is_train_message(message)
         self._grid.deadline = time.monotonic() + (timeout or math.inf)
         self._grid.rounds_left = self._app.rounds if is_training else 1
-        reply = self._app(message, context)
+        self._check_model(message)
+        if message.metadata.message_type == "get_properties":
+            self._warn_once(_PROPERTIES_PROBLEM)
+        self._idle_since = math.inf
+        try:
+            reply = self._app(message, context)
+        finally:
+            self._idle_since = None
         if is_training and reply.has_content() and self._app.drops_invalid_replies:
             reply.content[CLUSTER_MEAN_KEY] = ConfigRecord()
         return reply
@@ -106,6 +126,30 @@ class ClusterClientApp(ClientApp):
         messages = bundle.unpack_requests(request.content)
         replies = [self(message, context, options.get("timeout")) for message in messages]
         return Message(bundle.pack_replies(dict(enumerate(replies))), reply_to=request)
+
+    def warn_if_idle(self) -> None:
+        """Warn once if no message has come for long; call this often while the server could ask."""
+        if (since := self._idle_since) is None:
+            self._idle_since = time.monotonic()
+        elif time.monotonic() > since + IDLE_WARNING_S:
+            self._warn_once(_IDLE_PROBLEM)
+
+    def _check_model(self, message: Message) -> None:
+        """Warn if a request or a reply has a model that only a strategy of the user can merge."""
+        if self._settings.strategy is None and is_train_message(message) and message.has_content():
+            arrays = list_arrays(message.content).values()
+            dtypes = {read_shape_and_dtype(array)[1] for array in arrays if array.data}
+            if ONEBIT_RECORD_KEY not in message.content and ("" in dtypes or dtypes == {"uint8"}):
+                self._warn_once(_BYTES_PROBLEM)
+
+    def _warn_once(self, problem: str) -> None:
+        if problem not in self._problems:
+            self._problems.add(problem)
+            log.warning(
+                "warning: %s. To show the server each client, start the edge with --each-client%s.",
+                problem,
+                " and without its own rounds or strategy" if self._settings.runs_strategy else "",
+            )
 
     @contextmanager
     def _hold_nodes(self) -> Iterator[int]:
@@ -129,8 +173,11 @@ class ClusterClientApp(ClientApp):
 class _ClusterGrid(GridWrapper):
     """Gives each round an equal share of the time that is left."""
 
-    def __init__(self, grid: Grid, round_timeout: float | None) -> None:
+    def __init__(
+        self, grid: Grid, round_timeout: float | None, on_reply: Callable[[Message], None]
+    ) -> None:
         super().__init__(grid)
+        self._on_reply = on_reply
         self.deadline = math.inf
         self.rounds_left = 1
         self.held_node_ids: list[int] = []
@@ -147,6 +194,8 @@ class _ClusterGrid(GridWrapper):
         timeout = limit if limit < math.inf else None
         messages = list(messages)
         replies = list(self._grid.send_and_receive(messages, timeout=timeout))
+        for reply in replies:
+            self._on_reply(reply)
         asked = {message.metadata.dst_node_id for message in messages}
         for node_id in sorted(asked - {reply.metadata.src_node_id for reply in replies}):
             log.warning("client %d did not reply in time; the edge goes on without it", node_id)

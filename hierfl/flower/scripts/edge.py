@@ -59,6 +59,12 @@ class EachClientSettings:
     exact_arrays: Sequence[int] = ()
     nodes_csv: Path | None = None
 
+    def number_file(self, run: int) -> EachClientSettings:
+        """Return the settings for a run, counted from 1: the second writes nodes-2.csv."""
+        if self.nodes_csv is None or run == 1 or not self.nodes_csv.is_file():
+            return self
+        return replace(self, nodes_csv=self.nodes_csv.with_stem(f"{self.nodes_csv.stem}-{run}"))
+
 
 class ScriptEdge(ClientApp):
     """Relays the messages of a server to the clients of a grid, or answers them as one client.
@@ -128,7 +134,10 @@ class ScriptEdge(ClientApp):
         self._has_started |= len(clients) >= self._settings.min_clients
         if not (self._has_started and clients):
             return []
-        return clients if self._cluster is None else [self._node_id]
+        if self._cluster is None:
+            return clients
+        self._cluster.warn_if_idle()
+        return [self._node_id]
 
     def _send_costs(self, message: CostsMessage) -> None:
         self._client.progress(encode_progress_json(message))
@@ -186,12 +195,13 @@ def run_script_edge(
                     found = find_server(server, root_certificates, patience=patience)
                     connector = ParentConnector(server, "this edge", **found.options)
                     if found.is_unchanged and each_client is not None:
-                        _serve_each_client(connector, grid, loop, settings, each_client, power)
+                        numbered = each_client.number_file(run + 1)
+                        _serve_each_client(connector, grid, loop, settings, numbered, power)
                     elif found.is_unchanged:
                         grid.link.admit_children()
                         ClassicUplink(connector, grid, grid.link, run_settings).serve()
                     else:
-                        log.info("the server at %s is hierfl's", server)
+                        _announce_relay(server, each_client)
                         ScriptEdge(
                             grid, server, run_settings, power=power, loop=loop, **found.options
                         ).serve()
@@ -202,6 +212,15 @@ def run_script_edge(
             log.info("the run is over; this edge %s", describe_traffic([grid]))
             if not stays:
                 return
+
+
+def _announce_relay(server: str, each_client: EachClientSettings | None) -> None:
+    log.info("the server at %s is hierfl's", server)
+    if each_client is not None and (each_client.one_bit or each_client.nodes_csv):
+        log.warning(
+            "warning: --one-bit, --exact-array and --nodes-csv have no effect at this edge; give "
+            "them to the edge that connects to Flower's server, or to hierfl's start_server"
+        )
 
 
 def _serve_each_client(

@@ -16,7 +16,7 @@ from hierfl.config import CLOUD
 from hierfl.config.types import MAX_WATTS
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
-from hierfl.flower.scripts.open_grid import OpenGrid
+from hierfl.flower.scripts.open_grid import OpenGrid, parse_caller
 from hierfl.link.usage_ledger import UsageLedger
 from hierfl.runs.node_recorder import NodeRecorder, PhaseEnergy
 from hierfl.runs.node_table import EVALUATE_PHASE, TRAIN_PHASE, format_node_rows
@@ -138,9 +138,7 @@ def record_nodes(
 
 
 def _get_role(name: str) -> str:
-    if name == CLOUD:
-        return "cloud"
-    return "edge" if name.startswith("edge-") else "device"
+    return "cloud" if (caller := parse_caller(name)) is None else caller.role
 
 
 def _enter_phase(recorder: NodeRecorder, messages: Sequence[Message]) -> None:

@@ -8,7 +8,7 @@ import secrets
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from flwr.app import DEFAULT_TTL, Message
 
@@ -42,6 +42,21 @@ hierfl's own client is noticed sooner; see `PacedStream.probe_peer`.
 """
 
 _CALLER_NAME = re.compile(r"(client|edge)-([0-9]{1,19})")
+
+
+class Caller(NamedTuple):
+    """A client or an edge. On the link, its name has the other fields: `client-ID` or `edge-ID`."""
+
+    name: str
+    role: Literal["device", "edge"]
+    node_id: int
+
+
+def parse_caller(name: str) -> Caller | None:
+    """Return the node of a name, which may end in `@HOST`; None if it is no client or edge."""
+    if (match := _CALLER_NAME.fullmatch(name.partition("@")[0])) is None:
+        return None
+    return Caller(match[0], "edge" if match[1] == "edge" else "device", int(match[2]))
 
 
 def draw_node_id() -> int:
@@ -80,7 +95,7 @@ class OpenGrid(RelayGrid):
         super().__init__(self.link)
         self.classic = ClassicGateway(self.link, draw_node_id)
         self.dispatcher = MessageDispatcher(self, self.link)
-        self._callers: dict[str, str] = {}  # their own names, by the roster's names
+        self._callers: dict[str, Caller] = {}  # by the roster's names
         self._on_costs: Callable[[CostsMessage], None] = lambda message: None
         self._on_messages: Callable[[Sequence[Message]], None] = lambda messages: None
 
@@ -101,11 +116,14 @@ class OpenGrid(RelayGrid):
 
     def _describe_caller(self, child: str) -> str:
         """Return `client-ID@HOST`: the id is random, so only the host tells users who it is."""
-        return f"{self._callers[child]}@{self.link.roster[child].host}"
+        return f"{self._callers[child].name}@{self.link.roster[child].host}"
 
     def _may_report(self, child: str, node: str, parent: str) -> bool:
-        is_caller = _CALLER_NAME.fullmatch(node.partition("@")[0]) is not None
-        return is_caller and self._callers[child].startswith("edge-") and parent.startswith("edge-")
+        are_edges = all(
+            one is not None and one.role == "edge"
+            for one in (self._callers[child], parse_caller(parent))
+        )
+        return are_edges and parse_caller(node) is not None
 
     def _start_exchange(
         self, messages: list[Message], timeout: float | None, *, pushed: bool = False
@@ -117,8 +135,8 @@ class OpenGrid(RelayGrid):
         return self.find_connected_devices()
 
     def get_device_id(self, child: int) -> int | None:
-        kind, _, node_id = self._callers[self.link.names[child]].partition("-")
-        return int(node_id) if kind == "client" else None
+        caller = self._callers[self.link.names[child]]
+        return caller.node_id if caller.role == "device" else None
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
@@ -172,8 +190,8 @@ class OpenGrid(RelayGrid):
         # An edge that waits for a hung client still needs the time for both transfers.
         return timeout + max(EDGE_GRACE_S, timeout)
 
-    def _assign_name(self, caller: str) -> str:
-        if not _CALLER_NAME.fullmatch(caller):
+    def _assign_name(self, own_name: str) -> str:
+        if (caller := parse_caller(own_name)) is None or caller.name != own_name:
             raise AdmissionRefused("this is the server of a Flower script, not of a topology")
         for name, holder in self._callers.items():
             if holder == caller:
@@ -199,7 +217,7 @@ class OpenGrid(RelayGrid):
         with suppress(PayloadError):
             message = decode_progress_json(progress)
             if isinstance(message, CostsMessage) and (
-                caller.startswith("edge-") or message.costs.keys() == {caller}
+                caller.role == "edge" or message.costs.keys() == {caller.name}
             ):
                 self._on_costs(message)
 

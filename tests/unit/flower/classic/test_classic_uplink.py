@@ -144,3 +144,40 @@ def test_a_server_of_neither_kind_is_named(hierarchy):
     hierarchy.callback(server.stop, None)
     with pytest.raises(LinkError, match="neither hierfl's start_server nor Flower's"):
         hierarchy.make_uplink(f"127.0.0.1:{port}").serve()
+
+
+def find_advice(caplog):
+    return [line for line in caplog.messages if "--each-client" in line]
+
+
+@pytest.mark.medium
+def test_an_edge_that_is_not_asked_names_the_other_way(hierarchy, monkeypatch, caplog):
+    monkeypatch.setattr("hierfl.flower.edges.cluster.IDLE_WARNING_S", 0)
+    wait_until(lambda: find_advice(caplog))
+    assert "waiting for more clients" in find_advice(caplog)[0]
+
+
+@pytest.mark.parametrize(
+    ("model", "warnings"),
+    [
+        (fl.Parameters([b'{"trees": []}'], ""), 1),
+        (fl.ndarrays_to_parameters([np.frombuffer(b"pickled", "u1")]), 1),
+        (FIT.parameters, 0),
+    ],
+)
+def test_an_edge_that_gets_bytes_names_the_other_way(hierarchy, model, warnings, caplog):
+    future = hierarchy.ask("fit", fl.FitIns(fl.Parameters([], ""), {}))
+    for client in hierarchy.clients:
+        answer(client, fit_res=serde.fit_res_to_proto(fl.FitRes(OK, model, 1, {})))
+    future.result()
+    assert len(find_advice(caplog)) == warnings
+    assert "Traceback" not in caplog.text
+
+
+def test_an_edge_that_passes_on_properties_names_the_other_way(hierarchy, caplog):
+    future = hierarchy.ask("get_properties", fl.GetPropertiesIns({}))
+    for client in hierarchy.clients:  # either may be asked
+        hierarchy.pool.submit(answer, client, get_properties_res={"status": {}})
+    future.result()
+    (line,) = find_advice(caplog)
+    assert "properties of only one" in line
