@@ -9,7 +9,7 @@ from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
-from hierfl.flower.compression.arrays import read_shape_and_dtype
+from hierfl.flower.compression.arrays import NUMPY_STYPE, read_shape_and_dtype
 
 OLDER_RECORD_PREFIXES = ("fitins.", "evaluateins.", "getparametersins.", "getpropertiesins.")
 """The names of a request's records begin with one of these."""
@@ -19,6 +19,14 @@ OLDER_WEIGHT_KEY = "num_examples"
 
 OWN_METRIC_PREFIX = "metrics."
 """Keeps the app's metric `loss` apart from the result's loss."""
+
+NO_ARRAYS_KEY = "_empty"
+"""The name of Flower's stand-in, which keeps the format of a model without arrays."""
+
+
+def make_empty_model() -> ArrayRecord:
+    """Return the record of `ndarrays_to_parameters([])`."""
+    return ArrayRecord({NO_ARRAYS_KEY: Array("", (), NUMPY_STYPE, b"")})
 
 
 def is_older_request(message: Message) -> bool:
@@ -58,7 +66,7 @@ def convert_from_result(result: RecordDict, weight_key: str) -> RecordDict:
     metrics[weight_key] = metrics.pop(OLDER_WEIGHT_KEY, 0)
     for key, value in _select_numbers(result).items():
         metrics[OWN_METRIC_PREFIX + key] = float(value)
-    arrays = {name: describe_arrays(record) for name, record in result.array_records.items()}
+    arrays = {name: _convert_model(record) for name, record in result.array_records.items()}
     return RecordDict({**arrays, **result.config_records, "metrics": metrics})
 
 
@@ -97,6 +105,15 @@ def convert_to_result(
             own[name] = value
     result[f"{kind}.metrics"] = ConfigRecord(own)
     return result
+
+
+def _convert_model(record: ArrayRecord) -> ArrayRecord:
+    model = describe_arrays(record)
+    model.pop(NO_ARRAYS_KEY, None)
+    for array in model.values():
+        if array.dtype:  # older strategies read a .npy file whatever its `tensor_type` is
+            array.stype = NUMPY_STYPE
+    return model
 
 
 def _select_numbers(result: RecordDict) -> dict[str, float]:

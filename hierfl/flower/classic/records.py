@@ -12,7 +12,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from hierfl.errors import PayloadError
 from hierfl.flower.classic import classic_pb2 as pb
-from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
+from hierfl.flower.older_messages import NO_ARRAYS_KEY, OLDER_WEIGHT_KEY
 from hierfl.link.frames import MAX_PAYLOADS
 
 JOIN_METHOD = "/flwr.proto.FlowerService/Join"
@@ -24,8 +24,6 @@ RECORD_STEMS = {
     "evaluate": "evaluate",
 }
 """By message type, in the order of the status codes, how the names of its records begin."""
-
-_NO_ARRAYS_KEY = "_empty"  # Flower's stand-in, which keeps the format of a model without arrays
 
 _VALUE_FIELDS = {bool: "flag", int: "integer", float: "real", str: "text", bytes: "data"}
 
@@ -107,13 +105,13 @@ def read_result(kind: str, result: pb.Result) -> RecordDict:
 
 
 def _write_model(record: ArrayRecord, model: pb.Model) -> None:
-    model.arrays.extend(array.data for name, array in record.items() if name != _NO_ARRAYS_KEY)
+    model.arrays.extend(array.data for name, array in record.items() if name != NO_ARRAYS_KEY)
     model.format = next((array.stype for array in record.values()), "")
 
 
 def _read_model(model: pb.Model) -> ArrayRecord:
     _check_count(len(model.arrays))
-    arrays = {str(index): data for index, data in enumerate(model.arrays)} or {_NO_ARRAYS_KEY: b""}
+    arrays = {str(index): data for index, data in enumerate(model.arrays)} or {NO_ARRAYS_KEY: b""}
     return ArrayRecord({name: Array("", (), model.format, data) for name, data in arrays.items()})
 
 

@@ -20,7 +20,7 @@ from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.payloads import is_compressed, read_exact_arrays
 from hierfl.flower.edges import further_records, node_metrics
 from hierfl.flower.edges.reply_checks import (
-    choose_expected_arrays,
+    find_damaged_replies,
     find_invalid_replies,
 )
 from hierfl.flower.mod import onebit
@@ -31,6 +31,7 @@ from hierfl.flower.older_messages import (
     find_result_metrics,
     has_failed_status,
     is_older_request,
+    make_empty_model,
 )
 from hierfl.flower.strategy import OneBit
 from hierfl.flower.strategy_checks import (
@@ -110,7 +111,8 @@ class EdgeClientApp(ClientApp):
         strategy: the strategy.
         rounds: rounds of the strategy per round of the cloud.
         timeout: seconds after which a round is closed if there is a quorum.
-        drops_invalid_replies: whether replies that FedAvg cannot aggregate are dropped.
+        drops_invalid_replies: whether replies that FedAvg cannot aggregate are dropped; else only
+            damaged ones are.
         report_fault: receives a line for each device whose reply is missing or dropped.
         on_round: called after each round of the strategy with the cloud's round, the round within
             it, both from 1, and the number of replies.
@@ -254,10 +256,11 @@ class EdgeClientApp(ClientApp):
                 raise self._make_failure("the cloud's noise is made for updates of all devices")
             if self.faults and len(successful) < min(self.min_replies, len(messages)):
                 raise self._make_failure(f"fewer than {self.min_replies} nodes returned a model")
-            merged, metrics = self.strategy.aggregate_train(number, replies)
+            with _weigh_equally_without_examples(replies, get_weight_key(self.strategy)):
+                merged, metrics = self.strategy.aggregate_train(number, replies)
             if merged is None:
                 raise self._make_failure("no device returned a model")
-            arrays = merged
+            arrays = make_empty_model() if instruction.is_older and not merged else merged
             self.on_round(instruction.server_round, number - first + 1, len(successful))
         key = next(
             (key for one in successful for key in one.content.array_records), instruction.arrays_key
@@ -282,7 +285,8 @@ class EdgeClientApp(ClientApp):
                 *self.strategy.configure_evaluate(number, instruction.arrays, config, self._grid)
             ]
         replies = self._exchange_with_devices(instruction, messages, None)
-        metrics = self.strategy.aggregate_evaluate(instruction.server_round, replies)
+        with _weigh_equally_without_examples(replies, get_weight_key(self.strategy)):
+            metrics = self.strategy.aggregate_evaluate(instruction.server_round, replies)
         if metrics is None:
             raise self._make_failure("no device returned metrics")
         successful = _select_successful(replies)
@@ -307,20 +311,20 @@ class EdgeClientApp(ClientApp):
             converted = convert_from_results(results, get_weight_key(self.strategy))
             for reply, content in zip(successful, converted, strict=True):
                 reply.content = content
-            if arrays is not None:
-                arrays = choose_expected_arrays(converted, arrays)
         faults = {
             reply.metadata.src_node_id: get_error_reason(reply)
             for reply in replies
             if reply.has_error()
         }
+        successful = _select_successful(replies)
         if self.drops_invalid_replies:
-            found = find_invalid_replies(
-                _select_successful(replies), arrays, get_weight_key(self.strategy)
-            )
-            faults |= {node: f"{flaw}: its reply is left out" for node, flaw in found.items()}
-            replies = [reply for reply in replies if reply.metadata.src_node_id not in found]
-            self.on_dropped([self._names[node] for node in found if node in self._names])
+            weight_key = get_weight_key(self.strategy)
+            found = find_invalid_replies(successful, arrays, weight_key, instruction.is_older)
+        else:
+            found = find_damaged_replies(successful, arrays or ArrayRecord())
+        faults |= {node: f"{flaw}: its reply is left out" for node, flaw in found.items()}
+        replies = [reply for reply in replies if reply.metadata.src_node_id not in found]
+        self.on_dropped([self._names[node] for node in found if node in self._names])
         self.faults = {self._names.get(node, f"node {node}"): why for node, why in faults.items()}
         for child, why in self.faults.items():
             self.report_fault(f"{child}: {why}")
@@ -346,6 +350,24 @@ class EdgeClientApp(ClientApp):
         reasons = [f"{child}: {why}" for child, why in self.faults.items()]
         example = f", for example {reasons[0]}" if reasons else ""
         return RunFailed(f"{self.name}: {problem}{example}")
+
+
+@contextmanager
+def _weigh_equally_without_examples(replies: list[Message], weight_key: str) -> Iterator[None]:
+    """Keep a strategy from dividing by zero; the edge's own reply still has no examples."""
+    records = [
+        record
+        for reply in _select_successful(replies)
+        for record in reply.content.metric_records.values()
+        if weight_key in record
+    ]
+    if any(record[weight_key] for record in records):
+        records = []
+    for record in records:
+        record[weight_key] = 1
+    yield
+    for record in records:
+        record[weight_key] = 0
 
 
 def _select_successful(replies: list[Message]) -> list[Message]:

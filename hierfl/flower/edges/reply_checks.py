@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
-from flwr.app import ArrayRecord, Message, RecordDict
+from flwr.app import Array, ArrayRecord, Message, RecordDict
+from numpy.typing import NDArray
 
-from hierfl.errors import sanitize_peer_message
+from hierfl.errors import PayloadError, sanitize_peer_message
+from hierfl.flower.compression.arrays import NUMPY_STYPE
 
 
 def find_invalid_replies(
-    replies: Sequence[Message], sent: ArrayRecord | None, weight: str
+    replies: Sequence[Message], sent: ArrayRecord | None, weight: str, is_older: bool = False
 ) -> dict[int, str]:
     """Return node id -> problem, for the replies that FedAvg cannot aggregate.
 
@@ -23,15 +25,30 @@ def find_invalid_replies(
         replies: the replies of one round, without errors.
         sent: the arrays that were sent to the nodes; None: only metrics were requested.
         weight: the name of the metric by which replies are weighted.
+        is_older: whether the nodes have Flower's older interface, where the model that was sent is
+            often a dummy. All nodes may then return other arrays, or new infinities and NaNs.
     """
+    contents = {reply.metadata.src_node_id: reply.content for reply in replies}
+    expected = sent
+    if is_older and sent is not None:
+        expected = _choose_expected_arrays([*contents.values()], sent)
     found = {}
-    keys_by_node = {}
-    for reply in replies:
-        node = reply.metadata.src_node_id
-        if flaw := _find_reply_problem(reply.content, sent, weight):
+    suspects = {}
+    for node, content in contents.items():
+        if flaw := _find_reply_problem(content, expected, weight):
             found[node] = flaw
-        else:
-            keys_by_node[node] = _collect_metric_keys(reply.content)
+        elif sent is not None:
+            try:
+                suspects[node] = _find_suspect_arrays(content, sent)
+            except PayloadError as error:
+                found[node] = error.message
+    counts = Counter(flaw for flaws in suspects.values() for flaw in flaws)
+    for node, flaws in suspects.items():
+        if own := [flaw for flaw in flaws if not is_older or counts[flaw] < len(suspects)]:
+            found[node] = own[0]
+    keys_by_node = {
+        node: _collect_metric_keys(one) for node, one in contents.items() if node not in found
+    }
     if keys_by_node:
         # Nothing says which metrics are right, so the most common set of names counts.
         usual, _ = Counter(keys_by_node.values()).most_common(1)[0]
@@ -44,12 +61,28 @@ def find_invalid_replies(
     return found
 
 
-def choose_expected_arrays(contents: Sequence[RecordDict], sent: ArrayRecord) -> ArrayRecord:
-    """Return `sent` if a reply has its names and shapes, else arrays with the most common ones.
+def find_damaged_replies(replies: Sequence[Message], sent: ArrayRecord) -> dict[int, str]:
+    """Return node id -> problem, for replies in which a NumPy array of the model has no numbers.
 
-    Clients of Flower's older interface often get an empty or a dummy model first.
+    If all have one, none is returned: that is a format for the user's own strategy.
     """
+    found = {}
+    for reply in replies:
+        try:
+            for model in reply.content.array_records.values():
+                for key, array in model.items():
+                    if key in sent and array.stype == NUMPY_STYPE:
+                        _read_numbers(key, array)
+        except PayloadError as error:
+            found[reply.metadata.src_node_id] = error.message
+    return found if len(found) < len(replies) else {}
+
+
+def _choose_expected_arrays(contents: Sequence[RecordDict], sent: ArrayRecord) -> ArrayRecord:
+    """Return `sent` if a reply has its names and shapes, else arrays with the most common ones."""
     models = [model for content in contents for model in content.array_records.values()]
+    # Empty and unreadable models must not outvote a trained one.
+    models = [one for one in models if one and all(a.dtype for a in one.values())] or models
     layouts = [tuple((key, *array.shape) for key, array in one.items()) for one in (sent, *models)]
     if not models or layouts[0] in layouts[1:]:
         return sent
@@ -86,17 +119,51 @@ def _compare_arrays(returned: ArrayRecord, sent: ArrayRecord) -> str | None:
                 f"it returned {key!r} with the shape {returned_shape}, "
                 f"where the model has {sent_shape}"
             )
-        try:
-            values = returned[key].numpy()
-        except (ValueError, TypeError, EOFError) as error:
-            return f"it returned a damaged {key!r} ({sanitize_peer_message(str(error))})"
-        # One NaN or infinity makes the sum non-finite, and the sum needs no temporary array.
-        if not math.isfinite(float(values.sum(dtype=np.float64))):
-            return f"it returned {key!r} with values that are not finite"
     extra_keys = [key for key in returned if key not in sent]
     if extra_keys:
         return f"it returned an array {extra_keys[0]!r}, which the model does not have"
     return None
+
+
+def _read_numbers(key: str, array: Array) -> NDArray[Any]:
+    """Return the values of a reply's array; raise PayloadError unless they are numbers."""
+    try:
+        values = array.numpy()
+        if values.shape != tuple(array.shape):
+            raise ValueError(f"its data have the shape {values.shape}")
+    except Exception as error:  # NumPy's parsers raise many kinds
+        reason = sanitize_peer_message(str(error))
+        raise PayloadError(f"it returned a damaged {key!r} ({reason})") from None
+    if values.dtype.kind not in "biufc":
+        raise PayloadError(f"it returned {key!r} as {values.dtype.name}, which cannot be averaged")
+    return values
+
+
+def _find_suspect_arrays(content: RecordDict, sent: ArrayRecord) -> list[str]:
+    """Return a problem for each array with complex or non-finite values that were not sent.
+
+    Raises:
+        PayloadError: if an array cannot be averaged.
+    """
+    (returned,) = content.array_records.values()
+    flaws = []
+    for key, array in returned.items():
+        values = _read_numbers(key, array)
+        if values.dtype.kind == "c" and key in sent and "complex" not in sent[key].dtype:
+            flaws.append(f"it returned {key!r} with complex values, where the model has none")
+        if not np.isfinite(values).all() and not _has_same_non_finite(sent, key, values):
+            flaws.append(f"it returned {key!r} with values that are not finite")
+    return flaws
+
+
+def _has_same_non_finite(sent: ArrayRecord, key: str, values: NDArray[Any]) -> bool:
+    """Return whether the sent array has each infinity and NaN of `values`, as a mask does."""
+    try:
+        before = _read_numbers(key, sent[key])
+    except (KeyError, PayloadError):
+        return False
+    at = ~np.isfinite(values)
+    return before.shape == values.shape and np.array_equal(before[at], values[at], equal_nan=True)
 
 
 MetricKeys = frozenset[tuple[str, str, int]]
