@@ -91,6 +91,8 @@ class _ClientStream(ClientApp):
         self._instructions: asyncio.Queue[bytes] = asyncio.Queue()
         self._results: SimpleQueue[bytes | None] = SimpleQueue()
         self._awaits_result = False
+        self._holds_result = False  # it has been read, and the grid does not have it yet
+        self._has_call_ended = False
         self._instruction_bytes = 0
         self._goodbye: link_pb2.Goodbye | None = None
         self._is_over = asyncio.Event()
@@ -120,7 +122,7 @@ class _ClientStream(ClientApp):
         finally:
             writing.cancel()
             reading.cancel()
-            self._leave()
+            self._leave_after_result()
         if self._goodbye is not None:
             await self._rpc.abort(grpc.StatusCode.ABORTED, f"hierfl: {self._goodbye.reason}")
 
@@ -139,9 +141,10 @@ class _ClientStream(ClientApp):
                         self._child.disconnect(link_pb2.Goodbye.REFUSED, reason)
                     break
                 self._awaits_result = False
+                self._holds_result = True
                 self._results.put(self._count_bytes(UP, data))
                 del data  # may be large: free it before waiting for the next message
-        self._leave()
+        self._leave_after_result()
 
     def _count_bytes(self, way: int, message: bytes) -> bytes:
         if self._child.connection is not None:
@@ -159,6 +162,15 @@ class _ClientStream(ClientApp):
             self._link.ledger.correct(self._child.name, "up", -len(reply))
             with suppress(LinkError):  # the grid has withdrawn the request
                 self._link.receive(self._child, reply, len(reply))
+        self._holds_result = False
+        if self._has_call_ended:
+            self._leave()
+
+    def _leave_after_result(self) -> None:
+        """Note the end of the call; the result of a client that exits right after it counts."""
+        self._has_call_ended = True
+        if not self._holds_result:
+            self._leave()
 
     def _leave(self) -> None:
         if not self._is_over.is_set():

@@ -155,7 +155,7 @@ def test_the_log_names_the_limits_after_an_oversized_result(caplog):
         assert f"grpc_max_message_length must cover the instruction ({size:,} bytes)" in caplog.text
 
 
-@pytest.mark.parametrize(("length", "form"), [(500, "numpy.ndarray"), (None, "other")])
+@pytest.mark.parametrize(("length", "form"), [(500, "numpy.ndarray"), (500, "other")])
 def test_an_edge_names_a_damaged_array_and_averages_the_others(cluster, caplog, length, form):
     call, write = cluster.join()
     other = cluster.join()
@@ -190,3 +190,13 @@ def test_a_result_without_an_instruction_disconnects_the_client(cluster):
     write(ClientMessage(fit_res={}).SerializeToString())
     assert "without an instruction" in call.details()
     assert not cluster.grid.get_node_ids()
+
+
+def test_the_result_of_a_client_that_leaves_right_after_it_counts(cluster):
+    for _ in range(10):  # its end races with the thread that translates the result
+        call, write = cluster.join()
+        replies = cluster.train()
+        add_noise(call, write)
+        write(None)
+        assert [reply.has_content() for reply in replies.result()] == [True]
+        wait_until(lambda: not cluster.grid.get_node_ids())
