@@ -10,7 +10,7 @@ Only `set_message_id` writes a private field, and only `is_legacy_app` reads som
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import Any, NamedTuple, NoReturn
@@ -105,6 +105,11 @@ def import_older_module(name: str) -> Any:
         return import_module(f"flwr.{name}")
     except ImportError as error:
         raise _make_version_error(error.msg) from error
+
+
+def check_older_config(config: Mapping[str, object]) -> None:
+    """Raise ValueError if Flower's `start_server` could not send the config of an instruction."""
+    import_older_module("common.serde").metrics_to_proto(config)
 
 
 def ensure_task_identity(run_id: int) -> None:

@@ -80,10 +80,14 @@ def _read_first_variable(*names: str) -> str:
 
 
 def _matches_host(entry: str, host: str) -> bool:
-    """Return whether an entry of `no_proxy` is the network of a host, or the end of its name."""
+    """Return whether an entry of `no_proxy` is a host, its network or its domain.
+
+    >>> [_matches_host(entry, "hub.lab") for entry in ("lab", ".lab", ".HUB.lab", "b.lab")]
+    [True, True, True, False]
+    """
     with suppress(ValueError):
         return ip_address(host) in ip_network(entry, strict=False)
-    return host.lower().endswith(entry.lower())
+    return f".{host.lower()}".endswith(f".{entry.lower().removeprefix('.')}")
 
 
 @cache

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import grpc
 
@@ -44,9 +42,6 @@ class FoundServer:
 
     options: ConnectorOptions
     is_unchanged: bool
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter((self.options["server_tls"], self.is_unchanged))
 
 
 def _parse_address(address: str) -> tuple[str, int]:

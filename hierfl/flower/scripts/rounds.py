@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from flwr.app import Message
@@ -43,6 +45,20 @@ def make_server(server: Any, config: Any, strategy: Any, client_manager: Any) ->
     return older_server.init_defaults(server, config, strategy, client_manager)
 
 
+class _DismissibleProxy(ScriptClientProxy):
+    """A proxy whose `reconnect` takes the client out of the rounds, as that of `start_server` does.
+
+    Attributes:
+        on_dismissed: gets the node id, and the seconds for which the client is sent away.
+    """
+
+    on_dismissed: Callable[[int, float], None]
+
+    def reconnect(self, ins: Any, timeout: float | None, group_id: int | None) -> Any:
+        self.on_dismissed(self.node_id, ins.seconds or math.inf)
+        return super().reconnect(ins, timeout, group_id)
+
+
 class ScriptRounds:
     """Keeps a server's `ClientManager` up to date while the server runs its rounds.
 
@@ -74,8 +90,9 @@ class ScriptRounds:
             self._batches.start_compressing(ServerEnd(grid.classic.node_ids, exact_arrays))
         self._proxies: dict[int, Any] = {}
         self._late_clients: set[int] = set()  # they have missed a timeout, and are not back
+        self._dismissed_until: dict[int, float] = {}  # monotonic times, by node id
         self._warnings: set[str] = set()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a client manager's `unregister` may dismiss a client
         grid.announce = flower_log.info
 
     def run(self, config: Any) -> Any:
@@ -88,8 +105,8 @@ class ScriptRounds:
             ):
                 history = older_server.run_fl(self._server, config)
         finally:
-            for proxy in self._proxies.values():  # the script may use its manager again
-                self._server.client_manager().unregister(proxy)
+            for node_id in [*self._proxies]:  # the script may use its manager again
+                self._unregister_client(node_id)
         flower_log.info("the server %s", describe_traffic([self._grid]))
         return history
 
@@ -124,6 +141,16 @@ class ScriptRounds:
             self._warnings.add(line)
             flower_log.warning("%s", line)
 
+    def _dismiss_client(self, node_id: int, seconds: float) -> None:
+        if not self._is_simulated:  # Flower's simulation ignores it too
+            with self._lock:
+                self._dismissed_until[node_id] = time.monotonic() + seconds
+                self._unregister_client(node_id)
+
+    def _unregister_client(self, node_id: int) -> None:
+        if (proxy := self._proxies.pop(node_id, None)) is not None:
+            self._server.client_manager().unregister(proxy)
+
     def _update_clients(self) -> None:
         manager = self._server.client_manager()
         with self._lock:
@@ -136,14 +163,17 @@ class ScriptRounds:
                 and len(connected) < get_min_nodes(self._server.strategy)
             ):
                 connected |= self._late_clients
+            now = time.monotonic()
+            connected = {one for one in connected if self._dismissed_until.get(one, now) <= now}
             # Flower's client manager then waits, which nodes.csv must not count as computing.
             lacks_clients = len(connected) < get_min_nodes(self._server.strategy)
             self._grid.link.roster.usage.clock.set_waiting(self, lacks_clients)
             for node_id in self._proxies.keys() - connected:
-                manager.unregister(self._proxies.pop(node_id))
+                self._unregister_client(node_id)
             added = sorted(connected - self._proxies.keys())
             for node_id in added:
-                proxy: Any = ScriptClientProxy(node_id, self._batches, self._grid.run.run_id)
+                proxy: Any = _DismissibleProxy(node_id, self._batches, self._grid.run.run_id)
+                proxy.on_dismissed = self._dismiss_client
                 if self._is_simulated:
                     proxy.partition_id = node_id
                 self._proxies[node_id] = proxy
