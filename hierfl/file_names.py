@@ -14,6 +14,7 @@ class RunFiles:
     """The names in a run folder; docs/run-files.md describes the contents."""
 
     CONFIG = "config.yaml"
+    CODE = "code.json"
     FACTS = "facts.json"
     METRICS = "metrics.jsonl"
     LOST_METRICS = "metrics.lost.jsonl"

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from hierfl.code_copy import activate_code_copy
 from hierfl.errors import ConfigError
 
 _MAIN_MODULE_HINT = (
@@ -69,6 +70,7 @@ def import_object(reference: str, config_key: str, folder: Path | None = None) -
             f"{folder or 'the current directory'} or installed.",
         )
     _check_module_name(module_name, attribute, config_key)
+    activate_code_copy()
     for search_folder in search_folders:
         if str(search_folder) not in sys.path:
             sys.path.insert(0 if folder else len(sys.path), str(search_folder))

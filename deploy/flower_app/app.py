@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 import click
 from packaging.requirements import InvalidRequirement, Requirement
 
+from hierfl.code_copy import read_user_file
 from hierfl.config import Config, Tree
 from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.environment import EnvironmentFingerprint
@@ -97,7 +98,7 @@ def read_flower_app(folder: Path, overrides: Sequence[str], *, runs_here: bool =
     folder = folder.expanduser().resolve()
     file = folder / "pyproject.toml"
     try:
-        project = tomllib.loads(file.read_text(encoding="utf-8"))
+        project = tomllib.loads(read_user_file(file).decode())
         valid, problems, _ = validate_config(project, check_module=False)
     except (FileNotFoundError, NotADirectoryError):
         raise ConfigError(

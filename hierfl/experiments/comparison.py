@@ -13,10 +13,12 @@ from typing import Any
 from hierfl.api.notebook import render_html_plot, render_html_table
 from hierfl.api.run import Run, load_run
 from hierfl.api.topology import Topology, convert_to_topology, get_import_reference
+from hierfl.code_copy import freeze_user_code
 from hierfl.config import Config, load_config
 from hierfl.config.features import RunMode
 from hierfl.deploy.ssh.trials.runner import HostRunner
 from hierfl.errors import ConfigError, DataError
+from hierfl.experiments.code_versions import exclude_other_code
 from hierfl.experiments.figure import PLOT_FILE, label_trial_run, write_experiment_plot
 from hierfl.experiments.reference_rows import add_reference_rows, train_missing_references
 from hierfl.experiments.settings import hide_variant_secrets, parse_variant, split_list
@@ -229,16 +231,21 @@ def compare(
         )
     if references:
         train_missing_references(trials, progress)
+    trials = exclude_other_code(trials)
     add_reference_rows(build_comparison_table(trials, target_value), trials).write(folder)
     write_comparison_plot(trials, folder / PLOT_FILE)
     runs: dict[str, list[Run]] = {}
     for trial in trials:
         name = "{algorithm}" if partitions is None else "{algorithm}, {split}"
-        runs.setdefault(name.format_map(trial.setting), []).append(load_run(trial.folder))
+        run = load_run(trial.folder)
+        if trial.exclusion:
+            run = replace(run, summary=None)
+        runs.setdefault(name.format_map(trial.setting), []).append(run)
     losses = {trial.folder.name: text for trial in trials if (text := trial.describe_losses())}
     return Comparison(runs, collect_failures(trials), losses)
 
 
+@freeze_user_code()  # for the references too
 def run_comparison(
     topology: Path | None,
     overrides: Sequence[str],
@@ -288,7 +295,7 @@ def run_comparison(
     if references:
         train_missing_references(trials)
     with registry.lock_and_load():
-        all_trials = registry.merge_registered_trials(trials)
+        all_trials = exclude_other_code(registry.merge_registered_trials(trials))
         table = add_reference_rows(build_comparison_table(all_trials, target_value), all_trials)
         print(f"\n{table.text}")  # print first: the folder may be read-only
         table.write(out)

@@ -13,10 +13,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from hierfl.code_copy import freeze_user_code
 from hierfl.config import load_config
 from hierfl.deploy.ssh.trials.runner import HostRunner
 from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
+from hierfl.experiments.code_versions import describe_code_versions, exclude_other_code
 from hierfl.experiments.figure import PLOT_FILE, write_sweep_plot
 from hierfl.experiments.limited_weights import describe_limited_weights
 from hierfl.experiments.rate_notes import describe_rate_at_grid_end
@@ -117,7 +119,7 @@ def run_sweep(
         where = ", ".join(f"{key}={trial.setting[key]}" for key in varying_keys) or "as it is"
         print(f"{progress}  {where}: {format_progress(trial)}{time_left}", flush=True)
     with registry.lock_and_load():
-        all_trials = registry.merge_registered_trials(trials)
+        all_trials = exclude_other_code(registry.merge_registered_trials(trials))
         table = build_sweep_table(all_trials, target_value)
         print(f"\n{table.text}")  # print first: the folder may be read-only
         table.write(out)
@@ -125,6 +127,7 @@ def run_sweep(
     print(f"results: {out}")
 
 
+@freeze_user_code()  # for all stages
 def run_tuning(
     topology: Path | None,
     overrides: Sequence[str],
@@ -199,7 +202,7 @@ def run_tuning(
             )
         ranked = sorted(trials, key=_compute_rank_key)
         ranking = [_build_ranking_entry(trial) for trial in ranked]
-        notes = describe_limited_weights(trials)
+        notes = [*describe_limited_weights(trials), *describe_code_versions(trials)]
         notes += [
             f"Incomplete {trial.folder.name}: {losses}. To repeat it, remove {trial.folder}."
             for trial in trials

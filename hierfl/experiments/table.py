@@ -13,6 +13,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from hierfl.config import Config
+from hierfl.experiments.code_versions import describe_code_versions
 from hierfl.experiments.limited_weights import describe_limited_weights
 from hierfl.experiments.rate_notes import describe_untuned_rates
 from hierfl.experiments.table_formats import (
@@ -216,6 +217,7 @@ def build_comparison_table(
         *[MEASURED_SECONDS_NOTE if machine_columns else SECONDS_NOTE] * timed,
         *describe_untuned_rates(trials),
         *describe_limited_weights(trials),
+        *describe_code_versions(trials),
         *(machine_columns.notes if machine_columns else []),
     ]
     scores = [metric] if keeps_partition else [*splits]
@@ -321,6 +323,7 @@ def build_sweep_table(
         MEGABYTES_NOTE,
         *[f"wall_s: the {clock} seconds of a run."] * ("wall_s" in extra_columns),
         *describe_limited_weights(trials),
+        *describe_code_versions(trials),
         *(machine_columns.notes if machine_columns else []),
     ]
     header = [*varied, *([ACCURACY] if has_accuracy else []), LOSS, *extra_columns, "MB"]

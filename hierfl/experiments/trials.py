@@ -9,11 +9,12 @@ import functools
 import hashlib
 import json
 import re
+import shutil
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import cycle, islice
 from math import inf
 from pathlib import Path
@@ -29,9 +30,9 @@ from hierfl.config.hosts import can_use_any_gpu
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.read import read_raw_config
 from hierfl.config.stored_reading import inherit_reader_settings
-from hierfl.config.user_modules import list_user_source_files
 from hierfl.deploy.ssh.trials.runner import HostRunner, TrialFailed
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
+from hierfl.experiments.trial_code import share_code_copy, warn_of_changed_code
 from hierfl.file_names import RunFiles
 from hierfl.planning.plan import check_runtime, resolve_config
 from hierfl.process import slurm
@@ -44,6 +45,7 @@ from hierfl.process.manager import (
 )
 from hierfl.process.replace_file import replace_file
 from hierfl.quoting import escape_unprintable, format_path_argument
+from hierfl.runs.code_record import describe_code_change
 from hierfl.runs.folder import RESULT_FILES, claim_run_folder, report_write_errors
 from hierfl.runs.host_record import (
     check_same_place,
@@ -77,11 +79,13 @@ class ExperimentTrial:
         folder: the trial's run folder.
         setting: the values that distinguish this trial from the others: `algorithm`, `split` and
             `seed`, or keys of the topology.
+        exclusion: why the finished run counts as a run without a result; usually "".
     """
 
     config: Config
     folder: Path
     setting: Mapping[str, str]
+    exclusion: str = field(default="", kw_only=True)
 
     @property
     def is_done(self) -> bool:
@@ -97,11 +101,13 @@ class ExperimentTrial:
         return "__main__:" in self.config.to_yaml()
 
     def read_summary(self) -> Mapping[str, Any]:
-        """Return the summary of a finished run; it is empty if the run has failed.
+        """Return the summary of a finished run; it is empty if the run has failed or is excluded.
 
         Raises:
             ConfigError: if the summary is damaged.
         """
+        if self.exclusion:
+            return {}
         return read_summary(self.folder / RunFiles.SUMMARY) or {}
 
     def describe_losses(self) -> str:
@@ -110,6 +116,8 @@ class ExperimentTrial:
 
     def read_failure_reason(self) -> str:
         """Return why the last attempt has failed, in one line: the error that ends its log."""
+        if self.exclusion:
+            return self.exclusion
         try:
             log = (self.folder / TRIAL_LOG_FILE).read_text(encoding="utf-8", errors="replace")
         except OSError:
@@ -272,7 +280,7 @@ def run_trials(
     Each run has its own process, because the C library does not return freed memory to the system.
     If a trial fails, for example because its learning rate is too high, the others continue. Within
     a Slurm job, the trials are distributed over the job's machines. Trials that another command is
-    running are waited for.
+    running are waited for. All trials use the user's code as it is now.
 
     Args:
         trials: the trials.
@@ -290,28 +298,29 @@ def run_trials(
             for a configuration error. The caller must stop the other processes.
     """
     done = [trial for trial in trials if trial.is_done]
-    if newer := {
-        file
-        for trial in done
-        for file in list_user_source_files(trial.config)
-        if file.stat().st_mtime > (trial.folder / RunFiles.SUMMARY).stat().st_mtime
-    }:
-        more = f" and {len(newer) - 1} more" if len(newer) > 1 else ""
-        what = f"{min(newer)}{more} changed after some runs had finished, which are not repeated"
-        print(f"warning: {what}; to repeat them, use another --out", file=sys.stderr)
+    pending = {trial.folder: trial.config for trial in trials if not trial.is_done}
+    with share_code_copy(pending) as environment:
+        warn_of_changed_code({trial.folder: trial.config for trial in done})
+        finished = _iter_finished_trials(trials, jobs, processes, hosts, environment)
+        yield from _add_progress(finished, len(done), len(trials))
+
+
+def _add_progress(
+    finished: Iterator[tuple[ExperimentTrial, HierflError | None]], done_before: int, total: int
+) -> Iterator[tuple[str, ExperimentTrial, str]]:
+    """Yield and raise what `run_trials` does, given each trial as it ends with its error."""
     has_results = False
     begin = time.monotonic()
-    finished = _iter_finished_trials(trials, jobs, processes, hosts)
     for number, (trial, error) in enumerate(finished, 1):
-        newly_run = number - len(done)
-        remaining = len(trials) - number
+        newly_run = number - done_before
+        remaining = total - number
         has_results |= error is None
         # Exit code 2 is a ConfigError, which the other trials would probably repeat.
         if error and not has_results and (error.exit_code == 2 or not remaining):
             raise error
         seconds_left = (time.monotonic() - begin) / newly_run * remaining if newly_run > 0 else 0.0
         yield (
-            f"{number}/{len(trials)}",
+            f"{number}/{total}",
             trial,
             f"  {format_duration(seconds_left)} left" if seconds_left else "",
         )
@@ -321,7 +330,8 @@ def _iter_finished_trials(
     trials: Sequence[ExperimentTrial],
     jobs: int,
     processes: ProcessManager,
-    hosts: HostRunner | None = None,
+    hosts: HostRunner | None,
+    environment: Mapping[str, str],
 ) -> Iterator[tuple[ExperimentTrial, HierflError | None]]:
     """Yield each trial as it ends, with its error, or None if the trial has succeeded."""
     if hosts is not None:
@@ -338,7 +348,7 @@ def _iter_finished_trials(
         yield from _run_on_hosts(pending, hosts, has_results=len(pending) < len(trials))
     elif pending:
         with slurm.requeue_at_time_limit():
-            yield from _run_in_processes(pending, jobs, processes)
+            yield from _run_in_processes(pending, jobs, processes, environment)
 
 
 def _run_on_hosts(
@@ -372,7 +382,10 @@ class _TrialSlot:
 
 
 def _run_in_processes(
-    pending: list[ExperimentTrial], jobs: int, processes: ProcessManager
+    pending: list[ExperimentTrial],
+    jobs: int,
+    processes: ProcessManager,
+    environment: Mapping[str, str],
 ) -> Iterator[tuple[ExperimentTrial, HierflError | None]]:
     """Run each trial in a free slot, unless another command runs it; yield trials as they end."""
     free_slots = _list_job_slots(jobs)
@@ -389,7 +402,7 @@ def _run_in_processes(
                         yield trial, None
                     else:
                         slot = free_slots.pop(0)
-                        command = _prepare_trial_command(trial, slot)
+                        command = _prepare_trial_command(trial, slot, environment)
                         running[processes.start(command)] = trial, lock, slot
             # A trial that is pending despite a free slot is locked by another command. The release
             # of that lock sends no signal, so it has to be polled.
@@ -461,11 +474,29 @@ def _run_in_this_process(trial: ExperimentTrial) -> HierflError | None:
     return None
 
 
-def _prepare_trial_command(trial: ExperimentTrial, slot: _TrialSlot) -> ProcessSpec:
+def _prepare_trial_command(
+    trial: ExperimentTrial, slot: _TrialSlot, environment: Mapping[str, str]
+) -> ProcessSpec:
     """Return the command that resumes a trial with checkpoints, or starts it from scratch."""
     config = trial.config
     folder = trial.folder
     unfinished = (folder / RunFiles.CHECKPOINTS).exists()
+    if unfinished and (changed := describe_code_change(config, folder)):
+        print(
+            f"warning: {folder.name} starts again, since its code has changed: {changed}",
+            file=sys.stderr,
+        )
+        with report_write_errors(folder), hold_lock(folder / RunFiles.LOCK, str(folder)):
+            shutil.rmtree(folder / RunFiles.CHECKPOINTS)
+            _remove_files(
+                folder,
+                RunFiles.BEST_WEIGHTS,
+                RunFiles.BEST_DESCRIPTION,
+                RunFiles.BEST_BASELINE,
+                RunFiles.LATEST_WEIGHTS,
+                RunFiles.FACTS,
+            )
+        unfinished = False
     if not unfinished:
         _remove_files(folder, *RESULT_FILES)
     with claim_run_folder(config, folder, resume=unfinished, nodes=config.tree.roles):
@@ -475,8 +506,10 @@ def _prepare_trial_command(trial: ExperimentTrial, slot: _TrialSlot) -> ProcessS
     command = ProcessSpec("run", folder.name, arguments, folder / TRIAL_LOG_FILE)
     gpu = slot.index if can_use_any_gpu(config, config.tree.roles) else None
     if slot.machine:
-        return replace(command, remote_prefix=slot.machine.build_command_prefix(gpu))
-    return replace(command, environment=slurm.build_gpu_environment(gpu))
+        return replace(
+            command, environment=environment, remote_prefix=slot.machine.build_command_prefix(gpu)
+        )
+    return replace(command, environment={**environment, **slurm.build_gpu_environment(gpu)})
 
 
 # -- the list of all trials ------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from hierfl.errors import ConfigError, RunFailed
 from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.process.replace_file import replace_file
 from hierfl.quoting import format_shell_command, quote_shell_path
+from hierfl.runs.code_record import record_code
 from hierfl.runs.locks import find_lock_holder, hold_lock
 from hierfl.runs.results import read_metrics
 from hierfl.runs.resume import ROUNDS_KEY, check_resumable, describe_differences
@@ -99,9 +100,17 @@ def claim_run_folder(
             refuse_existing_results(folder, resume)
             _write_config(config, folder / RunFiles.CONFIG, source)
             messages = check_resumable(config, folder, nodes, accept_loss) if resume else []
+            if not launched:
+                messages += record_code(config, folder, resumes=resume and _has_rounds(folder))
             if out is None:
                 messages += _suggest_resuming_last_run(config, folder, one_node=resume)
         yield folder, messages
+
+
+def _has_rounds(folder: Path) -> bool:
+    """Return whether the run in a folder has finished a round."""
+    metrics = folder / RunFiles.METRICS
+    return metrics.is_file() and metrics.stat().st_size > 0
 
 
 def has_rounds_override(overrides: Sequence[str]) -> bool:

@@ -1,0 +1,119 @@
+"""Keeps one copy of the user's code for a command, so that later edits do not reach its runs.
+
+A module is imported from the copy, but keeps its `__file__`: the user's code may look for data
+beside itself, which a copy in another folder would lack.
+"""
+
+from __future__ import annotations
+
+import json
+import linecache
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import decode_source
+from pathlib import Path
+from types import CodeType, ModuleType
+
+from hierfl.errors import RunFailed
+
+CODE_COPY_VARIABLE = "HIERFL_CODE_COPY"
+"""The environment variable with the file of the copy that a trial's processes use."""
+
+
+class CodeCopy(MetaPathFinder):
+    """The contents of the user's files as they were first read, and the importer of these files."""
+
+    def __init__(self) -> None:
+        self._contents: dict[str, bytes] = {}
+
+    def read(self, file: Path) -> bytes:
+        """Return a file's content, which is read from the disk only the first time."""
+        path = os.path.realpath(file)
+        if path not in self._contents:
+            self._contents[path] = file.read_bytes()
+        return self._contents[path]
+
+    def serialize(self) -> bytes:
+        """Return the content of a file for `load`."""
+        texts = {path: content.decode("latin-1") for path, content in self._contents.items()}
+        return json.dumps(texts).encode()
+
+    def load(self, file: Path) -> None:
+        """Take over the contents of a stored copy; raise RunFailed if it cannot be read."""
+        try:
+            texts = json.loads(file.read_bytes())
+        except (OSError, ValueError) as error:
+            problem = f"{file}, the copy of your code, cannot be read: {error}"
+            raise RunFailed(problem, "Repeat the command.") from None
+        self._contents |= {path: text.encode("latin-1") for path, text in texts.items()}
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Find a module as Python does; a module whose file was copied is loaded from the copy."""
+        finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        specs = (
+            one.find_spec(fullname, path, target) for one in finders if hasattr(one, "find_spec")
+        )
+        spec = next(filter(None, specs), None)
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            source = self._contents.get(os.path.realpath(spec.loader.path))
+            if source is not None:
+                spec.loader = _CopiedSourceLoader(fullname, spec.loader.path, source)
+        return spec
+
+
+class _CopiedSourceLoader(SourceFileLoader):
+    """Compiles the copy of a module, without the cached bytecode, which is of the file on disk."""
+
+    def __init__(self, fullname: str, path: str, source: bytes) -> None:
+        super().__init__(fullname, path)
+        self._source = source
+
+    def get_code(self, fullname: str) -> CodeType:
+        code = self.source_to_code(self._source, self.path)
+        # Tracebacks and TorchScript read these lines. An entry without a time is never refreshed.
+        lines = [f"{line}\n" for line in decode_source(self._source).split("\n")]
+        linecache.cache[self.path] = (len(self._source), None, lines, self.path)
+        return code
+
+
+@contextmanager
+def freeze_user_code() -> Iterator[CodeCopy]:
+    """Within the block, each file of `read_user_file` stays as it was first read.
+
+    A nested block shares the copy of the outer block.
+    """
+    if outer := activate_code_copy():
+        yield outer
+        return
+    copy = CodeCopy()
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), copy)
+    try:
+        yield copy
+    finally:
+        sys.meta_path.remove(copy)
+
+
+def activate_code_copy() -> CodeCopy | None:
+    """Return the copy that this process uses, after loading any that its launcher has named."""
+    copy = next((finder for finder in sys.meta_path if isinstance(finder, CodeCopy)), None)
+    if copy is None and (file := os.environ.get(CODE_COPY_VARIABLE)):
+        copy = CodeCopy()
+        copy.load(Path(file))
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), copy)
+    return copy
+
+
+def read_user_file(file: Path) -> bytes:
+    """Return a file of the user's code, from the command's copy if there is one.
+
+    Raises:
+        OSError: if the file cannot be read.
+    """
+    copy = activate_code_copy()
+    return copy.read(file) if copy else file.read_bytes()

@@ -1,0 +1,61 @@
+"""Keeps runs with different versions of the user's code apart in an experiment's results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import combinations_with_replacement
+from pathlib import Path
+
+from hierfl.experiments.trials import ExperimentTrial
+from hierfl.file_names import RunFiles
+from hierfl.runs.code_record import CodeRecord, format_file_names, read_code_record
+
+
+def exclude_other_code(trials: Sequence[ExperimentTrial]) -> list[ExperimentTrial]:
+    """Return the trials; a seed has no result if its setting's latest run had other code."""
+    records = _read_records(trials)
+    by_age = sorted(
+        (trial for trial in trials if trial.folder in records),
+        key=lambda trial: (trial.folder / RunFiles.SUMMARY).stat().st_mtime,
+    )
+    latest = {_get_row_key(trial): trial.folder for trial in by_age}
+    reasons = {}
+    for trial in by_age:
+        last = latest[_get_row_key(trial)]
+        changed = records[trial.folder].list_changed_files(records[last])
+        if changed and trial.folder != last:
+            reasons[trial.folder] = (
+                f"the code differs from that of {last.name} ({format_file_names(changed)}); "
+                "remove a run's folder to repeat it"
+            )
+    return [replace(one, exclusion=reasons.get(one.folder, one.exclusion)) for one in trials]
+
+
+def describe_code_versions(trials: Sequence[ExperimentTrial]) -> list[str]:
+    """Return notes that name the runs of each version of the code, if there are several."""
+    records = _read_records(trials)
+    runs: dict[str, list[Path]] = {}
+    for folder, record in records.items():
+        runs.setdefault(record.digest, []).append(folder)
+    pairs = combinations_with_replacement([records[first] for first, *_ in runs.values()], 2)
+    changed = {name for one, other in pairs for name in one.list_changed_files(other)}
+    if not changed:
+        return []
+    return [
+        f"The code has changed during this experiment: {format_file_names(sorted(changed))}.",
+        *(
+            f"Code {digest}: {', '.join(folder.name for folder in folders)}."
+            for digest, folders in runs.items()
+        ),
+    ]
+
+
+def _read_records(trials: Sequence[ExperimentTrial]) -> dict[Path, CodeRecord]:
+    """Return the records of the trials that have a result, by folder."""
+    records = {one.folder: read_code_record(one.folder) for one in trials if one.read_summary()}
+    return {folder: record for folder, record in records.items() if record}
+
+
+def _get_row_key(trial: ExperimentTrial) -> frozenset[tuple[str, str]]:
+    return frozenset(item for item in trial.setting.items() if item[0] != "seed")

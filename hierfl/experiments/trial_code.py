@@ -1,0 +1,74 @@
+"""Gives all trials of a command the same code, and warns of finished trials that had other code."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from hierfl.code_copy import CODE_COPY_VARIABLE, freeze_user_code
+from hierfl.config import Config
+from hierfl.config.user_modules import hash_user_sources, list_user_source_files
+from hierfl.file_names import RunFiles
+from hierfl.process import slurm
+from hierfl.process.replace_file import replace_file
+from hierfl.runs.code_record import describe_code_change, format_file_names, read_code_record
+from hierfl.runs.folder import report_write_errors
+
+
+@contextmanager
+def share_code_copy(pending: Mapping[Path, Config]) -> Iterator[dict[str, str]]:
+    """Copy the code of some runs, by folder; yield the variables that make a process use the copy.
+
+    The copy lies beside the runs, where all machines of a Slurm job can read it. A job that is
+    requeued goes on with the copy of its first start.
+    """
+    job_id = slurm.get_job_id()
+    command = zlib.crc32(os.fsencode(" ".join(sys.argv)))
+    owner = f"{job_id}-{command:08x}" if job_id else secrets.token_hex(4)
+    file = next(iter(pending), Path()).absolute().parent / f".code-{owner}.json"
+    with freeze_user_code() as copy:
+        if slurm.is_requeued() and file.exists():
+            copy.load(file)
+        hashes = [*map(hash_user_sources, pending.values())]  # reads each file into the copy
+        if not any(hashes):
+            yield {}
+            return
+        with report_write_errors(file.parent):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(file, copy.serialize(), mode=0o600)
+        may_be_requeued = bool(job_id)
+        try:
+            yield {CODE_COPY_VARIABLE: str(file)}
+            may_be_requeued = False
+        finally:
+            if not may_be_requeued:
+                with suppress(OSError):
+                    file.unlink()
+
+
+def warn_of_changed_code(finished: Mapping[Path, Config]) -> None:
+    """Name the finished runs, given by folder, whose code differs from the present code."""
+    runs: dict[str, list[str]] = {}
+    for folder, config in finished.items():
+        if files := describe_code_change(config, folder) or _describe_newer_files(config, folder):
+            runs.setdefault(files, []).append(folder.name)
+    for files, names in runs.items():
+        print(
+            f"warning: {files} changed after some runs had finished, which are not repeated: "
+            f"{format_file_names(names)}; to repeat them, remove them or use another --out",
+            file=sys.stderr,
+        )
+
+
+def _describe_newer_files(config: Config, folder: Path) -> str:
+    """Return the files that were saved after the end of a run that has no record of its code."""
+    if read_code_record(folder) is not None:
+        return ""
+    end = (folder / RunFiles.SUMMARY).stat().st_mtime
+    files = list_user_source_files(config)
+    return format_file_names(sorted(str(file) for file in files if file.stat().st_mtime > end))

@@ -1,0 +1,156 @@
+"""One experiment has one version of the user's code, or names the runs that have another."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from hierfl.code_copy import freeze_user_code
+from hierfl.config import load_config
+from hierfl.config.user_modules import collect_user_code, hash_user_sources
+from hierfl.experiments.code_versions import exclude_other_code
+from hierfl.experiments.table import ExperimentTable, build_sweep_table
+from hierfl.experiments.trial_code import share_code_copy
+from hierfl.experiments.trials import ExperimentTrial, make_trial, run_trials
+from hierfl.loader import import_object
+from hierfl.process.manager import ProcessManager
+from hierfl.runs.code_record import describe_code_change, record_code
+from hierfl.runs.folder import claim_run_folder
+from tests.unit.report.test_figures import write_run
+
+NETWORK = """
+from torch import nn
+from edited_width import WIDTH
+
+def build():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, WIDTH), nn.Linear(WIDTH, 10))
+"""
+OVERRIDES = ["model=edited_net:build", "data.dataset=digits", "edges=[{name: e, devices: 1}]"]
+
+
+@pytest.fixture(autouse=True)
+def _project(tree: Path) -> Iterator[None]:
+    Path("edited_net.py").write_text(NETWORK)
+    set_width(4)
+    yield
+    for name in ("edited_net", "edited_width"):
+        sys.modules.pop(name, None)
+
+
+def set_width(width: int) -> None:
+    Path("edited_width.py").write_text(f"WIDTH = {width}\n")
+
+
+def plan_trial(seed: int, lr: str = "0.1", runtime: str = "memory") -> ExperimentTrial:
+    overrides = [*OVERRIDES, f"seed={seed}", f"runtime={runtime}"]
+    setting = {"seed": str(seed), "lr": lr}
+    return make_trial(Path("tree.yaml"), overrides, Path("out", f"{lr}-{seed}"), setting)
+
+
+def store_run(seed: int, lr: str = "0.1") -> ExperimentTrial:
+    trial = plan_trial(seed, lr)
+    finished = write_run(Path(trial.folder.name), [seed / 4])
+    with claim_run_folder(trial.config, trial.folder):
+        (finished / "summary.json").rename(trial.folder / "summary.json")
+        os.utime(trial.folder / "summary.json", (seed, seed))
+    return trial
+
+
+def build_table(*trials: ExperimentTrial) -> ExperimentTable:
+    return build_sweep_table(exclude_other_code(trials))
+
+
+def test_seeds_with_different_code_are_named_and_not_averaged() -> None:
+    first = store_run(1)
+    set_width(2)
+    table = build_table(first, store_run(2))
+    assert table.json_content[0]["accuracy"] == {"mean": None, "std": None, "of_seeds": [None, 0.5]}
+    assert "differs from that of 0.1-2 (edited_width.py)" in table.failed["0.1-1"]
+
+
+def test_rows_with_different_code_are_named() -> None:
+    first = store_run(1)
+    set_width(2)
+    table = build_table(first, store_run(1, lr="0.2"))
+    digest = json.loads((first.folder / "code.json").read_text())["digest"]
+    assert "The code has changed during this experiment: edited_width.py." in table.notes
+    assert f"Code {digest}: 0.1-1." in table.notes
+    assert not table.failed
+
+
+def test_a_run_without_a_record_counts() -> None:
+    first = store_run(1)
+    (first.folder / "code.json").unlink()
+    assert record_code(first.config, first.folder, resumes=True) == []
+    set_width(2)
+    assert build_table(first, store_run(2)).records[0]["accuracy"] == 0.375
+
+
+def test_other_line_ends_are_the_same_code() -> None:
+    trial = store_run(1)
+    Path("edited_width.py").write_bytes(b"WIDTH = 4\r\n\r\n")
+    assert describe_code_change(trial.config, trial.folder) == ""
+
+
+def test_a_run_that_resumes_with_other_code_warns_and_is_not_averaged() -> None:
+    trial = store_run(1)
+    set_width(2)
+    assert "(edited_width.py)" in record_code(trial.config, trial.folder, resumes=True)[0]
+    assert [*build_table(trial, store_run(2)).failed] == ["0.1-1"]
+
+
+def test_an_apps_code_is_its_settings_and_packages_but_not_its_output() -> None:
+    Path("app/pkg").mkdir(parents=True)
+    Path("app/pyproject.toml").write_text('[tool.flwr.app.components]\nserverapp = "pkg.s:app"')
+    for name in ("pkg/__init__.py", "pkg/s.py", "pkg/plugin.py", "plot.py", "final.pt"):
+        Path("app", name).touch()
+    Path("app.yaml").write_text("app: {path: app}\nedges: [{name: e, devices: 1}]")
+    files = hash_user_sources(load_config(Path("app.yaml")))
+    assert [*files] == ["pkg/__init__.py", "pkg/plugin.py", "pkg/s.py", "pyproject.toml"]
+
+
+def test_a_copied_module_is_imported_under_its_own_path() -> None:
+    with freeze_user_code():
+        hash_user_sources(plan_trial(1).config)
+        set_width(2)
+        assert import_object("edited_net:WIDTH", "model") == 4
+        assert Path("edited_net.py").samefile(import_object("edited_net:__file__", "model"))
+
+
+def test_a_requeued_job_keeps_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    trial = plan_trial(1)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    with pytest.raises(KeyboardInterrupt), share_code_copy({trial.folder: trial.config}):
+        raise KeyboardInterrupt
+    set_width(2)
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    with share_code_copy({trial.folder: trial.config}):
+        assert collect_user_code(trial.config).read_files()["edited_width.py"] == b"WIDTH = 4\n"
+    assert not [*Path("out").iterdir()]
+
+
+@pytest.mark.slow
+def test_an_edit_does_not_reach_the_later_trials_of_a_command() -> None:
+    trials = [plan_trial(1), plan_trial(2), plan_trial(3, runtime="process")]
+    with ProcessManager() as processes:
+        for _ in run_trials(trials, 1, processes):
+            set_width(2)
+    assert [trial.read_summary()["parameters"] for trial in trials] == [65 * 4 + 5 * 10] * 3
+    assert not build_table(*trials).failed
+
+
+@pytest.mark.slow
+def test_an_unfinished_trial_of_other_code_starts_again(capsys: pytest.CaptureFixture[str]) -> None:
+    trial = plan_trial(1, runtime="process")
+    with ProcessManager() as processes:
+        list(run_trials([trial], 1, processes))
+        (trial.folder / "summary.json").unlink()
+        set_width(2)
+        list(run_trials([trial], 1, processes))
+    assert "0.1-1 starts again, since its code has changed: edited_w" in capsys.readouterr().err
+    assert trial.read_summary()["parameters"] == 65 * 2 + 3 * 10
