@@ -191,7 +191,7 @@ class RunState(View):
         self.last_evaluated: RoundMetrics | None = None
         self.last_progress_s = 0.0
         self.summary: Summary | None = None
-        self.costs = RunCosts()
+        self.costs = RunCosts(config.meter)
         self.history: list[Mapping[str, Any]] = []
         self.lines: deque[EventLine] = deque(maxlen=MAX_EVENT_LINES)
         self.change_count = 0

@@ -10,6 +10,7 @@ from typing import Any
 
 from hierfl.experiments.trials import ExperimentTrial
 from hierfl.file_names import RunFiles
+from hierfl.runs.costs import describe_missing_readings, describe_partial_sensors
 from hierfl.runs.host_record import read_host_record
 from hierfl.runs.node_table import read_node_table
 from hierfl.runs.results import JsonRow, read_metrics
@@ -30,11 +31,12 @@ def compute_network_bytes(row: JsonRow, summary: Mapping[str, Any]) -> float | N
 
 
 def get_joules(row: JsonRow) -> float | None:
-    """Return the energy up to a line of metrics.jsonl; None if no node's power is known.
+    """Return the energy up to a line of metrics.jsonl; None if it is unknown or lacks a meter.
 
     Unlike the sum of nodes.csv, it includes metered nodes while they are not asked to train.
     """
-    joules: float | None = (row.get("node_costs") or {}).get("joules")
+    costs = row.get("node_costs") or {}
+    joules: float | None = None if costs.get("unread") else costs.get("joules")
     return joules
 
 
@@ -61,11 +63,11 @@ class MachineColumns:
             f"Machines: {_describe_machines(done)}.",
             "IP MB: the bytes of a device on the network, with all headers.",
         ]
-        if any(get_joules(_read_last_energy(trial)) is not None for trial in done):
+        if any(map(_read_last_energy, done)):
             header["joules"] = "joules"
-            is_estimate = any(map(_has_estimated_joules, done))
-            how = "for some or all estimated from the key watts" if is_estimate else "measured"
-            notes.append(f"Joules: the energy of the nodes whose power is known, {how}.")
+            notes += _describe_energy(done)
+        if any(map(_describe_meter_gaps, done)):
+            header["meter_gap_runs"] = "meter gaps"
         if any(map(_sum_node_seconds, done)):
             header |= {"compute": "computes longest", "transfer": "transfers longest"}
             notes.append(
@@ -99,6 +101,8 @@ class MachineColumns:
         for key in filter(self.header.__contains__, values):
             known = [value for value in values[key] if value is not None]
             costs[key] = fmean(known) if all(summaries) and len(known) == len(trials) else None
+        if "meter_gap_runs" in self.header:
+            costs["meter_gap_runs"] = sum(bool(_describe_meter_gaps(trial)) for trial in trials)
         if "compute" in self.header:
             runs = [_sum_node_seconds(trial) for trial in trials if all(summaries)]
             for kind in ("compute", "transfer"):
@@ -125,8 +129,8 @@ class MachineColumns:
         for kind in ("compute", "transfer"):
             if node := costs.get(f"longest_{kind}_node"):
                 cells[kind] = f"{node} ({costs[f'longest_{kind}_s']:.1f} s)"
-        if costs.get("incomplete_runs"):
-            cells["incomplete_runs"] = f"{costs['incomplete_runs']} of {len(trials)}"
+        for key in filter(costs.get, ("meter_gap_runs", "incomplete_runs")):
+            cells[key] = f"{costs[key]} of {len(trials)}"
         return [*cells.values()]
 
 
@@ -138,6 +142,31 @@ def _describe_machines(trials: Sequence[ExperimentTrial]) -> str:
     return join_names([f"{name} ({join_names([*on])})" for name, on in nodes.items()], 20)
 
 
+def _describe_energy(trials: Sequence[ExperimentTrial]) -> list[str]:
+    """Return the notes on what the joules of some finished trials cover."""
+    gaps = {trial.folder.name: text for trial in trials if (text := _describe_meter_gaps(trial))}
+    how = "measured"
+    if any(_has_estimated_joules(trial) for trial in trials if trial.folder.name not in gaps):
+        how = "for some or all estimated from the key watts"
+    elif gaps:
+        how = "in part estimated"
+    lines = (line for one in trials for line in read_metrics(one.folder / RunFiles.METRICS)[0])
+    notes = [
+        f"Joules: the energy of the nodes whose power is known, {how}.",
+        *describe_partial_sensors(lines),
+    ]
+    if gaps:
+        notes.append(
+            "Meter gaps: runs whose joules are estimated from the last reading before a gap, or "
+            "unknown without any reading."
+        )
+    return notes + [f"Meter gap in {name}: {text}." for name, text in gaps.items()]
+
+
+def _describe_meter_gaps(trial: ExperimentTrial) -> str:
+    return describe_missing_readings(_read_last_energy(trial).get("node_costs"))
+
+
 def _has_estimated_joules(trial: ExperimentTrial) -> bool:
     return bool(_read_last_energy(trial).get("node_costs", {}).get("estimate"))
 
@@ -145,7 +174,7 @@ def _has_estimated_joules(trial: ExperimentTrial) -> bool:
 def _read_last_energy(trial: ExperimentTrial) -> JsonRow:
     """Return the last line of a finished trial's metrics.jsonl that has joules; {} if none has."""
     rows = read_metrics(trial.folder / RunFiles.METRICS)[0] if trial.read_summary() else []
-    return next((row for row in reversed(rows) if get_joules(row) is not None), {})
+    return next((row for row in reversed(rows) if "joules" in (row.get("node_costs") or ())), {})
 
 
 def _sum_node_seconds(trial: ExperimentTrial) -> dict[str, dict[str, float]]:

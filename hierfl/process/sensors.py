@@ -30,6 +30,9 @@ from hierfl.process.resources import (
     read_resident_memory,
 )
 
+VCGENCMD_TRIES = 3
+"""How often a query that has never worked is tried; only a Pi 5 has the power sensor."""
+
 COMMAND_TIMEOUT_S = 5.0
 """The time limit in seconds of `vcgencmd` and of a user's meter command."""
 
@@ -105,7 +108,9 @@ class MachineSensors:
         ]
         self._cgroup = next(find_cgroup_folders("cpu.stat", root), None)
         is_pi = _glob_readable(root, "usr/bin/vcgencmd")
-        self._vcgencmd_queries = {"get_throttled", "pmic_read_adc"} if is_pi else set()
+        self._vcgencmd_tries: dict[str, float] = dict.fromkeys(
+            ("get_throttled", "pmic_read_adc"), VCGENCMD_TRIES if is_pi else 0
+        )
         self._last_counters = self._read_counters()
 
     def read_metrics(self) -> tuple[dict[str, Any], float]:
@@ -214,13 +219,15 @@ class MachineSensors:
         return None
 
     def _query_vcgencmd(self, query: str) -> str:
-        """Return the output of `vcgencmd QUERY`; "" on failure, after which it is not retried."""
-        if query in self._vcgencmd_queries:
+        """Return the output of `vcgencmd QUERY`; "" on failure."""
+        if self._vcgencmd_tries[query] > 0:
+            self._vcgencmd_tries[query] -= 1
             with suppress(OSError):
-                return read_command_output(
+                output = read_command_output(
                     [str(self._root / "usr/bin/vcgencmd"), query], self._stop_event
                 )
-            self._vcgencmd_queries.remove(query)
+                self._vcgencmd_tries[query] = math.inf
+                return output
         return ""
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from hierfl.report.run_charts import render_chart_grid, render_runs_chart
 from hierfl.report.sections import format_column_label, render_filled_columns
 from hierfl.report.stragglers import QUORUM_ADVICE, SLOWNESS_CAUSES, STRAGGLER_RATIO
-from hierfl.runs.costs import format_run_energy
+from hierfl.runs.costs import describe_partial_sensors, format_run_energy
 from hierfl.runs.metric_keys import get_line_columns
 from hierfl.runs.results import RunResult
 from hierfl.telemetry.node_metrics import NODE_METRICS
@@ -48,6 +48,7 @@ def render_costs_section(runs: Sequence[RunResult], explained: Collection[Path] 
         lines = (
             "" if run.folder in explained else describe_slowest_device(nodes, waits_for_all),
             used and f"Energy: {used}.",
+            *describe_partial_sensors(run.metrics),
         )
         paragraphs += [f"<p>{escape(prefix + line)}</p>" for line in lines if line]
         order = sorted(nodes.items(), key=lambda node: -node[1].get("answer_s", 0))

@@ -7,7 +7,6 @@ import os
 import re
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,8 +17,9 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.usage_ledger import UsageLedger
 from hierfl.link.usage_reporter import UsageReporter
 from hierfl.process.replace_file import append_bytes
+from hierfl.runs.measured_energy import MeasuredEnergy, get_measured_watts
 from hierfl.runs.node_table import EVALUATE_PHASE, NODE_COLUMNS, NodeRow, format_node_rows
-from hierfl.telemetry.progress import COSTS_STALE_AFTER_S, NodeCostMetrics, filter_valid_metrics
+from hierfl.telemetry.progress import NodeCostMetrics, filter_valid_metrics
 
 log = logging.getLogger(__name__)
 
@@ -39,36 +39,35 @@ class PhaseEnergy:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._latest: dict[str, tuple[float, float]] = {}  # the time and the watts, by node
-        self._joules = defaultdict[str, float](float)
+        self._nodes: dict[str, MeasuredEnergy] = {}
+        self._taken: dict[str, tuple[float, float]] = {}  # the joules and gaps of earlier phases
         self._started_at = time.monotonic()
 
     def record_costs(self, costs: Mapping[str, NodeCostMetrics]) -> None:
-        """Record the nodes' reports. A reading counts until the next, and a first one backwards."""
+        """Record the nodes' reports."""
         with self._lock:
-            now = time.monotonic()
             for name, cost in costs.items():
-                if "watts" in cost and cost.get("source") != "estimate":
-                    at, watts = self._latest.get(name, (self._started_at, cost["watts"]))
-                    self._joules[name] += watts * (now - max(at, self._started_at))
-                    self._latest[name] = now, cost["watts"]
+                if (watts := get_measured_watts(cost)) is not None:
+                    energy = self._nodes.setdefault(name, MeasuredEnergy(self._started_at))
+                    energy.add_reading(watts, time.monotonic())
 
-    def take_joules(self) -> dict[str, float]:
-        """Return the energy since the last call, of the nodes that are still reporting."""
+    def take_power(self, seconds: float) -> dict[str, NodeCostMetrics]:
+        """Return each node's mean `watts` in the `seconds` since the last call.
+
+        Their `source` is `estimate` if a long gap between readings reaches into this time.
+        """
         with self._lock:
             now = time.monotonic()
-            self._latest = {
-                name: (at, watts)
-                for name, (at, watts) in self._latest.items()
-                if now - at < COSTS_STALE_AFTER_S
-            }
-            joules = {
-                name: self._joules[name] + watts * (now - max(at, self._started_at))
-                for name, (at, watts) in self._latest.items()
-            }
-            self._joules.clear()
+            power: dict[str, NodeCostMetrics] = {}
+            for name, energy in self._nodes.items():
+                joules_before, gap_s_before = self._taken.get(name, (0.0, 0.0))
+                joules = energy.compute_joules(now)
+                gap_s = energy.compute_gap_seconds(now)
+                source = {"source": "estimate"} if gap_s > gap_s_before else {}
+                power[name] = {"watts": (joules - joules_before) / seconds, **source}
+                self._taken[name] = joules, gap_s
             self._started_at = now
-            return joules
+            return power
 
 
 class NodeRecorder:
@@ -140,7 +139,7 @@ class NodeRecorder:
         before = self._started_at
         self._started_at = time.monotonic()
         seconds = max(self._started_at - before, 1e-9)
-        joules = self._energy.take_joules()
+        measured = self._energy.take_power(seconds)
         entries = self._ledger.take_entries()
         # Without entries, a resumed app has taken all replies from its journal.
         if self._phase is None or not entries:
@@ -150,7 +149,7 @@ class NodeRecorder:
         for entry in (own, *entries):
             # A device that has changed its edge within the phase has two rows, but one power.
             power = (
-                None if entry.name in power_by_node else _find_mean_power(entry, seconds, joules)
+                None if entry.name in power_by_node else _find_mean_power(entry, seconds, measured)
             )
             if power is not None:
                 power_by_node[entry.name] = power
@@ -224,13 +223,13 @@ def _read_sensor_cells(usage: pb.Usage) -> dict[str, Any]:
 
 
 def _find_mean_power(
-    entry: pb.NodeUsage, seconds: float, joules: Mapping[str, float]
+    entry: pb.NodeUsage, seconds: float, measured: Mapping[str, NodeCostMetrics]
 ) -> NodeCostMetrics | None:
     """Return a node's mean `watts` in a phase, and their `source` if it is an estimate."""
     usage = entry.usage
     # The nodes of scripts report under their names without the host.
-    if (measured := joules.get(entry.name.partition("@")[0])) is not None:
-        return {"watts": measured / seconds}
+    if (power := measured.get(entry.name.partition("@")[0])) is not None:
+        return power
     if usage.HasField("watts") and 0 <= usage.watts <= MAX_WATTS:  # no report has arrived yet
         return {"watts": usage.watts}
     if 0 < usage.core_watts <= MAX_WATTS:

@@ -39,7 +39,10 @@ REPORT_INTERVAL_S = 2.0
 """Seconds before the first report, and between two."""
 
 METER_RETRY_S = 60.0
-"""Seconds before a meter command that has failed is run again."""
+"""The longest pause, in seconds, before a meter command that keeps failing is run again."""
+
+METER_PAUSE_SHARE = 0.1
+"""A failing meter pauses for this share of its outage so far, so one miss costs one reading."""
 
 MAX_NODES_PER_MESSAGE = 100
 """The maximum number of nodes in one message, which keeps the message below 64 KiB."""
@@ -77,7 +80,8 @@ class ProcessCostReporter(PeriodicThread):
         self._send = send
         self._get_device_costs = get_device_costs
         self._sensors = MachineSensors(root, self._stop_event)
-        self._meter_failed_at: dict[str, float] = {}  # when each meter has failed last
+        self._meter_failing_since: dict[str, float] = {}
+        self._meter_retry_at: dict[str, float] = {}  # of each meter that has ever failed
         self._has_logged_missing = False
         self._seconds = 0.0
         self._ballots = Counter[str]()
@@ -177,20 +181,23 @@ class ProcessCostReporter(PeriodicThread):
 
     def _read_meter(self, command: str, name: str) -> float | None:
         """Return the watts that a meter command prints; None on failure, which is logged once."""
-        if time.monotonic() - self._meter_failed_at.get(command, -math.inf) < METER_RETRY_S:
+        if time.monotonic() < self._meter_retry_at.get(command, -math.inf):
             return None
         try:
             printed = read_command_output(command, self._stop_event)
             if (match := _WATTS_PATTERN.fullmatch(printed)) and float(match[1]) <= MAX_WATTS:
+                self._meter_failing_since.pop(command, None)
                 return float(match[1])
             reason = f"it printed {printed[:60]!r}, not watts such as 4.2"
         except (OSError, ValueError) as error:
             reason = str(error)
-        if command not in self._meter_failed_at and not self._stop_event.is_set():
+        if command not in self._meter_retry_at and not self._stop_event.is_set():
             log.warning(
-                "the meter of %s is left out while it fails: %s", name, escape_unprintable(reason)
+                "the meter of %s has missed a reading: %s", name, escape_unprintable(reason)
             )
-        self._meter_failed_at[command] = time.monotonic()
+        now = time.monotonic()
+        outage_s = now - self._meter_failing_since.setdefault(command, now)
+        self._meter_retry_at[command] = now + min(METER_PAUSE_SHARE * outage_s, METER_RETRY_S)
         return None
 
 

@@ -17,13 +17,15 @@ from hierfl.runs.node_table import NodeRow, format_node_rows
 from tests.unit.report.test_figures import write_run
 
 
-def write_trial(parent: Path, seed: int, **summary: object) -> ExperimentTrial:
+def write_trial(
+    parent: Path, seed: int, costs: dict | None = None, **summary: object
+) -> ExperimentTrial:
     """Write three rounds, each of `seed` seconds, 3 J, and 3 x `seed` IP MB for each device."""
     folder = write_run(parent / str(seed), [0.5, 0.8, 0.9], f"seed={seed}")
     rows = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
     for row in rows:
         row["network_bytes"] = {link: 3 * sent for link, sent in row["bytes"].items()}
-        row["node_costs"] = {"joules": 3.0 * row["round"], "estimate": True}
+        row["node_costs"] = {"joules": 3.0 * row["round"], "estimate": True, **(costs or {})}
     (folder / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     content = json.loads((folder / "summary.json").read_text()) | rows[-1] | summary
     (folder / "summary.json").write_text(json.dumps(content))
@@ -58,6 +60,22 @@ def test_measured_costs_are_means_over_seeds(build_table, tmp_path: Path) -> Non
     table.write(tmp_path)
     (row,) = csv.DictReader((tmp_path / "table.csv").read_text().splitlines())
     assert (row["wall_s"], row["longest_transfer_node"]) == ("4.5", "a-1")
+
+
+@pytest.mark.parametrize(
+    ("costs", "joules", "note"),
+    [({"gaps": {"a-0": 31.0}}, 9, "for 31 s"), ({"unread": ["a-0"]}, None, "at all")],
+)
+def test_missing_readings_reach_the_table(costs, joules, note, tmp_path: Path) -> None:
+    table = build_sweep_table([write_trial(tmp_path, 1), write_trial(tmp_path, 2, costs)])
+    assert (table.records[0]["joules"], table.records[0]["meter_gap_runs"]) == (joules, 1)
+    assert table.rows[0][table.header.index("meter gaps")] == "1 of 2"
+    assert f"Meter gap in 2: no reading of a-0 {note}." in table.notes
+
+
+def test_the_table_says_what_a_pis_sensor_measures(tmp_path: Path) -> None:
+    trial = write_trial(tmp_path, 1, {"nodes": {"a-0": {"watts": 3.0, "source": "pmic"}}})
+    assert "The power of a-0 is less than the draw at the plug" in build_sweep_table([trial]).text
 
 
 def test_a_run_with_an_absent_node_is_marked_and_has_its_own_curve(tmp_path: Path) -> None:

@@ -96,6 +96,17 @@ echo " 3V3_SYS_A current(1)=0.25000000A
     assert (metric_values["source"], metric_values["watts"]) == ("pmic", 2.25)
 
 
+@posix
+def test_a_pis_power_sensor_is_read_again_after_failures(tmp_path: Path) -> None:
+    rails = "echo 'CORE_A current(7)=2.0A CORE_V volt(15)=0.75V'"
+    write(tmp_path, {"usr/bin/vcgencmd": ""})
+    (tmp_path / "usr/bin/vcgencmd").chmod(0o755)
+    machine = MachineSensors(tmp_path)
+    for command in ("false", rails, *["false"] * 4, rails):
+        write(tmp_path, {"usr/bin/vcgencmd": f"#!/bin/sh\n{command}"})
+        assert machine.read_metrics()[0].get("watts") == (1.5 if command == rails else None)
+
+
 @pytest.mark.parametrize(
     ("group", "folder", "limit"),
     [

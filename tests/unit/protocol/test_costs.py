@@ -127,6 +127,15 @@ def test_a_bad_meter_is_left_out_with_one_warning(
     assert sent["nano"].keys() & {"cpu", "memory", "watts", "source"} == {"cpu", "memory"}
 
 
+@posix
+def test_a_meter_that_has_missed_a_reading_is_asked_at_the_next_report(tmp_path: Path) -> None:
+    one, sent = reporter(config(f"meter: {{nano: 'cat {tmp_path}/plug'}}"), tmp_path, "nano")
+    one.report()
+    (tmp_path / "plug").write_text("5")
+    one.report()
+    assert sent["nano"]["watts"] == 5
+
+
 def test_with_privacy_nothing_of_a_device_is_reported(tmp_path: Path) -> None:
     made, sent = config().model_copy(update={"privacy": Privacy(epsilon=8.0)}), list[CostsMessage]()
     for name in ("pi-1", "east"):

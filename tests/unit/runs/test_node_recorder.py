@@ -107,6 +107,16 @@ def test_measured_power_is_integrated_and_estimated_power_is_marked(root, wait):
     assert energy == [(None, ()), (6 * 4 + 2 * 6, ()), (30, ()), (5, ("joules",))]
 
 
+def test_phases_in_a_long_gap_of_a_meter_have_estimates(root, wait):
+    for round_, is_read in enumerate([True, False, True, True], 2):
+        wait(10)
+        root.energy.record_costs({"device-0": {"watts": 5.0} if is_read else {}})
+        root.reply(compute_s=1.0)
+        root.recorder.enter_phase(round_, "train")
+    energy = [(row.joules, row.estimated) for row in read_node_table(root.file)[1::2]]
+    assert energy == [(50, ()), (50, ()), (50, ("joules",)), (50, ())]
+
+
 def test_a_resumed_run_replaces_the_rows_that_it_repeats_and_a_torn_line(tmp_path):
     phases = [(round_, name) for round_ in (1, 2, 3) for name in ("train", "evaluate")]
     file = tmp_path / "nodes.csv"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from hierfl.cloud.exporters.metric_definitions import collect_exported_metrics
 from hierfl.cloud.views.base import TrainingStarted
 from hierfl.cloud.views.page import content
@@ -23,8 +25,54 @@ def test_energy_is_the_integral_of_the_watts_of_nodes_that_report() -> None:
         "joules": 22 + COSTS_STALE_AFTER_S,
         "metered": 2,
         "estimate": True,
+        "gaps": {"a": 97},
     }
     assert [*costs.get_recent_costs(101.0)] == ["late"]
+
+
+def report_plug(missed: range, instead: dict | None) -> RunCosts:
+    """Report a 5 W plug every 2 s for a minute; at the `missed` seconds, `instead` or nothing."""
+    costs = RunCosts({"a": "plug"})
+    for now in range(2, 61, 2):
+        cost = instead if now in missed else {"watts": 5.0, "source": "meter"}
+        if cost is not None:
+            costs.record_costs({"a": cost}, now)
+    return costs
+
+
+NO_READINGS = [None, {"cpu": 0.5}, {"watts": 0.1, "source": "estimate"}]
+
+
+@pytest.mark.parametrize("instead", NO_READINGS)
+def test_a_short_gap_is_bridged(instead: dict | None) -> None:
+    energy = report_plug(range(10, 16), instead).summarize_energy(60)
+    assert energy == {"joules": 300, "metered": 1, "estimate": False}
+
+
+@pytest.mark.parametrize(
+    ("missed", "instead"),
+    [*((range(12, 40), one) for one in NO_READINGS), (range(30), {}), (range(32, 61), {})],
+)
+def test_a_long_gap_is_filled_and_marked(missed: range, instead: dict | None) -> None:
+    energy = report_plug(missed, instead).summarize_energy(60)
+    assert energy == {"joules": 300, "metered": 1, "estimate": True, "gaps": {"a": 30}}
+
+
+def test_a_first_reading_does_not_repeat_the_time_of_estimates() -> None:
+    costs = report_plug(range(30), {"watts": 1.0, "source": "estimate"})
+    assert costs.summarize_energy(60) == {"joules": 30 + 150, "metered": 1, "estimate": True}
+
+
+def test_a_meter_without_any_reading_is_named() -> None:
+    costs = report_plug(range(61), {})
+    costs.record_costs({"b": {"watts": 1.0, "source": "pmic"}, "c": {}}, 60)
+    assert costs.summarize_energy(60)["unread"] == ["a"]
+
+
+def test_gaps_outlast_a_restart() -> None:
+    costs = RunCosts()
+    costs.restore_energy([{"node_costs": report_plug(range(30), {}).pop_line_fields(60)}])
+    assert costs.summarize_energy(60)["gaps"] == {"a": 30}
 
 
 def test_a_resumed_run_goes_on_from_its_energy() -> None:
