@@ -1,0 +1,20 @@
+"""The options of `hierfl flower edge`."""
+
+import pytest
+
+from tests.ports import reserve_address
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ("--one-bit", "needs --each-client"),
+        ("--nodes-csv nodes.csv", "needs --each-client"),
+        ("--each-client --exact-array 0", "needs --one-bit"),
+        ("--each-client --edge-rounds 2", "make an edge one client"),
+    ],
+)
+def test_an_option_that_would_have_no_effect_is_refused(hierfl, options, problem):
+    addresses = "--listen", reserve_address(), "--server", reserve_address()
+    done = hierfl("flower", "edge", *addresses, *options.split())
+    assert done.code and problem in done.err
