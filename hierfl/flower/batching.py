@@ -24,7 +24,12 @@ from hierfl.flower.older_messages import has_failed_status
 from hierfl.flower.strategy_checks import needs_only_mean
 from hierfl.flower.wire import get_error_reason
 from hierfl.link.exchange import make_missing_reply
-from hierfl.link.flower_compat import GridClientProxy, older_records, older_server
+from hierfl.link.flower_compat import (
+    GridClientProxy,
+    check_older_config,
+    older_records,
+    older_server,
+)
 
 flower_log = logging.getLogger("flwr")  # the log that apps and scripts show
 
@@ -105,20 +110,34 @@ class BatchingGrid(GridWrapper):
 
 
 class ScriptClientProxy(GridClientProxy):
-    """A proxy whose results have plain dicts, as those of Flower's `start_server` do."""
+    """A proxy whose instructions and results have the types of Flower's `start_server`."""
 
-    def get_properties(self, *args: Any, **kwargs: Any) -> Any:
-        return _replace_records(super().get_properties(*args, **kwargs))
+    def get_properties(self, ins: Any, timeout: float | None, group_id: int | None) -> Any:
+        _check_config(ins)
+        return _restore_types(super().get_properties(ins, timeout, group_id))
 
-    def fit(self, *args: Any, **kwargs: Any) -> Any:
-        return _replace_records(super().fit(*args, **kwargs))
+    def get_parameters(self, ins: Any, timeout: float | None, group_id: int | None) -> Any:
+        _check_config(ins)
+        return _restore_types(super().get_parameters(ins, timeout, group_id))
 
-    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        return _replace_records(super().evaluate(*args, **kwargs))
+    def fit(self, ins: Any, timeout: float | None, group_id: int | None) -> Any:
+        _check_config(ins)
+        return _restore_types(super().fit(ins, timeout, group_id))
+
+    def evaluate(self, ins: Any, timeout: float | None, group_id: int | None) -> Any:
+        _check_config(ins)
+        return _restore_types(super().evaluate(ins, timeout, group_id))
 
 
-def _replace_records(result: Any) -> Any:
-    """Return a result with dicts where Flower's adapters have left their records."""
+def _check_config(ins: Any) -> None:
+    """Raise ValueError for a value that cannot be sent; apps and simulations may have lists."""
+    check_older_config({key: one for key, one in ins.config.items() if not isinstance(one, list)})
+
+
+def _restore_types(result: Any) -> Any:
+    """Return a result with a float loss, and dicts where Flower's adapters have left records."""
+    if hasattr(result, "loss"):
+        result.loss = float(result.loss)
     for name in vars(result).keys() & {"metrics", "properties"}:
         setattr(result, name, dict(getattr(result, name)))
     return result
@@ -189,6 +208,7 @@ def _batch_calls(
         for proxy, ins in sorted(client_instructions, key=lambda pair: pair[0].node_id):
             try:
                 if id(ins) not in contents:
+                    _check_config(ins)
                     contents[id(ins)] = to_content(ins, keep_input=True)
                 pairs.append((proxy, ins))
             except (AttributeError, TypeError, ValueError) as error:  # a failure in Flower too
@@ -203,7 +223,7 @@ def _batch_calls(
                 if reply.has_error():
                     raise ValueError(f"client {proxy.cid} failed: {get_error_reason(reply)}")
                 outcomes = failures if has_failed_status(reply.content) else results
-                outcomes.append((proxy, _replace_records(to_result(reply.content))))
+                outcomes.append((proxy, _restore_types(to_result(reply.content))))
             except (KeyError, TypeError, ValueError) as error:
                 failures.append(error)
         return results, failures
