@@ -247,15 +247,15 @@ def edge(
     """Run an edge between a Flower server and its clients, whose scripts need no change.
 
     Start one with --each-client beside the server, and one at each site that connects to it.
+
     Without that option, Flower's server sees an edge as one client with its clients' mean.
 
-    Example: hierfl flower edge --listen 0.0.0.0:9000 --server 127.0.0.1:8080 --each-client
-    --one-bit
+    Example: hierfl flower edge --listen [::]:9000 --server 127.0.0.1:8080 --each-client --one-bit
 
     Example: hierfl flower edge --listen 0.0.0.0:8080 --server 192.0.2.1:9000
 
-    Example: hierfl flower edge --listen 0.0.0.0:8080 --server 192.0.2.1:8080 --edge-rounds 3
-    --edge-strategy flwr.server.strategy:FedMedian
+    Example: hierfl flower edge --listen 0.0.0.0:8080 --server 192.0.2.1:8080
+    --edge-rounds 3 --edge-strategy flwr.server.strategy:FedMedian
     """
     if (one_bit or nodes_csv) and not each_client:
         hint = "Give both to the edge beside the server; the edges below it follow."
@@ -274,7 +274,9 @@ def edge(
     from hierfl.flower.edges.edge_strategy import load_edge_strategy
     from hierfl.flower.scripts.edge import STRATEGY_OPTION, EachClientSettings, run_script_edge
     from hierfl.flower.scripts.measuring import PowerSettings
+    from hierfl.process.heap import keep_freed_memory
 
+    keep_freed_memory()  # each model that passes would cost its page faults again
     setup_node_logging()
     if not one_bit:  # the compression reports in that log
         silence_flower_log()

@@ -37,8 +37,8 @@ MAX_SILENCE_S = 240.0
 """Seconds after which a connection whose peer does not respond is closed.
 
 As in Flower, the first ping comes after 210 s. On a slow link it waits behind the model for an
-unchanged client, which confirms no pieces and never connects again. The loss of a machine with
-hierfl's own client is noticed sooner; see `PacedStream.probe_peer`.
+unchanged client, which confirms no pieces and never connects again. The loss of an idle machine
+with hierfl's own client is noticed sooner; see `PacedStream.probe_peer`.
 """
 
 _CALLER_NAME = re.compile(r"(client|edge)-([0-9]{1,19})")

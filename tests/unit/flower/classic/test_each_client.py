@@ -218,6 +218,15 @@ def test_an_idle_client_leaves_and_another_takes_its_place(tree):
 
 
 @pytest.mark.medium
+def test_the_result_of_a_client_that_leaves_at_once_counts(tree):
+    client = tree.join()
+    future, _ = client.ask()
+    client.answer()
+    client.results.put(None)
+    assert future.result() == RESULT
+
+
+@pytest.mark.medium
 def test_a_damaged_result_is_one_failure(tree):
     client = tree.join()
     future, _ = client.ask()
