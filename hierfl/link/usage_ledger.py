@@ -88,6 +88,7 @@ class UsageLedger:
         self._entries: dict[tuple[str, str], pb.NodeUsage] = {}  # by node and parent
         self._connections: dict[str, ConnectionMeter] = {}  # of the children that have an entry
         self._readings: dict[str, pb.Usage] = {}  # each child's latest, without any seconds
+        self._last_exchanges: dict[str, tuple[float, float]] = {}  # times of request and reply
         self._name_child: Callable[[str], str] = str
         self._may_report: Callable[[str, str, str], bool] = lambda child, node, parent: False
 
@@ -118,6 +119,7 @@ class UsageLedger:
         """
         name = self._name_child(child)
         with self._lock:
+            seconds = self._subtract_queueing(child, seconds)
             entry = self._find_entry(name, "")
             if connection is not None:
                 self._connections[name] = connection
@@ -167,6 +169,18 @@ class UsageLedger:
             entry.bytes_down = down // sharers[connection]
             entry.shares_connection = connection.is_shared
         return [*entries.values()]
+
+    def _subtract_queueing(self, child: str, seconds: float) -> float:
+        """Return the seconds of a request without those that an earlier request has counted.
+
+        A device that is late for a step reads the next message only after it has voted. It cannot
+        know for how long the message has waited, so that time would look like transfer.
+        """
+        now = time.monotonic()
+        sent_at = now - seconds
+        last_sent_at, last_replied_at = self._last_exchanges.get(child, (now, now))
+        self._last_exchanges[child] = sent_at, now
+        return now - last_replied_at if last_sent_at < sent_at < last_replied_at else seconds
 
     def _find_entry(self, name: str, parent: str) -> pb.NodeUsage:
         entry = self._entries.get((name, parent))

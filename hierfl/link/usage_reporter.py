@@ -88,8 +88,10 @@ class UsageReporter:
     def take_message_usage(self, held_s: float) -> pb.Usage:
         """Return the usage for the reply to a message that has arrived `held_s` seconds ago."""
         usage = self._read_sensors()
-        usage.compute_s = self._clock.take_seconds()
-        usage.held_s = held_s
+        # While a device prepared its next step, it could not read the message.
+        usage.compute_s = self._clock.take_seconds() + self._step_s
+        usage.held_s = held_s + self._step_s
+        self._step_s = 0.0
         usage.cpu_s = self._take_cpu_seconds()
         usage.shares_process = self._process.node_count > 1
         return usage
