@@ -72,12 +72,13 @@ def count_connected_devices(
 def describe_missed_rounds(tree: Tree, missed_rounds: Mapping[str, int], rounds: int) -> str:
     """Return a sentence on the nodes that were absent, the longest absent first; "" for none.
 
-    A node that was absent only together with its parent is not named.
+    A node that has missed as many rounds as its parent is counted with the parent. With failover,
+    a device can also miss fewer rounds than its edge.
     """
 
     def find_absent(parent: str) -> Iterator[str]:
         for child in tree.children.get(parent, ()):
-            if missed_rounds.get(child, 0) > missed_rounds.get(parent, 0):
+            if missed_rounds.get(child, 0) not in (0, missed_rounds.get(parent, 0)):
                 yield child
             yield from find_absent(child)
 
