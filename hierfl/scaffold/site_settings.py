@@ -26,8 +26,9 @@ SITE_COMMENTS = {
         "The folders of all but the last `keep` runs are deleted.",
     ],
     "quorum": [
-        "A step waits up to 10 s for every device, and then goes on with 60% of an edge's devices.",
-        "A device that is off is waited for once.",
+        "A step waits up to 10 s for every device, and then goes on with 60% of those connected.",
+        "A device that is off is waited for once. An edge trains even with a single device,",
+        "unless you give the edge a higher `min_devices`.",
     ],
 }
 
