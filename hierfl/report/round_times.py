@@ -74,19 +74,18 @@ class RoundTimes:
     Attributes:
         number: the round.
         nodes: the nodes; a device that has changed its edge between two phases is there twice.
-        phase_seconds: the length of each phase, the training first. It includes the time by which
-            a late node exceeded the phase.
+        phase_seconds: the length of each phase, the training first. A late node can exceed it.
         seconds: the length of all phases.
     """
 
     def __init__(self, rows: Sequence[NodeRow]) -> None:
         self.number = rows[0].round
-        self.phase_seconds: dict[str, float] = {}
+        by_phase = defaultdict[str, list[NodeRow]](list)
         by_node = defaultdict[tuple[str, str], list[NodeRow]](list)
         for row in sorted(rows, key=lambda row: row.phase != TRAIN_PHASE):
             by_node[row.node, row.parent].append(row)
-            seconds = sum(map(clamp_seconds, (row.compute_s, row.transfer_s, row.wait_s)))
-            self.phase_seconds[row.phase] = max(seconds, self.phase_seconds.get(row.phase, 0.0))
+            by_phase[row.phase].append(row)
+        self.phase_seconds = {name: _measure_phase(own) for name, own in by_phase.items()}
         self.nodes = [NodeTimes(own) for own in by_node.values()]
         self.seconds = sum(self.phase_seconds.values())
 
@@ -94,6 +93,14 @@ class RoundTimes:
         """Return the devices whose time is known, the slowest first."""
         devices = (node for node in self.nodes if node.is_device and node.is_known)
         return sorted(devices, key=lambda node: -node.busy_s)
+
+
+def _measure_phase(rows: Sequence[NodeRow]) -> float:
+    """Return a phase's seconds, from the nodes that have waited in it, and so were not late."""
+    punctual = [row for row in rows if clamp_seconds(row.wait_s)] or rows
+    return max(
+        sum(map(clamp_seconds, (row.compute_s, row.transfer_s, row.wait_s))) for row in punctual
+    )
 
 
 def clamp_seconds(seconds: float | None) -> float:

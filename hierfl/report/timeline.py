@@ -149,6 +149,8 @@ def _render_figure(times: RoundTimes, notes: Sequence[str]) -> str:
         *notes,
         "The bars show sums, not the order of events. The numbers leave out the waiting.",
     ]
+    if late := [node.name for node, _ in drawn if node.busy_s > times.seconds]:
+        notes.append(f"Late, with work from earlier rounds: {join_names(late)}.")
     if left_out := len(times.nodes) - len(drawn):
         notes.append(f"Not drawn: {format_count(left_out, 'faster node')}.")
     names_em = max(0.68 * len(node.name) + 0.8 * depth for node, depth in drawn)
@@ -199,9 +201,11 @@ def _render_lane(node: NodeTimes, depth: int, times: RoundTimes, is_straggler: b
     rows = {row.phase: row for row in node.rows}
     phases = ""
     for phase, phase_s in times.phase_seconds.items():
+        parts = _list_segments(rows[phase]) if phase in rows else []
+        bar_s = max(phase_s, sum(seconds for _, seconds in parts))  # a late node fills its bar
         segments = "".join(
-            f'<i class="{" ".join(classes)}" style="width:{100 * seconds / phase_s:.2f}%"></i>'
-            for classes, seconds in (_list_segments(rows[phase]) if phase in rows else ())
+            f'<i class="{" ".join(classes)}" style="width:{100 * seconds / bar_s:.2f}%"></i>'
+            for classes, seconds in parts
         )
         phases += f'<span style="width:{100 * phase_s / times.seconds:.2f}%">{segments}</span>'
     tip = escape("\n".join([node.name, *map(_describe_row, node.rows)]))
