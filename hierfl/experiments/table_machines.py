@@ -74,6 +74,9 @@ class MachineColumns:
                 "Longest: the device with the most seconds of computing in a run, and the node "
                 "with the most on the link to its parent."
             )
+        for trial in done:
+            if left_out := read_node_table(trial.folder / RunFiles.NODES, warns=False).left_out:
+                notes.append(f"{RunFiles.NODES} of {trial.folder.name}: {left_out}.")
         if losses := {one.folder.name: text for one in done if (text := one.describe_losses())}:
             header["incomplete_runs"] = "incomplete"
             notes.append(
@@ -181,7 +184,7 @@ def _sum_node_seconds(trial: ExperimentTrial) -> dict[str, dict[str, float]]:
     """Return a run's seconds by node, for `compute` and `transfer`; empty without devices' rows."""
     compute = defaultdict[str, float](float)
     transfer = defaultdict[str, float](float)
-    for row in read_node_table(trial.folder / RunFiles.NODES):
+    for row in read_node_table(trial.folder / RunFiles.NODES, warns=False):
         if row.role == "device" and row.compute_s is not None:
             compute[row.node] += row.compute_s
         if row.transfer_s is not None:

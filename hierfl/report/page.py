@@ -8,6 +8,7 @@ from html import escape
 from pathlib import Path
 
 from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
 from hierfl.report.adaptation import render_adaptation_section, render_false_alarms_section
 from hierfl.report.baselines import BASELINE_CSS, render_baselines_section
 from hierfl.report.chart import CHART_CSS
@@ -25,7 +26,7 @@ from hierfl.report.sections import (
 )
 from hierfl.report.timeline import TIMELINE_CSS, render_timeline
 from hierfl.runs.metric_keys import drop_shared_metrics
-from hierfl.runs.node_table import read_node_table
+from hierfl.runs.node_table import NodeTable, read_node_table
 from hierfl.runs.results import RunResult
 from hierfl.units import format_count
 
@@ -84,7 +85,8 @@ def render_report(runs: Sequence[RunResult]) -> str:
     title = (
         runs[0].config.name if len(runs) == 1 else f"{format_count(len(runs), 'run')} side by side"
     )
-    rounds = {run.folder: group_rounds(run.nodes) for run in runs}
+    tables = {run.folder: run.nodes for run in runs}
+    rounds = {folder: group_rounds(table) for folder, table in tables.items()}
     explained = [
         folder for folder, own in rounds.items() if own and choose_rounds(own)[0].list_devices()
     ]
@@ -105,7 +107,7 @@ def render_report(runs: Sequence[RunResult]) -> str:
     }
     body = f"<h1>{escape(title)}</h1>{_render_subtitle(runs)}"
     body += f'<p class="result">{escape(describe_result(runs))}</p>'
-    body += _render_warnings(runs) + render_main_chart(runs)
+    body += _render_warnings(runs, tables) + render_main_chart(runs)
     for heading, section in sections.items():
         if content := section(runs):
             body += f"<h2>{heading}</h2>{content}"
@@ -120,12 +122,15 @@ def render_script_report(files: Sequence[Path]) -> str:
     """
     drawn = []
     for file in files:
-        if not (html := render_timeline(group_rounds(read_node_table(file)))):
+        table = read_node_table(file)
+        if not (html := render_timeline(group_rounds(table))):
             raise ConfigError(
                 "",
                 f"{file} has no times of nodes",
                 "Give a run folder, or the file that start_server(nodes_csv=...) has written.",
             )
+        if table.left_out:
+            html = f'<p class="warn">{escape(table.left_out)}</p>{html}'
         drawn.append((str(file), html))
     title = str(files[0]) if len(files) == 1 else f"{format_count(len(files), 'run')} side by side"
     body = drawn[0][1] if len(files) == 1 else _label_timelines(drawn)
@@ -173,7 +178,7 @@ def _render_subtitle(runs: Sequence[RunResult]) -> str:
     return f'<p class="sub">{escape(", ".join(words))}</p>'
 
 
-def _render_warnings(runs: Sequence[RunResult]) -> str:
+def _render_warnings(runs: Sequence[RunResult], tables: Mapping[Path, NodeTable]) -> str:
     """Render warnings about absent nodes, damaged result files and failed nodes of Flower apps."""
     lines = []
     for run in runs:
@@ -182,4 +187,6 @@ def _render_warnings(runs: Sequence[RunResult]) -> str:
         failed = (f"{node} failed: {why}" for node, why in failures.items())
         absent = [absences] if isinstance(absences := summary.get("absences"), str) else []
         lines += [f"{run.label}: {what}" for what in (*absent, *run.damaged, *failed)]
+        if left_out := tables[run.folder].left_out:
+            lines.append(f"{run.label}: {RunFiles.NODES}: {left_out}")
     return "".join(f'<p class="warn">{escape(line)}</p>' for line in lines)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -16,19 +15,22 @@ from hierfl.config.types import MAX_WATTS
 from hierfl.link import link_pb2 as pb
 from hierfl.link.usage_ledger import UsageLedger
 from hierfl.link.usage_reporter import UsageReporter
-from hierfl.process.replace_file import append_bytes
+from hierfl.process.replace_file import append_bytes, replace_file
 from hierfl.runs.measured_energy import MeasuredEnergy, get_measured_watts
-from hierfl.runs.node_table import EVALUATE_PHASE, NODE_COLUMNS, NodeRow, format_node_rows
+from hierfl.runs.node_table import (
+    EVALUATE_PHASE,
+    NODE_COLUMNS,
+    NODE_ROLES,
+    NodeRow,
+    format_node_rows,
+    read_node_table,
+)
 from hierfl.telemetry.progress import NodeCostMetrics, filter_valid_metrics
 
 log = logging.getLogger(__name__)
 
-_ROLE_ORDER = ("cloud", "region", "edge", "device")
 _PROCESS_COLUMNS = ("transfer_s", "cpu_s", "memory", "joules")
 """The columns that are estimates for devices that share a process."""
-
-_ROW_START = re.compile(rb"([0-9]{1,18}),[^,]*,[a-z]+,([a-z]+),")
-"""Matches the round and the phase of a row; the names of a topology's nodes have no commas."""
 
 Phase = tuple[int, str]
 """A round, and `train` or `evaluate`."""
@@ -154,7 +156,7 @@ class NodeRecorder:
             if power is not None:
                 power_by_node[entry.name] = power
             rows.append(self._make_row(self._phase, entry, seconds, power))
-        rows.sort(key=lambda row: (_ROLE_ORDER.index(row.role), row.node))
+        rows.sort(key=lambda row: (NODE_ROLES.index(row.role), row.node))
         self._on_power(power_by_node, seconds)
         return rows
 
@@ -238,15 +240,23 @@ def _find_mean_power(
 
 
 def _cut_file(file: Path, first: Phase) -> None:
-    """Remove the rows from a phase on, and a last line that a crash has cut."""
+    """Remove the rows from a phase on, and a last line that a crash has cut.
+
+    New rows would not fit into a file that another program has saved. Such a file is written anew,
+    and kept under another name, since it may have the user's own columns.
+    """
     if not file.is_file():  # a script may write to a pipe or a terminal
         return
-    with file.open("rb") as lines:
-        end = 0
-        for line in lines:
-            row = _ROW_START.match(line)
-            is_replaced = row and _sort_key((int(row[1]), row[2].decode())) >= _sort_key(first)
-            if is_replaced or not line.endswith(b"\n"):
-                break
-            end += len(line)
-        os.truncate(file, end)
+    stored = file.read_bytes()
+    table = read_node_table(file, warns=False)
+    rows = (row for row in table if _sort_key((row.round, row.phase)) < _sort_key(first))
+    kept = format_node_rows(rows, with_header=True)
+    if stored.startswith(kept):
+        os.truncate(file, len(kept))
+        return
+    if not kept.startswith(stored):
+        copy = file.with_name(f"{file.stem}.saved{file.suffix}")
+        replace_file(copy, stored)
+        left_out = table.left_out and f"; {table.left_out}"
+        log.warning("%s is written anew, and was saved as %s%s", file, copy.name, left_out)
+    replace_file(file, kept)

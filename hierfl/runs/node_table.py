@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-import csv
-import math
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, overload
 
-from hierfl.errors import ConfigError, HierflError
-from hierfl.quoting import escape_spreadsheet_cell, format_csv_line
+from hierfl.errors import ConfigError, DataError, HierflError
+from hierfl.quoting import escape_spreadsheet_cell, escape_unprintable, format_csv_line
 from hierfl.runs.pandas_import import import_pandas
+from hierfl.units import format_count, join_names
+
+log = logging.getLogger(__name__)
+
+NODE_ROLES = ("cloud", "region", "edge", "device")
+"""The values of `role`, in the order of a phase's rows."""
 
 TRAIN_PHASE = "train"
 EVALUATE_PHASE = "evaluate"
@@ -78,10 +82,12 @@ class NodeTable(Sequence[NodeRow]):
 
     Args:
         rows: the rows.
+        left_out: a sentence on the rows and columns of the file that could not be read, or "".
     """
 
-    def __init__(self, rows: Iterable[NodeRow] = ()) -> None:
+    def __init__(self, rows: Iterable[NodeRow] = (), left_out: str = "") -> None:
         self._rows = list(rows)
+        self.left_out = left_out
 
     @overload
     def __getitem__(self, index: int) -> NodeRow: ...
@@ -130,9 +136,9 @@ class NodeTable(Sequence[NodeRow]):
         return pandas.DataFrame(columns).astype(dict.fromkeys(_NUMBER_TYPES, float))
 
 
-_NUMBER_TYPES: Mapping[str, Callable[[str], float]] = {
+_NUMBER_TYPES: Mapping[str, Callable[[float], float]] = {
     **dict.fromkeys(("compute_s", "transfer_s", "wait_s", "cpu_s", "celsius", "joules"), float),
-    **dict.fromkeys(("bytes_up", "bytes_down", "memory"), int),
+    **dict.fromkeys(("bytes_up", "bytes_down", "memory"), round),
 }
 
 
@@ -154,42 +160,76 @@ def _format_cell(value: object) -> str:
     return "" if value is None else str(value)
 
 
-def read_node_table(file: Path) -> NodeTable:
-    """Read a nodes.csv, without its damaged lines; the table is empty if there is no such file.
+def read_node_table(file: Path, *, warns: bool = True) -> NodeTable:
+    """Read a nodes.csv, also as pandas or a spreadsheet has saved it; empty without such a file.
+
+    Args:
+        file: the file.
+        warns: whether to log the table's `left_out`; if not, the caller shows it.
 
     Raises:
         HierflError: if the file cannot be read.
     """
-    rows = []
     try:
-        with file.open(encoding="utf-8-sig", errors="replace") as lines:
-            header = lines.readline().strip().split(",")
-            for line in lines:
-                if line.endswith("\n"):  # otherwise it is being written, or was cut by a crash
-                    with suppress(ValueError, KeyError, csv.Error):
-                        cells = next(csv.reader([line]))
-                        rows.append(_parse_row(dict(zip(header, cells, strict=True))))
+        table = _parse_file(file) if file.stat().st_size else NodeTable()
     except FileNotFoundError:
-        pass
+        return NodeTable()
     except OSError as error:
         raise HierflError(f"cannot read {file}: {error.strerror}") from None
-    return NodeTable(rows)
+    except DataError as error:
+        reason = error.message.removeprefix(str(file)).lstrip(":, ")
+        table = NodeTable(left_out=f"all rows are left out: {reason}")
+    if warns and table.left_out:
+        log.warning("%s", escape_unprintable(f"{file}: {table.left_out}"))
+    return table
 
 
-def _parse_row(cells: Mapping[str, str]) -> NodeRow:
-    numbers: dict[str, Any] = {
-        name: parse(cells[name]) for name, parse in _NUMBER_TYPES.items() if cells[name]
+def _parse_file(file: Path) -> NodeTable:
+    # Imported here, so that nodes that never read the file do not load the readers of tables.
+    from hierfl.tables.known_columns import KnownColumnsReader
+
+    required = ("round", "node", "role", "phase")
+    reader = KnownColumnsReader(file, NODE_COLUMNS, {"round", *_NUMBER_TYPES}, required)
+    rows = []
+    damaged = []
+    for number, line in reader.iter_lines():
+        try:
+            if values := reader.parse_line(line):
+                rows.append(_make_row(values))
+        except ValueError as error:
+            damaged.append(f"line {number} ({error})")
+    problems = [f"no column {name}" for name in reader.absent]
+    if damaged:
+        verb = "is" if len(damaged) == 1 else "are"
+        problems.append(
+            f"{format_count(len(damaged), 'row')} {verb} left out: {join_names(damaged)}"
+        )
+    return NodeTable(rows, "; ".join(problems))
+
+
+def _make_row(values: Mapping[str, Any]) -> NodeRow:
+    """Return the row for a line's known values; raise ValueError if one is impossible."""
+    role = values["role"].lower()
+    estimated = tuple(values.get("estimated", "").lower().split())
+    is_valid = {
+        "round": values["round"].is_integer(),
+        "role": role in NODE_ROLES,
+        "estimated": all(name in NODE_COLUMNS for name in estimated),  # a crash may have cut it
+        **{name: abs(values.get(name, 0)) < 1e30 for name in _NUMBER_TYPES},
     }
-    if not all(-math.inf < number < 1e30 for number in numbers.values()):
-        raise ValueError("a number is not finite")
+    if wrong := [name for name in is_valid if not is_valid[name]]:
+        raise ValueError(f"{wrong[0]} cannot be {str(values[wrong[0]])[:30]!r}")
+    numbers: dict[str, Any] = {
+        name: convert(values[name]) for name, convert in _NUMBER_TYPES.items() if name in values
+    }
     return NodeRow(
-        round=int(cells["round"]),
-        node=_unescape_name(cells["node"]),
-        role=cells["role"],
-        phase=cells["phase"],
-        throttled=cells["throttled"] or None,
-        parent=_unescape_name(cells["parent"]),
-        estimated=tuple(cells["estimated"].split()),
+        round=int(values["round"]),
+        node=_unescape_name(values["node"]),
+        role=role,
+        phase=values["phase"].lower(),
+        throttled=values.get("throttled", "").lower() or None,
+        parent=_unescape_name(values.get("parent", "")),
+        estimated=estimated,
         **numbers,
     )
 

@@ -64,6 +64,18 @@ def read_bars(html: str) -> dict[str, list[tuple[str, float]]]:
     }
 
 
+def test_a_late_device_does_not_lengthen_the_round(tmp_path: Path) -> None:
+    late = NodeRow(1, "c", "device", "train", 6.0, 2.0, 0.0, parent="east")
+    html = render(tmp_path, [*make_rows({"a": FAST, "b": FAST}, length=2.0), late])
+    assert "Round 1: 2 s" in html and "from earlier rounds: c." in html
+    assert read_bars(html)["c"] == [("compute", 75.0), ("transfer", 25.0)]
+
+
+def test_rows_that_are_left_out_are_named(tmp_path: Path) -> None:
+    html = render(tmp_path, [*make_rows({"a": FAST}), NodeRow(1, "b", "sum")])
+    assert "nodes.csv: 1 row is left out: line 5 (role" in html
+
+
 def test_bars_are_to_scale_and_the_straggler_comes_first(tmp_path: Path) -> None:
     html = render(tmp_path, make_rows({"a": FAST, "b": (1.5, 0.25), "c": FAST}, length=2.0))
     bars = read_bars(html)

@@ -66,6 +66,23 @@ def test_a_phase_is_divided_into_computing_transfer_and_waiting(root, wait):
     assert times == {"cloud": (1, None, 9), "edge-0": (1, 2, 7), "device-0": (4.5, 1.5, 4)}
 
 
+def test_a_message_that_waits_behind_a_late_ballot_is_not_in_transfer(root, wait):
+    wait(4.25)
+    root.reply(seconds=4.25, compute_s=4.0)
+    wait(0.75)
+    root.reply(seconds=4.0, compute_s=0.5)  # sent a second after the step's request
+    row = root.read_rows()["device-0"]
+    assert (row.compute_s, row.transfer_s) == (4.5, 0.5)
+
+
+def test_a_message_that_waits_for_a_slow_minibatch_is_not_in_transfer(root, wait):
+    device = UsageReporter(pb.Usage, SharedProcess())
+    device.time_step(wait, 3)
+    root.ledger.record_reply("device-0", None, 3.25, device.take_message_usage(0.0))
+    row = root.read_rows()["device-0"]
+    assert (row.compute_s, row.transfer_s) == (3, 0.25)
+
+
 def test_of_nodes_that_report_nothing_only_a_devices_response_time_is_known(root, wait):
     wait(5)
     root.reply("device-0", 3.0)
@@ -81,6 +98,7 @@ def test_devices_of_one_process_wait_for_each_other_and_share_the_bytes(root, wa
     connection = ConnectionMeter([0, 0], False, (math.inf, math.inf))
     connection.is_shared = True
     for _ in range(2):  # the first device learns the other's time one step later
+        wait(0.5)
         connection.take_bytes()
         root.ledger.take_entries()
         for number, device in enumerate(devices):
@@ -130,6 +148,17 @@ def test_a_resumed_run_replaces_the_rows_that_it_repeats_and_a_torn_line(tmp_pat
         assert file.read_text().count("\n") == len(read_node_table(file)) + 1
         file.write_text(file.read_text() + "3,device-0,dev")
     assert [(row.round, row.phase) for row in read_node_table(file)][::2] == phases
+
+
+def test_a_resumed_run_continues_a_file_that_a_spreadsheet_has_saved(tmp_path):
+    saved = "node;round;role;phase;compute_s\nb;2;device;train;0,5\na;1;device;train;0,25"
+    (tmp_path / "nodes.csv").write_text(saved)
+    root = Root(tmp_path / "nodes.csv")
+    root.recorder.enter_phase(2, "train")
+    root.reply()
+    rows = root.read_rows()
+    assert ([*rows], rows["a"].compute_s) == (["a", "cloud", "device-0"], 0.25)
+    assert (tmp_path / "nodes.saved.csv").read_text() == saved
 
 
 def test_the_run_goes_on_if_the_file_cannot_be_written(root, caplog):

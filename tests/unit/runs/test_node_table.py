@@ -5,7 +5,7 @@ import csv
 import pytest
 
 from hierfl.errors import ConfigError
-from hierfl.runs.node_table import NodeRow, format_node_rows, read_node_table
+from hierfl.runs.node_table import NODE_COLUMNS, NodeRow, format_node_rows, read_node_table
 
 ROWS = [
     NodeRow(1, "cloud", "cloud", compute_s=0.25, wait_s=10.0, memory=10**9, throttled="no"),
@@ -29,10 +29,40 @@ def test_unknown_values_are_empty_and_names_are_no_formulas(file):
     assert (device["node"], device["parent"]) == ("'=1+1", "'@a")
 
 
-def test_damaged_and_unfinished_lines_are_left_out(file):
+def test_damaged_and_unfinished_lines_are_left_out_and_named(file, caplog):
     line = format_node_rows(ROWS[1:])
-    file.write_bytes(file.read_bytes() + b"\0\0\n\n" + line.replace(b"2.5", b"nan") + line[:-3])
+    file.write_bytes(file.read_bytes() + b"\0\0\n\n" + line.replace(b"2.5", b"inf") + line[:-3])
     assert list(read_node_table(file)) == ROWS
+    assert "2 rows are left out: line 6 (joules " in caplog.text
+    assert "line 7 (estimated cannot be 'joul')" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"sep": ";", "decimal": ",", "encoding": "utf-8-sig", "lineterminator": "\r\n"},
+        {"sep": "\t", "encoding": "utf-16", "index": False},
+        {"na_rep": "NA", "quoting": csv.QUOTE_NONNUMERIC},
+        {"float_format": "%.3E", "columns": sorted(NODE_COLUMNS)},
+    ],
+)
+def test_a_file_that_pandas_has_saved_has_the_same_rows(file, options):
+    pytest.importorskip("pandas").read_csv(file).to_csv(file, **options)
+    table = read_node_table(file)
+    assert (list(table), table.left_out) == (ROWS, "")
+
+
+def test_a_whole_last_row_needs_no_line_break(file):
+    file.write_text(file.read_text().rstrip())
+    assert list(read_node_table(file)) == ROWS
+
+
+@pytest.mark.parametrize(("column", "count"), [("wait_s", 2), ("role", 0)])
+def test_a_missing_column_is_named(file, column, count):
+    file.write_text(file.read_text().replace(column, "other"))
+    table = read_node_table(file)
+    assert len(table) == count and column in table.left_out
 
 
 def test_a_run_without_the_file_has_an_empty_table(tmp_path):
