@@ -39,6 +39,10 @@ MAX_RELATIVE_STEP = 1 / 3
 FIRST_RELATIVE_STEP = 1 / 8
 """The same after an exact version, when nothing may be known of the nodes' sensitivity."""
 
+RELATIVE_STEP_AFTER_LEAP = 1 / 32
+"""The same if the change exceeds half the spread. A training that is so far from its end can
+still choose among solutions, and noise would influence that choice."""
+
 
 class ValueRange(NamedTuple):
     """The least and the greatest value of an array, and their indices in C order."""
@@ -155,11 +159,12 @@ def round_array(
     scale = Scale.measure(widen_floats(values))
     if not 0 < scale.spread < math.inf:
         return None
+    has_leapt = not earlier_step and change > scale.spread / 2
     by_change = min(MAX_STEP_PER_CHANGE * change, sensitivity.limit_step_by_change(change))
     step = min(
         max(by_change, MIN_RELATIVE_STEP * scale.spread),
         sensitivity.limit_step_by_spread(scale.spread, MODEST_STEP_PER_CHANGE * change),
-        MAX_RELATIVE_STEP * scale.spread,
+        (RELATIVE_STEP_AFTER_LEAP if has_leapt else MAX_RELATIVE_STEP) * scale.spread,
         2 * earlier_step or FIRST_RELATIVE_STEP * scale.spread,
     )
     # Each halving costs a bit per coordinate, so the step must not waver.

@@ -128,7 +128,9 @@ class NodeEnd:
     ) -> Array:
         """Return an array of the reply as an update; exactly if it is new, or as it was before."""
         self._checksums[place] = checksum = zlib.crc32(array.data)
-        if checksum == self._state.config_records.get(_CHECKSUMS_KEY, ConfigRecord()).get(place):
+        earlier = self._state.config_records.get(_CHECKSUMS_KEY, ConfigRecord()).get(place)
+        # Values that the app has left alone would bring the request's rounding into the model.
+        if checksum == earlier and (base is None or not _shares_values(values, base)):
             return payloads.deflate_array(array)
         errors = self._state.array_records.get(_ERRORS_KEY, ArrayRecord())
         error = read_floats(errors[place]) if place in errors else None
@@ -142,6 +144,11 @@ class NodeEnd:
         if record:
             earlier: Any = self._state.get(key, {})
             self._state[key] = type(record)(payloads.merge_held(earlier, record))
+
+
+def _shares_values(values: Floats, base: Floats) -> bool:
+    """Return whether more than a hundredth of the values are those of `base`, and not zero."""
+    return 100 * int(np.count_nonzero((values == base) & (values != 0))) > values.size
 
 
 def _impose_range(held: Array, version: bytes) -> Array:

@@ -48,6 +48,9 @@ Errors cancel only in a mean: the median of coarse updates, mostly zeros, would 
 MEAN_TOLERANCE = 0.1
 """A model counts as that mean if it differs by less than this share of the mean update."""
 
+MIN_COSINE = 1 / 3
+"""From this cosine on, a model's change counts as a step along the replies."""
+
 SAMPLE_SIZE = 1024
 
 
@@ -83,7 +86,7 @@ class ReplyHistory:
         self.noise = 0.0
         self._round = _RoundSums()
         self._error = 0.0
-        self._last_mean: Floats | None = None
+        self._last_means: Floats | None = None
         self._updates: Floats | float = 0.0
         self._movements: Floats | float = 0.0
         self._averages: Floats | None = None  # the moving averages of `_RoundSums.samples`
@@ -104,18 +107,21 @@ class ReplyHistory:
             return
         self._round = _RoundSums()
         means = sums.samples / sums.weight
-        spread = max(map(compute_spread, means))
         sensitivity = sums.sensitivity
         if next_model is not None and next_model.rounded is not None:
             sensitivity = next_model.sensitivity
-        change = compute_rms(means[0] - (means[1] if self._last_mean is None else self._last_mean))
-        self._last_mean = means[0]
+        last = means[[1, 1]] if self._last_means is None else self._last_means
+        self._last_means = means
+        change = compute_rms(means[0] - last[0])
         movement = self._measure_movement(means)
+        rate = self._measure_rate(means, last)
+        # The model's standard deviation, in the units of the replies.
+        spread = compute_spread(means[1]) / rate if rate else max(map(compute_spread, means))
         step = sensitivity.limit_step_by_spread(spread, MODEST_STEP_PER_CHANGE * change)
-        if sums.has_distant_reply and self._becomes_model():
-            # Such a reply is not added to the model, so its node's sensitivity does not show.
-            step = STEP_PER_ERROR * ERROR_PER_SPREAD * spread
         step = max(step, MIN_STEP_PER_DRIFT * (compute_rms(movement) - change))
+        if sums.has_distant_reply and not rate:
+            # Such a reply is not added to the model, so its errors neither cancel nor show.
+            step = STEP_PER_ERROR * ERROR_PER_SPREAD * spread
         step = min(step, STEP_PER_MOVEMENT * compute_spread(movement))
         if sums.update_sizes and not _is_mean(next_model, means):
             step = min(step, STEP_PER_UPDATE * median_low(sums.update_sizes))
@@ -142,6 +148,13 @@ class ReplyHistory:
         if self._becomes_model() and smoothed[2].any():  # or the model may have other units
             movements.append(smoothed[2])
         return min(movements, key=compute_rms)
+
+    def _measure_rate(self, means: Floats, last_means: Floats) -> float:
+        """Return how far the model has moved along the last replies, as along gradients; else 0."""
+        moved = means[1] - last_means[1]
+        sizes = compute_rms(moved), compute_rms(last_means[0])
+        is_along = 0 < MIN_COSINE * math.prod(sizes) < abs(np.mean(moved * last_means[0]))
+        return sizes[0] / sizes[1] if is_along and not self._becomes_model() else 0.0
 
     def _becomes_model(self) -> bool:
         """Return whether the mean of the replies has lately been as near the model as near zero."""

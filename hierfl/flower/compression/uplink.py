@@ -46,6 +46,9 @@ FIRST_STEP_PER_CHANGE = 1.0
 MAX_RELATIVE_STEP = 3 / 4
 """The largest step, relative to the spread of the values."""
 
+FIRST_RELATIVE_STEP = 1 / 4
+"""The same as long as the server has set no limit."""
+
 MAX_ERROR_PER_CHANGE = 4.0
 """A larger earlier error is dropped, or one wild reply would spoil those after it."""
 
@@ -159,10 +162,13 @@ def round_update(
     if max_step is None:
         if base is None or not distance < scale.spread:
             return None
-        max_step = FIRST_STEP_PER_CHANGE * distance or math.inf
+        max_step = min(
+            FIRST_STEP_PER_CHANGE * distance or math.inf, FIRST_RELATIVE_STEP * scale.spread
+        )
     wanted = _add_error(difference, distance, error)
     limit = min(MAX_RELATIVE_STEP * scale.spread, scale.max_step, max_step)
-    steps = scale.make_steps(min(STEP_PER_CHANGE * distance, limit) or limit)
+    largest = float(max(difference.max(), -difference.min()))  # or the whole update could vanish
+    steps = scale.make_steps(min(STEP_PER_CHANGE * distance, largest, limit) or limit)
     if steps is None or (found := _find_levels(wanted, steps)) is None:
         return None
     least = float(values.min())

@@ -10,6 +10,8 @@ from flwr.serverapp.strategy import FedAvg
 from hierfl.flower import OneBit
 from tests.unit.flower.compression.federation import Federation, draw, rms
 
+ONE_NODE = {"fraction_evaluate": 0.0, "min_train_nodes": 1, "min_available_nodes": 1}
+
 
 @pytest.fixture(autouse=True)
 def _flower_log(_quiet_flower, monkeypatch, caplog):
@@ -19,13 +21,13 @@ def _flower_log(_quiet_flower, monkeypatch, caplog):
 
 
 def train(strategy, rounds):
-    federation = Federation(lambda index, got: [got[0], (2 * got[1] + draw(index)) / 3])
+    federation = Federation(lambda index, got: [got[0], (2 * got[1] + draw(index)) / 3], 1)
     first = ArrayRecord([draw(8), draw(9)])
     return strategy.start(federation.link, first, num_rounds=rounds).arrays["1"].numpy()
 
 
 def make_fedavg():
-    return FedAvg(fraction_evaluate=0.0)
+    return FedAvg(**ONE_NODE)
 
 
 @pytest.mark.parametrize(("rounds", "warns"), [(1, True), (10, False)])
@@ -54,5 +56,5 @@ def test_a_strategys_exception_mentions_compression():
             raise ValueError("not positive definite")
 
     with pytest.raises(ValueError, match="not positive definite") as caught:
-        train(OneBit(OneBit(Failing())), 1)
+        train(OneBit(OneBit(Failing(**ONE_NODE))), 1)
     assert ["compression" in note for note in caught.value.__notes__] == [True]

@@ -127,10 +127,10 @@ def test_an_estimator_of_scikit_learn_settles(name):
 
 @pytest.mark.parametrize("rounds", [4, pytest.param(25, marks=pytest.mark.medium)])
 @pytest.mark.parametrize("layout", ["flat", "averaging edges", "own models"])
-@pytest.mark.parametrize("name", ["ten steps, skewed", "one small step", "changes"])
+@pytest.mark.parametrize("name", ["ten steps, skewed", "one small step", "gradients"])
 def test_the_estimated_noise_is_near_the_true_distance(name, layout, rounds):
     distance, server = compare(REGRESSIONS[name], layout, rounds)
     (estimate,) = server.rounds.estimate_noise().values()
-    # A few large changes of one node's model do not yet show that the node is insensitive.
-    is_upper_bound = (name, layout, rounds) == ("one small step", "own models", 4)
+    # A few large changes of a small array do not yet show that the nodes are insensitive.
+    is_upper_bound = (name, rounds) == ("one small step", 4)
     assert distance / 3 < estimate < (0.1 if is_upper_bound else 3 * distance)

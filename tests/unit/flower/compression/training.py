@@ -128,6 +128,16 @@ REGRESSIONS = {
     "fewer rows than columns": make_descent(10, 0.05, 0, rows=8),
     "masks": make_descent(2, 0.1, 0, add_masks),
     "changes": make_descent(2, 0.1, 0.3, lambda new, old, *rest: new - old, add_mean),
+    "gradients": make_descent(
+        1,
+        0.2,
+        0.3,
+        lambda new, old, *rest: 500 * (old - new),
+        lambda old, new: [old[0] - take_mean(old, new)[0] / 500],
+    ),
+    "two rows are fitted anew": Problem(
+        lambda index, arrays, number: [np.vstack([draw(index, (2, 50)), arrays[0][2:]])], [draw(9)]
+    ),
     "sums": make_descent(
         2, 0.1, 0.3, lambda new, *rest: 300 * new, lambda old, new: [take_mean(old, new)[0] / 300]
     ),
