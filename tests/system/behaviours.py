@@ -155,7 +155,7 @@ BEHAVIOURS = {
     "names that hierfl uses": Behaviour(config=OWN_NAMES, metrics=OWN_NAMES),
     "metrics that some have": Behaviour(metrics=lambda index: {f"class {index % 2}": index}),
     "equal values of other types": Behaviour(
-        metrics=lambda index: {"a": [0, 0.0, 1.0, False, "", b""][index]}, has_mean=False
+        metrics=lambda index: {"a": [0, 0.0, -0.0, False, "", b""][index]}, has_mean=False
     ),
     "infinite loss": Behaviour(loss=np.inf),
     "nan loss": Behaviour(loss=np.nan),

@@ -159,4 +159,6 @@ class _BundleWriter:
 
 def _freeze_value(value: Any) -> Hashable:
     """Return a record's value as a key of a dict, in which 1, 1.0 and True differ."""
+    if isinstance(value, float):
+        return float, value.hex()  # 0.0 and -0.0 are equal, too
     return tuple(map(_freeze_value, value)) if isinstance(value, list) else (type(value), value)
