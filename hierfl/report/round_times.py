@@ -8,6 +8,9 @@ from dataclasses import dataclass
 
 from hierfl.runs.node_table import TRAIN_PHASE, NodeRow
 
+LONG_ROUND_RATIO = 1.5
+"""The longest round is drawn too if it takes more than this multiple of the median round."""
+
 
 @dataclass(frozen=True, eq=False)
 class NodeTimes:
@@ -125,8 +128,15 @@ def group_rounds(rows: Iterable[NodeRow]) -> list[RoundTimes]:
 def choose_rounds(rounds: Sequence[RoundTimes]) -> tuple[RoundTimes, RoundTimes]:
     """Return the round of median length and the longest one, of at least one round.
 
-    The first round includes the nodes' warm-up, so it is chosen only if there is no other.
+    The first round includes the nodes' warm-up, so it is chosen only if there is no other. The
+    last evaluation also waits for late nodes to finish, so it cannot make a round the longest.
     """
     trained = [times for times in rounds if TRAIN_PHASE in times.phase_seconds] or rounds
     by_length = sorted(trained[1:] or trained, key=lambda times: times.seconds)
-    return by_length[(len(by_length) - 1) // 2], by_length[-1]
+    typical = by_length[(len(by_length) - 1) // 2]
+    last = rounds[-1]
+    has_long_training = (
+        last.phase_seconds.get(TRAIN_PHASE, 0.0) > LONG_ROUND_RATIO * typical.seconds
+    )
+    candidates = [times for times in by_length if times is not last or has_long_training]
+    return typical, candidates[-1] if candidates else typical

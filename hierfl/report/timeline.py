@@ -11,6 +11,7 @@ from html import escape
 
 from hierfl.config import Config
 from hierfl.report.round_times import (
+    LONG_ROUND_RATIO,
     NodeTimes,
     RoundTimes,
     choose_rounds,
@@ -30,9 +31,6 @@ MAX_BARS_IN_ONE_COLUMN = 30
 
 MAX_INDENT = 4
 """The number of tiers by which a name is indented at most."""
-
-LONG_ROUND_RATIO = 1.5
-"""The longest round is drawn too if it takes more than this multiple of the median round."""
 
 SEGMENT_LABELS = {
     "compute": "computing",
@@ -98,7 +96,9 @@ def render_timeline(
     html = render_round(typical, why)
     if longest.seconds > LONG_ROUND_RATIO * typical.seconds:
         title = f"The longest round, {longest.number:,}, took {format_latency(longest.seconds)}"
-        drawn = render_round(longest, "This is the longest round after the first.")
+        drawn = render_round(
+            longest, "This is the longest round after the first, apart from the final evaluation."
+        )
         html += f"<details><summary>{title}</summary>{drawn}</details>"
     return html
 

@@ -71,6 +71,12 @@ def test_a_late_device_does_not_lengthen_the_round(tmp_path: Path) -> None:
     assert read_bars(html)["c"] == [("compute", 75.0), ("transfer", 25.0)]
 
 
+def test_the_wait_for_late_nodes_at_the_end_makes_no_longest_round(tmp_path: Path) -> None:
+    rows = [row for number in range(1, 5) for row in make_rows({"a": FAST}, number)]
+    rows += make_rows({"a": FAST}, 4, length=5.0, phase="evaluate")
+    assert "The longest round" not in render(tmp_path, rows)
+
+
 def test_rows_that_are_left_out_are_named(tmp_path: Path) -> None:
     html = render(tmp_path, [*make_rows({"a": FAST}), NodeRow(1, "b", "sum")])
     assert "nodes.csv: 1 row is left out: line 5 (role" in html
