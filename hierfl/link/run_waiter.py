@@ -56,6 +56,7 @@ class _EndlessRetryPolicy(RetryPolicy):
     due_at: float | None = None
     _last_line = ""
     _is_tls_refused = False
+    _has_answered_probe = False
 
     def __init__(self, connector: ParentConnector) -> None:
         super().__init__(connector)
@@ -65,6 +66,8 @@ class _EndlessRetryPolicy(RetryPolicy):
     def explain_error(self, error: grpc.RpcError) -> str:
         reason = super().explain_error(error)
         connector = self.connector
+        had_answered_probe = self._has_answered_probe
+        self._has_answered_probe = False
         if connector.credentials is None or error.code() != grpc.StatusCode.UNAVAILABLE:
             return reason
         if connector.credentials.explain_tls_error(str(error.details())):
@@ -72,9 +75,11 @@ class _EndlessRetryPolicy(RetryPolicy):
         # A parent that rejects a certificate closes the connection, and so does a forwarder without
         # its far end; only the parent answers a handshake. One failure alone may be a restart.
         elif self.failed_attempts > 1:
-            self._is_tls_refused = is_tls_server(
+            self._has_answered_probe = is_tls_server(
                 connector.address, parse_proxy_url(connector.proxy)
             )
+            # A parent may have started since the attempt, so it must have answered before it, too.
+            self._is_tls_refused = had_answered_probe and self._has_answered_probe
             if self._is_tls_refused:
                 return (
                     f"it answers, but does not accept the certificate of {connector.name}: check "

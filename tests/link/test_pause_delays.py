@@ -60,6 +60,32 @@ def test_a_forwarder_without_its_far_end_is_an_absent_parent(certs, monkeypatch,
     assert "certificate" not in line
 
 
+class BreakingWire(Wire):
+    """Breaks its first connections, as a parent that is still starting does."""
+
+    breaks = 0
+
+    def _connect(self, near):
+        self.breaks -= 1
+        if self.breaks >= 0:
+            raise ConnectionRefusedError
+        return super()._connect(near)
+
+
+@pytest.mark.parametrize("breaks", [2, 3, 4])
+def test_a_parent_that_starts_has_refused_no_certificate(certs, monkeypatch, caplog, breaks):
+    identity = NodeIdentity.from_folder(certs / "ours", "east-0")
+    parent = NodeIdentity.from_folder(certs / "ours", "east")
+    with (
+        LinkGrid("127.0.0.1:0", ["east-0"], credentials=parent) as grid,
+        BreakingWire(grid.open()) as wire,
+    ):
+        wire.breaks = breaks
+        pause, _ = follow_attempts(monkeypatch, caplog, wire.address, identity)
+    assert pause <= IDLE_HEARTBEAT_S
+    assert "certificate" not in caplog.text
+
+
 @pytest.mark.parametrize(
     ("trusted", "says"),
     [("ours", "does not accept the certificate of east-0"), ("other", "this federation's CA")],
