@@ -240,6 +240,16 @@ def test_a_sweep_uses_all_machines_and_survives_scancel(
     assert {file.name.split("-")[1] for file in tmp_path.glob("gpu-*")} == {"n1", "n2", "n3"}
 
 
+def test_a_requeued_sweep_keeps_its_code(submit: Callable[..., Job], tmp_path: Path) -> None:
+    job = submit(sweep("0.001") + " --jobs 1")
+    wait_until(lambda: "1/3" in job.output, LIMIT_S)
+    (tmp_path / "mine.py").write_text(SLOW.replace("return super()", "return 1 / 0 * super()"))
+    slurm("scontrol", "requeue", job.number)
+    assert job.ends_with(0).count("1/3") == 2
+    assert rows(tmp_path) == [("0.001", 3)]
+    assert len({file.read_text() for file in tmp_path.glob("sweep/*/code.json")}) == 1
+
+
 def test_an_array_writes_one_table(submit: Callable[..., Job], tmp_path: Path) -> None:
     submit(sweep("0.00$SLURM_ARRAY_TASK_ID"), "--array=1-2", "--nodes=1").ends_with(0)
     assert rows(tmp_path) == [("0.001", 3), ("0.002", 3)]
