@@ -1,7 +1,7 @@
 #!/bin/sh
 # Makes a machine of the namespaces it runs in: boot_host.sh FOLDER SEED NAME [FROM:TO ...]
 #
-# FOLDER is empty; its root folder is this machine's, with what is written kept in memory. SEED is
+# Its root folder is this machine's, with what is written kept in FOLDER, its disk. SEED is
 # copied over it. Each FROM is seen at TO. Then systemd runs, with no units but those in the seed
 # and the few that it needs itself.
 set -e
@@ -10,8 +10,7 @@ shift 3
 root=$folder/root
 
 mount --make-rprivate /
-mount -t tmpfs -o mode=755 tmpfs "$folder"
-mkdir "$folder/upper" "$folder/work" "$root"
+mkdir -p "$folder/units" "$folder/upper" "$folder/work" "$root"
 mount -t overlay -o "lowerdir=/,upperdir=$folder/upper,workdir=$folder/work" overlay "$root"
 mount -t tmpfs -o mode=755 tmpfs "$root/run"
 mount -t tmpfs -o mode=1777 tmpfs "$root/tmp"
@@ -42,7 +41,7 @@ mkdir "$root/run/units/sysinit.target.wants"
 ln -s ../systemd-journald.service "$root/run/units/sysinit.target.wants"
 mount --bind "$root/run/units" "$root/lib/systemd/system"
 mount -t tmpfs tmpfs "$root/lib/systemd/system-generators"
-mount -t tmpfs -o mode=755 tmpfs "$root/etc/systemd/system"
+mount --bind "$folder/units" "$root/etc/systemd/system"
 
 for pair in "$@"; do
   mkdir -p "$root${pair#*:}"

@@ -49,6 +49,14 @@ KillMode=process
 [Install]
 WantedBy=multi-user.target
 """
+SHUTDOWN_UNIT = """
+[Unit]
+DefaultDependencies=no
+Requires=shutdown.target
+After=shutdown.target
+"""
+"""Stops all services as a reboot does, but not systemd, which would go on to unmount disks."""
+
 LIBRARIES = """
 [Manager]
 DefaultEnvironment=LD_LIBRARY_PATH=/srv/python/lib
@@ -146,6 +154,23 @@ class Lab(ExitStack):
         for netns, link in ((self._netns, f"to-{name}"), (f"hfl{os.getpid()}-{name}", "eth0")):
             subprocess.run(["tc", "-n", netns, "qdisc", "add", "dev", link, *bucket], check=True)
 
+    def forward_port(self, address: str, port: int, machine: Machine) -> None:
+        """Forward a port of a new address to a machine, as a router in front of it would."""
+        _ip("-n", self._netns, "address", "add", f"{address}/24", "dev", "lab")
+        route = f"{address}:{port}:{machine.address}:{port}"
+        # Through another machine, so that the route outlasts a reboot of this one.
+        other = next(one for one in self.machines.values() if one is not machine)
+        ssh = ["ssh", "-q", "-F", str(self.ssh_config), "-i", str(self.key), "-p", str(PORT)]
+        ssh += ["-L", route, other.address, "echo; cat"]
+        process = subprocess.Popen(
+            ["ip", "netns", "exec", self._netns, *ssh],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        self.enter_context(process)
+        self.callback(process.kill)
+        assert process.stdout.readline()
+
     def run_in_shell(self, text: str, cwd: Path) -> None:
         """Run a shell command in the lab, which must succeed."""
         shell = ["ip", "netns", "exec", self._netns, "sh", "-c", text]
@@ -187,7 +212,6 @@ class Machine:
         self._seed(seed, admitted)
         self.host_key = (seed / "etc/lab/host_key.pub").read_text()
         self._cgroup = _cgroups() / netns
-        self._cgroup.mkdir()
         seen = [f"{sys.base_prefix}:/srv/python", f"{ROOT}:/srv/hierfl"]
         packages = Path(np.__file__).parents[1]
         if packages.is_relative_to(sys.base_prefix):
@@ -201,25 +225,34 @@ class Machine:
         # Into its control group first, so that this is the root of the new ones.
         enter = f'set -e; echo 0 > "{self._cgroup}/cgroup.procs"; exec "$@"'
         self._log = (folder / "boot.log").open("wb")
-        self._process = subprocess.Popen(
-            [
-                "setpriv",
-                "--pdeathsig",
-                "KILL",
-                "sh",
-                "-c",
-                enter,
-                "sh",
-                "ip",
-                "netns",
-                "exec",
-                netns,
-                *boot,
-            ],
-            stdin=subprocess.DEVNULL,
-            stdout=self._log,
-            stderr=self._log,
+        # The disk is mounted for a process of its own, so that it outlasts a reboot but no test.
+        hold = 'mount -t tmpfs -o mode=755 tmpfs "$0" && echo && exec sleep infinity'
+        mortal = ["setpriv", "--pdeathsig", "KILL"]
+        self._disk = subprocess.Popen(
+            [*mortal, "unshare", "-m", "sh", "-c", hold, str(mount)], stdout=subprocess.PIPE
         )
+        with self._disk.stdout as output:
+            assert output.readline(), "the disk cannot be mounted"
+        self._boot_command = [*mortal, "sh", "-c", enter, "sh"]
+        self._boot_command += ["nsenter", "--mount", "--target", str(self._disk.pid)]
+        self._boot_command += ["ip", "netns", "exec", netns, *boot]
+        self.switch_on()
+
+    def switch_on(self) -> None:
+        """Boot it with the files that it had, and an empty /run."""
+        self._cgroup.mkdir()
+        self._process = subprocess.Popen(
+            self._boot_command, stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log
+        )
+
+    def switch_off(self, *, is_orderly: bool = False) -> None:
+        """Cut its power; if `is_orderly`, its services are stopped first."""
+        if is_orderly:
+            self.run("systemctl", "start", "lab-shutdown.target").check_returncode()
+        self._process.kill()
+        self._process.wait(LIMIT_S)
+        _remove_cgroups(self._cgroup)
+        _remove_cgroups(CPU_CGROUPS / self._cgroup.name)
 
     @staticmethod
     def _seed(seed: Path, admitted: str) -> None:
@@ -231,6 +264,7 @@ class Machine:
         (lab / "authorized_keys").write_text(admitted)
         (lab / "sshd_config").write_text(SSHD_CONFIG)
         (units / "lab-sshd.service").write_text(SSHD_UNIT)
+        (units / "lab-shutdown.target").write_text(SHUTDOWN_UNIT)
         (manager / "lab.conf").write_text(LIBRARIES)
         (units / "multi-user.target.wants/lab-sshd.service").symlink_to("../lab-sshd.service")
         _write_program(seed / PYTHON.lstrip("/"), IMAGE)
@@ -304,12 +338,11 @@ class Machine:
         return Path(self._log.name).read_text()
 
     def end(self) -> None:
-        """Switch it off at once."""
-        self._process.kill()
-        self._process.wait(LIMIT_S)
+        """Switch it off at once, and discard its disk."""
+        self._disk.kill()
+        self._disk.wait(LIMIT_S)
+        self.switch_off()
         self._log.close()
-        _remove_cgroups(self._cgroup)
-        _remove_cgroups(CPU_CGROUPS / self._cgroup.name)
 
 
 def _sweep() -> None:
