@@ -13,6 +13,11 @@ repos:
         entry: .venv/bin/ruff format --check --force-exclude
         language: system
         types_or: [python, pyi]
+      - id: shellcheck
+        name: shellcheck
+        entry: .venv/bin/shellcheck --external-sources --source-path=SCRIPTDIR
+        language: system
+        files: ^deploy/ssh/scripts/.*\.sh$
       - id: mypy
         name: mypy
         entry: .venv/bin/mypy

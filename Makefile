@@ -218,6 +218,7 @@ lint: $(STAMP)
 	$(BIN)/ruff check .
 	$(BIN)/ruff check --preview --select PLW1514 $(PRODUCT)   # on Windows, text is not UTF-8
 	$(BIN)/ruff format --check --quiet .
+	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR deploy/ssh/scripts/*.sh
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
 

@@ -1,0 +1,5 @@
+#!/bin/sh
+# hash_files.sh FOLDER: prints `SHA256  ./PATH` and a zero byte for each file in the folder.
+set -eu
+cd "$1" 2>/dev/null || exit 0
+find . -type f -exec sha256sum --zero {} +

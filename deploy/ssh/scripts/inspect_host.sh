@@ -1,0 +1,53 @@
+#!/bin/sh
+# Prints the state of a deployment for `HostFacts`, with the kind first on each line.
+# Arguments: those below, then the paths of the desired files and folders.
+set -eu
+. ./node_user.sh
+user=$1
+python=$2 # the host's own interpreter, or empty
+venv=$3
+config=$4
+unit_files=$5 # separated by spaces
+journal_settings=$6
+pi_journal_settings=$7
+shift 7
+cd /
+
+if id -u "$user" >/dev/null 2>&1; then echo user; fi
+if lacks_firmware_group "$user"; then echo lacks_firmware_group; fi
+if grep -qsw memory /sys/fs/cgroup/cgroup.controllers || grep -qs '^memory.*1$' /proc/cgroups; then
+  echo limits_memory
+fi
+if [ -e "$journal_settings" ]; then
+  echo journal kept
+elif [ -e "$pi_journal_settings" ]; then
+  echo journal volatile
+fi
+
+[ -z "$python" ] || "$python" -c "import hierfl; print('python', hierfl.__version__)" || true
+if "$venv/bin/python" -c 'import hierfl' 2>/dev/null && [ -f "$venv/installed" ]; then
+  echo "package $(cat "$venv/installed")"
+fi
+
+# There may be too many paths for one command.
+echo "$@" | xargs -r sha256sum 2>/dev/null | sed 's/^/hash /'
+echo "$@" | xargs -r stat -L -c 'entry %a %U %n' 2>/dev/null || true
+find "$config/certs" "$config/code" -type f -printf 'held %p\n' 2>/dev/null || true
+if [ -f "$config/topology.yaml" ]; then sed 's/^/topology /' "$config/topology.yaml"; fi
+
+for file in $unit_files; do
+  [ -f "$file" ] || continue
+  echo "unit_file $file"
+  sed -n 's|^ExecStart=.* \([^ ]*\)/topology.yaml .*|code \1/code|p' "$file"
+  sed -n 's/^ExecStart=.* --out \([^ ]*\).*/runs \1/p' "$file"
+done
+for file in "$config"/started/*; do
+  [ -f "$file" ] || continue
+  unit=${file##*/}
+  echo "started $(cat "$file") $unit"
+  case $(systemctl show --value --property=ActiveState "$unit.service") in
+    inactive | failed)
+      echo "ended $(systemctl show --value --property=ExecMainStatus "$unit.service") $unit"
+      ;;
+  esac
+done

@@ -1,0 +1,47 @@
+#!/bin/sh
+# Claims the machine unless it is in use, and prints `MachineFacts`, the kind first on each line.
+# Arguments: the common ones, those below, then the attempts whose folders stay.
+set -eu
+. ./trial_common.sh
+folder=$1
+summary=$2
+lease_s=$3
+python=$4     # an interpreter whose version of hierfl is asked for, or empty
+unit_files=$5 # those of a deployment, separated by spaces
+shift 5
+
+if is_shutting_down; then
+  echo "it is shutting down" >&2
+  exit 255 # as ssh does, so that the caller waits for the machine
+fi
+echo "connection $SSH_CONNECTION"
+systemctl --version | head -n 1
+
+if [ -f "$folder/started" ]; then echo state started; fi
+if systemctl show --property=ExecStart "$units-$owner-cloud.service" | grep -qF "$folder/"; then
+  echo state running
+fi
+if [ -f "$summary" ]; then echo state finished; fi
+
+for file in $unit_files; do
+  [ -f "$file" ] || continue
+  topology=$(find_deployed_topology "$file")
+  echo "deployed $(sed -n 's/^name: //p' "$topology" 2>/dev/null || echo unnamed)"
+done
+if systemctl list-units --no-legend --state=active,activating \
+  hierfl-cloud.service 'hierfl-edge@*' 'hierfl-device@*' | grep -q hierfl-; then
+  echo active
+  exit 0
+fi
+
+lock
+if is_claimed_by_other && { has_nodes "$holder" || is_holder_alive "$lease_s"; }; then
+  exit_as_busy
+fi
+write_claim
+unlock
+remove_attempts_except "$@"
+
+[ -z "$python" ] || "$python" -c "import hierfl; print('python', hierfl.__version__)" || true
+if [ -x "$venv/bin/python" ]; then echo "package $(cat "$venv/installed" 2>/dev/null)"; fi
+find "$config/code" -type f -exec sha256sum {} + 2>/dev/null | sed 's/^/hash /'
