@@ -16,16 +16,15 @@ from typing import Any
 
 import yaml
 
-from hierfl.config.requirements import format_hierfl_requirement
 from hierfl.deploy.ssh.desired_state import (
     DesiredHostState,
-    iter_folder_entries,
     pack_tar_archive,
 )
 from hierfl.deploy.ssh.host_facts import HostFacts
-from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
+from hierfl.deploy.ssh.installation import install_package
 from hierfl.deploy.ssh.journal import MAX_JOURNAL_MIB, build_journal_script
 from hierfl.deploy.ssh.package import InstallPackage
+from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import PI_FIRMWARE_GROUP
 from hierfl.errors import RunFailed
@@ -65,11 +64,11 @@ def apply_desired_state(
     _check_host(desired, current, report)
     user = desired.host.user
     paths = desired.host.paths
+    if desired.units and (not current.has_user or current.lacks_firmware_group):
+        remote.run_as_root(build_script_call("prepare_user.sh", user, paths.state))
     if desired.units and not current.has_user:
-        remote.run_as_root(build_user_command(desired.host))
         report(f"user {user} created")
     if desired.units and current.lacks_firmware_group:
-        remote.run_as_root(f"usermod --append --groups {PI_FIRMWARE_GROUP} {user}")
         report(f"user {user} added to the group {PI_FIRMWARE_GROUP}, to read the Pi's sensors")
         # A process gets its groups when it starts.
         current.unit_fingerprints = dict.fromkeys(current.unit_fingerprints, "")
@@ -79,19 +78,12 @@ def apply_desired_state(
         else None
     )
     if package_to_install:
-        report(f"installing {package_to_install.name} into {paths.venv}")
-        install_package(remote, paths, package_to_install)
+        install_package(remote, paths, package_to_install, report)
     journal = _sync_journal(remote, desired, current, report)
     files = _sync_files(remote, desired, current, report)
     started = _restart_changed_units(remote, desired, package, current, report)
     if not (package_to_install or journal or files or started):
         report("nothing to change")
-
-
-def build_user_command(host: InventoryHost) -> str:
-    """Return the shell command that creates the nodes' user."""
-    options = f"--system --no-create-home --home-dir {host.paths.state} --shell /usr/sbin/nologin"
-    return f"useradd {options} {host.user}"
 
 
 def _check_host(desired: DesiredHostState, current: HostFacts, report: LineReporter) -> None:
@@ -160,48 +152,6 @@ def _extract_node_layout(parent: Mapping[str, Any]) -> object:
     """Return the names and addresses of all nodes in a topology, or below one of its edges."""
     below = [(edge["name"], _extract_node_layout(edge)) for edge in parent.get("edges") or ()]
     return parent.get("cloud", parent)["address"], parent.get("devices"), below
-
-
-# -- the package ----------------------------------------------------------------------------------
-
-
-def install_package(remote: RemoteShell, paths: HostPaths, package: InstallPackage) -> None:
-    """Install all dependencies, then hierfl itself, even if its version has not changed.
-
-    An interrupted installation may still be running on the host, so this waits for its lock. A venv
-    without a working pip is created again: its creation was interrupted, python3-venv was missing,
-    or the machine has another version of Python now.
-    """
-    # The script removes the stamp file first and writes it last, so that a partial installation
-    # never looks complete.
-    venv = paths.venv
-    folder = f"{paths.venv}/package"
-    files = {
-        package.name: package.wheel,
-        "constraints.txt": package.constraints,
-        "requirements.txt": "\n".join(package.requirements).encode(),
-    }
-    wheel = shlex.quote(f"{folder}/{package.name}")
-    with_extras = shlex.quote(format_hierfl_requirement(package.extras, f"{folder}/{package.name}"))
-    pip = f"{venv}/bin/python -m pip install --quiet --disable-pip-version-check"
-    install = f"{pip} -c {folder}/constraints.txt -r {folder}/requirements.txt {with_extras}"
-    if package.preferences:
-        files["preferences.txt"] = package.preferences
-        install = f"{install} -c {folder}/preferences.txt 2>/dev/null || {install}"
-    script = f"""
-mkdir -p {venv}
-exec 9<{venv}
-flock 9
-rm -rf {folder} {paths.package_stamp_file}
-tar -xpf - -C /
-cd /
-export TMPDIR=/var/tmp  # Debian 13 has /tmp in memory, where PyTorch may not fit
-{venv}/bin/python -m pip --version >/dev/null 2>&1 || python3 -m venv {venv}
-{install}
-{pip} --force-reinstall --no-deps {wheel}
-echo {package.compute_fingerprint()} > {paths.package_stamp_file}
-"""
-    remote.run_as_root(script, pack_tar_archive(iter_folder_entries(folder, files)))
 
 
 # -- files ----------------------------------------------------------------------------------------
@@ -276,19 +226,10 @@ def _sync_journal(
 
 def _create_app_folders(remote: RemoteShell, desired: DesiredHostState) -> None:
     """Create the working folders of a Flower app's nodes, and the default folder of data."""
-    user = desired.host.user
-    paths = desired.host.paths
-    # Not as root, who would follow a link that the app has put in the place of a folder. A folder
-    # that someone else has made would fail the run only at its end, when the model is saved.
-    script = f"""
-cd /
-for folder in {" ".join(desired.app_folders)}; do
-  runuser -u {user} -- sh -c "mkdir -p {paths.data} $folder && test -w $folder" && continue
-  echo "{user} cannot write to $folder; on this host, run: chown -R {user} {paths.work}" >&2
-  exit 1
-done
-"""
-    remote.run_as_root(script)
+    host = desired.host
+    remote.run_as_root(
+        build_script_call("create_app_folders.sh", host.user, host.paths.data, *desired.app_folders)
+    )
 
 
 def _build_chown_commands(desired: DesiredHostState, current: HostFacts) -> list[str]:

@@ -246,13 +246,14 @@ def _make_topology_entry(config: Config, host: InventoryHost) -> HostFileEntry:
     return HostFileEntry(host.paths.topology, 0o644, "root", content)
 
 
+def locate_data_root(config: Config, host: InventoryHost) -> Path | None:
+    """Return `data.root` as it is on a host; None if it is not set."""
+    root = host.data or _convert_to_host_path(make_path_relative(config, config.data.root))
+    return Path(host.paths.state, root) if root else None
+
+
 def _render_host_topology(config: Config, host: InventoryHost) -> bytes:
     """Return the topology file for a host, with all paths translated to that host."""
-    root = (
-        Path(host.data)
-        if host.data
-        else _convert_to_host_path(make_path_relative(config, config.data.root))
-    )
     state = Path(host.paths.state)  # relative paths start there; absolute ones stay
     start = _convert_to_host_path(make_path_relative(config, config.start_from))
     if start is not None:
@@ -261,7 +262,7 @@ def _render_host_topology(config: Config, host: InventoryHost) -> bytes:
             if _should_copy_model(config, host)
             else state / start
         )
-    paths = {"data.root": state / root if root else None, "start_from": start, "folder": None}
+    paths = {"data.root": locate_data_root(config, host), "start_from": start, "folder": None}
     if config.app is not None:
         paths["app.path"] = Path(host.paths.code) / config.app.path.resolve().name
     if config.security.certs is not None:

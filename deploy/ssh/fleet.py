@@ -28,7 +28,7 @@ from hierfl.deploy.ssh.package import (
     prepare_install_package,
     read_tested_versions,
 )
-from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.deploy.ssh.ssh import RemoteShell, RetryPolicy
 from hierfl.deploy.ssh.systemctl import (
     ACTION_BY_VERB,
     HostAction,
@@ -44,6 +44,8 @@ from hierfl.tls.policy import load_revocation_list, refuse_plain_text_exposure
 from hierfl.units import format_bytes, format_count
 
 MAX_PARALLEL_HOSTS = 32
+
+LINKS_WARNING = "`links` is ignored on hosts, whose real links apply; --testbed netns limits links"
 
 WILDCARD_HOSTS = ("0.0.0.0", "::")
 """Addresses at which a parent listens on all interfaces, but a child reaches only itself."""
@@ -99,7 +101,12 @@ class HostFleet:
             if (self._code.root / path).resolve() not in private
         }
         self._hosts = self._compute_desired_states(
-            {RemoteShell(host, hosts.ssh_config, password): host for host in hosts.hosts}
+            {
+                RemoteShell(
+                    host, hosts.ssh_config, password, RetryPolicy(hosts.reconnect_timeout)
+                ): host
+                for host in hosts.hosts
+            }
         )
         self._unplaced_nodes = [node for node in config.tree.names if node not in machines]
 
@@ -164,6 +171,7 @@ class HostFleet:
         _print_versions(package)
         self._print_app_folder()
         self._print_unplaced_nodes()
+        self._warn_of_unused_keys()
         more = "" if units else " --units shows all files and units."
         print(f"Nothing was changed. Add --apply to carry it out.{more}")
 
@@ -176,6 +184,7 @@ class HostFleet:
         built = self.lock_package(wheel, constraints)
         self.add_encoder_files()
         self._print_unplaced_nodes()
+        self._warn_of_unused_keys()
         self._run_on_all_hosts(partial(apply_desired_state, package=built))
         self._print_app_folder()
 
@@ -298,12 +307,23 @@ class HostFleet:
                 # Not scp, which would follow the link to the host's data.
                 print(f"  {remote} {sudo}tar -cf - -C {host.paths.work} {CLOUD} | tar -xf -")
 
+    def _warn_of_unused_keys(self) -> None:
+        if has_link_limits(self._config):
+            print(f"warning: {LINKS_WARNING}", file=sys.stderr)
+        if any(desired.host.copy_data for desired in self._hosts.values()):
+            print("warning: `copy_data` is for runs; a deployment copies no data", file=sys.stderr)
+
     def _print_unplaced_nodes(self) -> None:
         boards = list_boards(self._config.tree)
         if others := [name for name in self._unplaced_nodes if name not in boards]:
             print(f"No host runs {', '.join(others)}.")
         if unplaced := [name for name in self._unplaced_nodes if name in boards]:
             print(f"`hierfl micro` writes the files for the boards {', '.join(unplaced)}.")
+
+
+def has_link_limits(config: Config) -> bool:
+    """Return whether a topology sets anything in `links`."""
+    return bool(config.links.model_dump(exclude_defaults=True))
 
 
 def _print_versions(package: InstallPackage | None) -> None:

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import shlex
-from collections import defaultdict
 from collections.abc import Iterable
 
+from hierfl.deploy.ssh import journal
 from hierfl.deploy.ssh.desired_state import (
     FOLDER_HASH,
     DesiredHostState,
 )
-from hierfl.deploy.ssh.journal import build_journal_check
+from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import (
-    PI_FIRMWARE_DEVICES,
-    PI_FIRMWARE_GROUP,
     UNIT_ROLES,
     get_unit_file_path,
 )
@@ -44,10 +41,7 @@ class HostFacts:
     """
 
     def __init__(self, remote: RemoteShell, desired: DesiredHostState) -> None:
-        lines_by_kind = defaultdict[str, list[str]](list)  # the script's lines, by their first word
-        for line in remote.run_as_root(_build_inspection_script(desired)).splitlines():
-            kind, _, rest = line.partition(" ")
-            lines_by_kind[kind].append(rest)
+        lines_by_kind = group_lines(remote.run_as_root(_build_inspection_script(desired)))
         self.has_user = "user" in lines_by_kind
         self.lacks_firmware_group = "lacks_firmware_group" in lines_by_kind
         self.limits_memory = "limits_memory" in lines_by_kind
@@ -57,7 +51,8 @@ class HostFacts:
         self.topology = "\n".join(lines_by_kind["topology"])
         self.runs_folder = "".join(lines_by_kind["runs"])
         self.managed_files = lines_by_kind["held"]
-        self.stray_unit_files = lines_by_kind["stray"]
+        wanted = {entry.path for entry in desired.entries}
+        self.stray_unit_files = [file for file in lines_by_kind["unit_file"] if file not in wanted]
         self.code_folders = {*lines_by_kind["code"]}
         hashes = _index_by_last_word(lines_by_kind["hash"])
         modes = _index_by_last_word(lines_by_kind["entry"])
@@ -77,57 +72,17 @@ def _index_by_last_word(lines: Iterable[str]) -> dict[str, str]:
     return {name: value.rstrip() for value, _, name in (line.rpartition(" ") for line in lines)}
 
 
-def build_firmware_check(user: str) -> str:
-    """Return a shell condition that holds on a Raspberry Pi whose sensors a user cannot read."""
-    return (
-        f"stat -c %G {' '.join(PI_FIRMWARE_DEVICES)} 2>/dev/null | grep -qx {PI_FIRMWARE_GROUP} && "
-        f"! id -nG {user} 2>/dev/null | tr ' ' '\\n' | grep -qx {PI_FIRMWARE_GROUP}"
-    )
-
-
 def _build_inspection_script(desired: DesiredHostState) -> str:
     """Return a shell script that prints the host's state, with the kind first on each line."""
     host = desired.host
-    version_code = "import hierfl; print('python', hierfl.__version__)"
-    python = "" if host.python is None else f"{host.python} -c {shlex.quote(version_code)} || true"
-    # There may be thousands of paths, so the script passes them through xargs.
-    paths = " ".join(entry.path for entry in desired.entries)
-    stamp_file = host.paths.package_stamp_file
-    desired_paths = {entry.path for entry in desired.entries}
-    strays = " ".join(
-        file for file in map(get_unit_file_path, UNIT_ROLES) if file not in desired_paths
+    return build_script_call(
+        "inspect_host.sh",
+        host.user,
+        host.python or "",
+        host.paths.venv,
+        host.paths.config,
+        " ".join(map(get_unit_file_path, UNIT_ROLES)),
+        journal.SETTINGS_FILE,
+        journal.PI_VOLATILE_FILE,
+        *(entry.path for entry in desired.entries),
     )
-    return f"""
-cd /
-id -u {host.user} >/dev/null 2>&1 && echo user
-if {build_firmware_check(host.user)}; then echo lacks_firmware_group; fi
-if grep -qsw memory /sys/fs/cgroup/cgroup.controllers || grep -qs '^memory.*1$' /proc/cgroups
-then echo limits_memory; fi
-{build_journal_check()}
-{python}
-if {host.paths.venv}/bin/python -c 'import hierfl' 2>/dev/null; then
-  if [ -f {stamp_file} ]; then echo package $(cat {stamp_file}); fi
-fi
-echo {paths} | xargs sha256sum 2>/dev/null | sed 's/^/hash /'
-echo {paths} | xargs stat -L -c 'entry %a %U %n' 2>/dev/null || true
-find {host.paths.certs} {host.paths.code} -type f -printf 'held %p\\n' 2>/dev/null || true
-for path in {" ".join(map(get_unit_file_path, UNIT_ROLES))}; do
-  if [ -f $path ]; then
-    sed -n 's|^ExecStart=.* \\([^ ]*\\)/topology.yaml .*|code \\1/code|p' $path
-  fi
-done
-if [ -f {host.paths.topology} ]; then sed 's/^/topology /' {host.paths.topology}; fi
-if [ -f {get_unit_file_path("cloud")} ]; then
-  sed -n 's/^ExecStart=.* --out \\([^ ]*\\).*/runs \\1/p' {get_unit_file_path("cloud")}
-fi
-for path in {strays}; do if [ -f $path ]; then echo stray $path; fi; done
-for path in {host.paths.started_units_folder}/*; do
-  if [ -f $path ]; then
-    unit=${{path##*/}}
-    echo started $(cat $path) $unit
-    case $(systemctl show --value --property=ActiveState $unit.service) in inactive | failed)
-      echo ended $(systemctl show --value --property=ExecMainStatus $unit.service) $unit
-    esac
-  fi
-done
-"""

@@ -20,13 +20,16 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.error_report import convert_validation_error
 from hierfl.config.hosts import list_process_nodes
 from hierfl.config.read import read_yaml_mapping
-from hierfl.config.types import Address, ConfigPath, ConfigSection, Int, NodeName
+from hierfl.config.types import Address, Bool, ConfigPath, ConfigSection, Int, NodeName, Seconds
 from hierfl.config.validators import (
     check_names_known,
     check_no_duplicates,
     check_not_empty,
     make_validation_error,
 )
+
+RECONNECT_TIMEOUT_S = 120.0
+"""The default of `reconnect_timeout`, in which a Raspberry Pi restarts."""
 
 _MINIMAL_EXAMPLE = "\nhosts:\n  - {name: hub, ssh: root@192.0.2.1, nodes: [cloud]}"
 
@@ -122,7 +125,8 @@ class InventoryHost(ConfigSection):
     missing. `python` is an interpreter that has hierfl already; null: a venv is created. `memory`
     is systemd's MemoryMax for each node. `data` is the folder of its data; null: the topology's
     `data.root`, relative to `paths.state`, or `data` in `paths.state`. `page` is the address at
-    which the cloud serves the live page; null: it has none.
+    which the cloud serves the live page; null: it has none. With `copy_data`, runs with `--hosts`
+    read a copy of its nodes' data on this machine, instead of `data`.
     """
 
     name: NodeName
@@ -134,6 +138,7 @@ class InventoryHost(ConfigSection):
     python: HostPath | None = None
     memory: MemoryLimit = "1G"
     data: HostPath | None = None
+    copy_data: Bool = False
     page: Address | None = None
     paths: HostPaths = HostPaths()
 
@@ -151,9 +156,14 @@ class InventoryHost(ConfigSection):
 
 
 class HostInventory(ConfigSection):
-    """All machines. `ssh_config` is a configuration file for ssh instead of the user's own."""
+    """All machines.
+
+    `ssh_config` is a configuration file for ssh instead of the user's own. `reconnect_timeout` is
+    the seconds for which a machine that stops answering is tried again.
+    """
 
     ssh_config: ConfigPath | None = None
+    reconnect_timeout: Seconds = RECONNECT_TIMEOUT_S
     hosts: Annotated[tuple[InventoryHost, ...], AfterValidator(check_not_empty)]
 
     @model_validator(mode="after")
@@ -174,7 +184,8 @@ class HostInventory(ConfigSection):
         ]
         configs = cast(Sequence[Config], info.context)
         known = dict.fromkeys(name for one in configs for name in (*one.tree.names, *one.hosts))
-        check_names_known("node", placed, [*known])
+        if configs:
+            check_names_known("node", placed, [*known])
         for config in configs:
             check_no_duplicates(
                 "node",
@@ -183,12 +194,12 @@ class HostInventory(ConfigSection):
         return self
 
 
-def read_inventory(path: Path, config: Config, *others: Config) -> HostInventory:
+def read_inventory(path: Path, config: Config | None = None, *others: Config) -> HostInventory:
     """Read and validate a hosts.yaml; its relative paths are resolved against its folder.
 
     Args:
         path: the file.
-        config: the federation whose nodes they run.
+        config: the federation whose nodes they run; None: any nodes.
         others: the further trials of an experiment; each node must be in at least one.
 
     Raises:
@@ -196,7 +207,7 @@ def read_inventory(path: Path, config: Config, *others: Config) -> HostInventory
     """
     tree = read_yaml_mapping(path, _MINIMAL_EXAMPLE)
     try:
-        hosts = HostInventory.model_validate(tree, context=(config, *others))
+        hosts = HostInventory.model_validate(tree, context=(config, *others) if config else ())
     except ValidationError as error:
         raise convert_validation_error(error, str(path), {}, HostInventory) from None
     folder = path.parent

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from posixpath import dirname
+from hierfl.deploy.ssh.scripts import build_script_call
 
 PI_VOLATILE_FILE = "/usr/lib/systemd/journald.conf.d/40-rpi-volatile-storage.conf"
 """With this file, Raspberry Pi OS 13 keeps the journal in memory."""
@@ -13,22 +13,6 @@ SETTINGS_FILE = "/etc/systemd/journald.conf.d/50-hierfl.conf"
 MAX_JOURNAL_MIB = 64
 
 
-def build_journal_check() -> str:
-    """Return a shell command that prints `journal kept`, `journal volatile` or nothing."""
-    return (
-        f"if [ -e {SETTINGS_FILE} ]; then echo journal kept; "
-        f"elif [ -e {PI_VOLATILE_FILE} ]; then echo journal volatile; fi"
-    )
-
-
 def build_journal_script(keeps: bool) -> str:
     """Return a shell script that installs the settings, or removes them."""
-    restart = "systemctl restart systemd-journald.service"
-    if not keeps:
-        return f"rm {SETTINGS_FILE}\n{restart}"
-    return f"""
-mkdir -p {dirname(SETTINGS_FILE)}
-printf '%s\\n' '[Journal]' Storage=persistent SystemMaxUse={MAX_JOURNAL_MIB}M > {SETTINGS_FILE}
-{restart}
-journalctl --flush
-"""
+    return build_script_call("set_journal.sh", SETTINGS_FILE, MAX_JOURNAL_MIB if keeps else 0)

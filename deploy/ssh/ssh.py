@@ -8,13 +8,15 @@ import shlex
 import subprocess
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.deploy.ssh.inventory import RECONNECT_TIMEOUT_S, InventoryHost
 from hierfl.errors import RunFailed
 from hierfl.limits import MAX_OUTPUT_BYTES
 from hierfl.process.commands import OutputSink, communicate_bounded, stream_output
 from hierfl.process.manager import LOG_TAIL_LINES, describe_exit_code
+from hierfl.units import format_duration
 
 SSH_OPTIONS = (
     "-o",
@@ -35,17 +37,99 @@ LOGIN_SEMAPHORE = threading.Semaphore(8)
 The limit is shared by all hosts, because behind a jump host all logins go to the same sshd.
 """
 
-LOGIN_REJECTED_PATTERN = re.compile(rb"Connection (closed|reset) by")
-"""The error message of ssh when sshd has closed the connection before the login."""
+LOGIN_REJECTED_PATTERN = re.compile(
+    rb"Permission denied|Host key verification failed|Too many authentication failures"
+    rb"|[Bb]ad configuration option|Can't open user config"
+)
+"""The errors of ssh that waiting does not mend."""
 
-RETRY_DELAYS_S = (1.0, 2.0, 4.0, 8.0, 0.0)
-"""Seconds to wait after each rejected login attempt."""
+RETRY_DELAYS_S = (1.0, 2.0, 4.0, 8.0)
+"""Seconds to wait after each failed call in a row; the last one is repeated."""
+
+FIRST_CONTACT_S = 15.0
+
+MAX_CALL_S = 15.0
+"""The most seconds of a failed call that count as waiting; it may have worked for long before."""
+
+FULL_DISK_HINT = "Free some space there; `hierfl clean` removes what experiments have left."
 
 SUDO_HINT = "Log in as root, or give the password that sudo wants with --ask-sudo."
 
 
 class HostUnreachable(RunFailed):
     """ssh could not log in to a host, or has lost its connection."""
+
+
+class RetryPolicy:
+    """The one rule by which calls to a host are repeated when ssh fails.
+
+    A host that has answered before is tried for `timeout_s`. Any other may be mistyped, and is
+    tried once after each of `RETRY_DELAYS_S`, within `FIRST_CONTACT_S`. The time is counted over
+    all calls, so a host that stays away is waited for once, and then gets one try per call.
+
+    Args:
+        timeout_s: `reconnect_timeout` of the hosts file.
+        warn: gets the rest of a sentence about the host when it stops answering.
+    """
+
+    def __init__(
+        self, timeout_s: float = RECONNECT_TIMEOUT_S, warn: Callable[[str], None] | None = None
+    ) -> None:
+        self._timeout_s = timeout_s
+        self._warn = warn
+        self._has_answered = False
+        self._failures = 0
+        self._waited_s = 0.0
+
+    def note_answer(self) -> None:
+        """Note that the host works."""
+        self._has_answered = True
+        self._failures = 0
+        self._waited_s = 0.0
+
+    def choose_delay(self, error: HostUnreachable, call_s: float) -> float | None:
+        """Return the seconds until a call that failed after `call_s` is repeated; None: never."""
+        if self._waited_s >= self._timeout_s:
+            return None
+        if not self._has_answered and (
+            self._failures >= len(RETRY_DELAYS_S)
+            or self._waited_s >= FIRST_CONTACT_S
+            or LOGIN_REJECTED_PATTERN.search(error.message.encode())
+        ):
+            return None
+        if self._warn and not self._failures:
+            limit = f" for {format_duration(self._timeout_s)}" if self._has_answered else ""
+            self._warn(f"{error.message.splitlines()[0]}; trying again{limit}")
+        delay = RETRY_DELAYS_S[min(self._failures, len(RETRY_DELAYS_S) - 1)]
+        self._failures += 1
+        self._waited_s += min(call_s, MAX_CALL_S) + delay
+        return delay
+
+
+class LineSplitter:
+    """Passes a script's output on to `report`, line by line."""
+
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+        self._unfinished = b""
+
+    def write(self, piece: bytes) -> None:
+        """Take the next bytes."""
+        *lines, unfinished = (self._unfinished + piece).split(b"\n")
+        self._unfinished = unfinished[:MAX_OUTPUT_BYTES]
+        for line in lines:
+            self._report(line.decode(errors="replace"))
+
+    def clear(self) -> None:
+        """Drop the line that a lost connection has left unfinished."""
+        self._unfinished = b""
+
+
+def make_script_error(output: str) -> RunFailed:
+    """Return the error of a failed script, given the end of its output."""
+    if full := re.search(r".*(No space left on device|Wrote only \d+ of).*", output):
+        return RunFailed(f"its disk is full: {full[0]}", FULL_DISK_HINT)
+    return RunFailed(output)
 
 
 class RemoteShell:
@@ -55,9 +139,17 @@ class RemoteShell:
         host: the host.
         ssh_config: ssh's configuration; None: the user's own.
         password: the password for sudo, if sudo asks for one.
+        retries: shared by all shells of this host; None: a policy with the defaults.
     """
 
-    def __init__(self, host: InventoryHost, ssh_config: Path | None, password: str = "") -> None:
+    def __init__(
+        self,
+        host: InventoryHost,
+        ssh_config: Path | None,
+        password: str = "",
+        retries: RetryPolicy | None = None,
+    ) -> None:
+        self.retries = retries or RetryPolicy()
         self._password = password
         options = [] if ssh_config is None else ["-F", str(ssh_config)]
         if host.port is not None:
@@ -66,34 +158,48 @@ class RemoteShell:
             options += ["-i", str(host.identity), "-o", "IdentitiesOnly=yes"]
         self._arguments = [*options, "--", host.destination]
         self._process: subprocess.Popen[bytes] | None = None
-        self.closed = False
+        self._is_closed = threading.Event()
+
+    @property
+    def closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._is_closed.is_set()
 
     def __str__(self) -> str:
         return shlex.join(["ssh", *self._arguments])
 
     def close(self) -> None:
         """Terminate the command that another thread is running, and any command started later."""
-        self.closed = True
+        self._is_closed.set()
         if self._process is not None:
             self._process.terminate()
 
-    def run_as_root(self, script: str, data: bytes = b"", sink: OutputSink | None = None) -> str:
+    def run_as_root(
+        self,
+        script: str,
+        data: bytes | Path = b"",
+        sink: OutputSink | None = None,
+        on_retry: Callable[[HostUnreachable], object] | None = None,
+    ) -> str:
         """Run a shell script as root, with sudo if the login user is not root.
 
         Args:
-            script: the script, for `sh`. Its `$1` is ssh's `SSH_CONNECTION`, which sudo drops.
-            data: its standard input.
+            script: the script, for `sh`.
+            data: its standard input, or a file with it.
             sink: gets the standard output piece by piece, of any length; the result is then "".
+            on_retry: called before each repetition. Without it, only a failed login is repeated,
+                since a script that has begun may have had effects.
 
         Returns:
             Its standard output.
 
         Raises:
-            HostUnreachable: if the host cannot be reached.
+            HostUnreachable: if the host cannot be reached, and `retries` has given up.
             RunFailed: if the script fails.
         """
         # The script may be too long for an argument, so it is sent on standard input before `data`.
-        body = f"set -e\n{script}\n".encode()
+        # sudo drops SSH_CONNECTION from the environment.
+        body = f"set -e\nSSH_CONNECTION=$1\n{script}\n".encode(errors="surrogateescape")
         quoted = shlex.quote(f'eval "$(head -c {len(body)})"') + ' sh "$SSH_CONNECTION"'
         # The first line of the input is the password, which sudo reads only if it wants one.
         with_password = f"exec sudo -S -p '' sh -c {quoted}"
@@ -103,45 +209,48 @@ class RemoteShell:
             f"if told=$(sudo -n true 2>&1); then read -r _; exec sudo -n sh -c {quoted}; fi; "
             + (with_password if self._password else without_password)
         )
-        code, stdout, stderr = self._run_command(
-            become, f"{self._password}\n".encode() + body + data, sink
-        )
-        if code == 0:
-            return stdout.decode(errors="replace")
-        output = (stderr.strip() or stdout.strip()).decode(errors="replace").splitlines()
-        error_text = "\n".join(output[-LOG_TAIL_LINES:]) or f"ended with {describe_exit_code(code)}"
-        if code == SSH_FAILURE_EXIT_CODE:
-            raise HostUnreachable(f"cannot be reached: {error_text}", f"Check that `{self}` works.")
-        raise RunFailed(error_text)
+        while True:
+            begin = time.monotonic()
+            pieces = _iter_input(f"{self._password}\n".encode() + body, data)
+            has_begun, code, stdout, stderr = self._run_command(become, pieces, sink)
+            output = (stderr.strip() or stdout.strip()).decode(errors="replace").splitlines()
+            text = "\n".join(output[-LOG_TAIL_LINES:]) or f"ended with {describe_exit_code(code)}"
+            if code != SSH_FAILURE_EXIT_CODE and not self.closed:
+                self.retries.note_answer()
+                if code:
+                    raise make_script_error(text)
+                return stdout.decode(errors="replace")
+            error = HostUnreachable(f"cannot be reached: {text}", f"Check that `{self}` works.")
+            if self.closed or (has_begun and on_retry is None):
+                raise error
+            delay = self.retries.choose_delay(error, time.monotonic() - begin)
+            if delay is None or self._is_closed.wait(delay):
+                raise error
+            if on_retry is not None:
+                on_retry(error)
 
     def _run_command(
-        self, command: str, data: bytes, sink: OutputSink | None
-    ) -> tuple[int, bytes, bytes]:
-        """Log in and run a command; return its exit code, output and errors.
+        self, command: str, data: Iterable[bytes], sink: OutputSink | None
+    ) -> tuple[bool, int, bytes, bytes]:
+        """Log in and run a command; return whether it began, its exit code, output and errors.
 
         The command first prints a zero byte, which marks the end of the login. Anything that the
         user's shell prints before this byte is dropped.
         """
         with_mark = f"printf '\\000'; {command}"
         arguments = ["ssh", *SSH_OPTIONS, *self._arguments, f"sh -c {shlex.quote(with_mark)}"]
-        for pause in RETRY_DELAYS_S:
-            with LOGIN_SEMAPHORE:
-                process = self._start_ssh(arguments)
-                assert process.stdout is not None
-                for _ in range(MAX_OUTPUT_BYTES):
-                    if (first := os.read(process.stdout.fileno(), 1)) in (b"\0", b""):
-                        break
-            if sink is None:
-                stdout, stderr = communicate_bounded(process, str(self), data)
-            else:
-                stdout = b""
-                stderr = stream_output(process, data, sink)
-            # Only a rejected login is retried: after the zero byte, the command may have had
-            # effects.
-            if first or self.closed or not LOGIN_REJECTED_PATTERN.search(stderr):
-                break
-            time.sleep(pause)
-        return process.returncode, stdout, stderr
+        with LOGIN_SEMAPHORE:
+            process = self._start_ssh(arguments)
+            assert process.stdout is not None
+            for _ in range(MAX_OUTPUT_BYTES):
+                if (first := os.read(process.stdout.fileno(), 1)) in (b"\0", b""):
+                    break
+        if sink is None:
+            stdout, stderr = communicate_bounded(process, str(self), data)
+        else:
+            stdout = b""
+            stderr = stream_output(process, data, sink)
+        return bool(first), process.returncode, stdout, stderr
 
     def _start_ssh(self, arguments: list[str]) -> subprocess.Popen[bytes]:
         try:
@@ -159,3 +268,13 @@ class RemoteShell:
         if self.closed:  # `close` may have run before `_process` was set
             self._process.terminate()
         return self._process
+
+
+def _iter_input(start: bytes, data: bytes | Path) -> Iterator[bytes]:
+    yield start
+    if isinstance(data, bytes):
+        yield data
+        return
+    with data.open("rb") as file:
+        while piece := file.read(1 << 20):
+            yield piece

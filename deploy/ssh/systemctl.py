@@ -7,6 +7,7 @@ from functools import partial
 
 from hierfl.deploy.ssh.apply import LineReporter
 from hierfl.deploy.ssh.desired_state import DesiredHostState
+from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.file_names import RunFiles
 from hierfl.runs.metric_keys import drop_shared_metrics
@@ -61,14 +62,8 @@ def fetch_absent_nodes(remote: RemoteShell, runs: str, report: LineReporter) -> 
         runs: the cloud's run folder there.
         report: receives a line if the latest run's model is worse than that of the run before.
     """
-    script = f"""
-cd {runs} 2>/dev/null || exit 0
-cd "./$(ls | grep -x '[0-9][0-9]*' | sort -n | tail -n 1)"
-for file in {RunFiles.STATUS} {RunFiles.PAUSE} {RunFiles.SUMMARY}; do
-  if [ -f $file ]; then tr -d '\\n' < $file; fi
-  echo
-done
-"""
+    files = (RunFiles.STATUS, RunFiles.PAUSE, RunFiles.SUMMARY)
+    script = build_script_call("read_latest_run.sh", runs, *files)
     texts = (*remote.run_as_root(script).split("\n"), "", "")
     run = parse_status(texts[0])
     pause = parse_status(texts[1])

@@ -1,4 +1,4 @@
-"""The commands `hierfl certs`, `doctor`, `compose`, `deploy` and `testbed`."""
+"""The commands `hierfl certs`, `doctor`, `compose`, `deploy`, `clean` and `testbed`."""
 
 from __future__ import annotations
 
@@ -233,6 +233,22 @@ def deploy(
         fleet.apply_to_hosts(wheel, constraints)
     else:
         fleet.print_desired_state(wheel, constraints, units)
+
+
+def clean(
+    hosts: Annotated[Path, typer.Option(help="The file that lists the machines (YAML).")],
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Remove what runs and experiments with --hosts have put on the machines.
+
+    This includes abandoned runs and results that were never fetched. A
+    deployment, a machine's own data and privacy ledgers stay.
+
+    Example: hierfl clean --hosts hosts.yaml
+    """
+    from hierfl.deploy.ssh.trials.cleaning import clean_hosts
+
+    clean_hosts(hosts, ask_sudo_password() if ask_sudo else "")
 
 
 @testbed.command()

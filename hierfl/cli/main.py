@@ -130,6 +130,7 @@ PANEL_BY_COMMAND: dict[Callable[..., None], str] = {
     machines.certs: MACHINES_PANEL,
     machines.doctor: MACHINES_PANEL,
     machines.deploy: MACHINES_PANEL,
+    machines.clean: MACHINES_PANEL,
     machines.compose: MACHINES_PANEL,
     boards.micro: MACHINES_PANEL,
     experiments.plan: MACHINES_PANEL,

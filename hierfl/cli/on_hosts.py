@@ -57,6 +57,7 @@ def open_experiment_hosts(
 
     with HostRunner(hosts, out, topology, ask_sudo_password() if ask_sudo else "") as runner:
         yield runner
+    runner.check_complete()
 
 
 def run_on_hosts(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import IO, Any
 
@@ -18,6 +18,9 @@ PIPE_DRAIN_TIMEOUT_S = 1.0
 _CHUNK_BYTES = 1 << 16
 
 OutputSink = Callable[[bytes], object]
+
+InputBytes = bytes | Iterable[bytes]
+"""The standard input of a process, whole or piece by piece."""
 
 
 class BoundedOutput:
@@ -52,7 +55,10 @@ class BoundedOutput:
 
 
 def communicate_bounded(
-    process: subprocess.Popen[bytes], name: str, data: bytes = b"", timeout: float | None = None
+    process: subprocess.Popen[bytes],
+    name: str,
+    data: InputBytes = b"",
+    timeout: float | None = None,
 ) -> tuple[bytes, bytes]:
     """Send input to a process, wait for its exit, and return its stdout and stderr.
 
@@ -91,7 +97,7 @@ def communicate_bounded(
     return output, errors
 
 
-def stream_output(process: subprocess.Popen[bytes], data: bytes, sink: OutputSink) -> bytes:
+def stream_output(process: subprocess.Popen[bytes], data: InputBytes, sink: OutputSink) -> bytes:
     """Send input to a process, and pass its stdout on as it arrives; return its stderr at its exit.
 
     All three streams must be pipes. The process is killed on any exception.
@@ -133,9 +139,9 @@ def run_command(
     return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
 
-def _write_input(pipe: IO[bytes], data: bytes) -> None:
+def _write_input(pipe: IO[bytes], data: InputBytes) -> None:
     with suppress(OSError), pipe:  # the process may end without reading all
-        pipe.write(data)
+        pipe.writelines([data] if isinstance(data, bytes) else data)
 
 
 def _wait_for_exit(process: subprocess.Popen[bytes], seconds: float) -> bool:

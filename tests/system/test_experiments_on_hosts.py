@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import shutil
 import signal
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 import yaml
 
 from hierfl.runs.node_table import read_node_table
 from tests.system.harness import ROOT, TINY_DATASET, TINY_FOLDER, hierfl, summary
-from tests.system.machines import PATIENCE_S, PORT, PYTHON, Lab, why_not
+from tests.system.machines import INTERPRETER, NET, PATIENCE_S, PORT, PYTHON, Lab, why_not
 
 pytestmark = [
     pytest.mark.system,
@@ -143,3 +145,187 @@ def test_a_run_survives_ctrl_c_and_a_killed_command_and_has_the_local_model(lab,
     sets = ["--set", "runtime=memory", "--set", f"data.root={TINY_FOLDER}"]
     assert hierfl("run", "tree.yaml", *sets, "--out", "here", cwd=tmp_path).returncode == 0
     assert summary(tmp_path / "here")["model_sha256"] == finished["model_sha256"]
+
+
+NETWORK = """
+import os
+import time
+
+import torch
+
+HIDDEN = 8
+
+
+class Net(torch.nn.Sequential):
+    def __init__(self):
+        super().__init__(torch.nn.Linear(4, HIDDEN), torch.nn.ReLU(), torch.nn.Linear(HIDDEN, 2))
+
+    def forward(self, inputs):
+        if self.training and torch.is_grad_enabled() and "INVOCATION_ID" in os.environ:
+            time.sleep(0.5)  # as a service, long enough for several readings of the meter
+        return super().forward(inputs)
+"""
+PLUG = "cd /var/lib/hierfl; echo >> readings; [ $(($(wc -l < readings) % 3)) != 0 ] && echo 5"
+"""A meter of 5 W that misses each third reading."""
+
+
+def change_hosts(lab: Lab, **keys: object) -> None:
+    """Set keys of all hosts."""
+    file = lab.folder / "hosts.yaml"
+    content = yaml.safe_load(file.read_text())
+    content["hosts"] = [host | keys for host in content["hosts"]]
+    file.write_text(yaml.dump(content))
+
+
+def write_own_project(lab: Lab, **keys: object) -> None:
+    """Write tree.yaml with a model and data that only this machine has."""
+    random = np.random.default_rng(1)
+    for device in EDGES[0]["devices"]:
+        (lab.folder / "sites" / device).mkdir(parents=True)
+        inputs = random.normal(size=(200, 4)).astype("float32")
+        np.savez(lab.folder / "sites" / device / "rows.npz", x=inputs, y=(inputs[:, 0] > 0) * 1)
+    (lab.folder / "nets.py").write_text(NETWORK)
+    data = {"root": "sites/{name}", "dataset": {"npz": {"inputs": "x", "target": "y"}}}
+    data |= {"partition": {"kind": "own"}, "validation": 0.2}
+    usual = {"model": "nets:Net", "data": data, "algorithm": {"rounds": 4, "edge_steps": 4}}
+    write_topology(lab.folder / "tree.yaml", **usual | keys)
+    change_hosts(lab, copy_data=True)
+
+
+def read_until(process, pattern: str) -> str:
+    lines = []
+    for line in process.stdout:
+        lines.append(line)
+        if re.search(pattern, line):
+            return "".join(lines)
+    raise AssertionError(f"no {pattern!r} in:\n{''.join(lines)}")
+
+
+def test_a_sweep_of_eight_trials_survives_the_night_and_has_a_true_table(lab, tmp_path) -> None:
+    hub, far, weak = lab.machines.values()
+    write_own_project(lab, meter={"slow-link": PLUG})
+    sweep = ["sweep", "tree.yaml", "--grid", "algorithm.lr=0.002,0.02", "--grid", "seed=1,2,3,4"]
+    with lab.start_hierfl(*sweep, *HOSTS, "--out", "night", cwd=tmp_path) as process:
+        output = read_until(process, "^1/8")
+        (tmp_path / "nets.py").write_text(NETWORK.replace("HIDDEN = 8", "HIDDEN = 2"))
+        far.run("systemctl", "stop", "lab-sshd")
+        output += read_until(process, "far cannot be reached")
+        far.run("systemctl", "start", "lab-sshd")
+        output += read_until(process, "^3/8")
+        hub.wait("sh", "-c", "test -s /var/lib/hierfl-trials/*/runs/*seed=4/metrics.jsonl")
+        weak.switch_off()
+        weak.switch_on()
+        output += process.stdout.read()
+    print(output)
+    assert process.returncode == 0 and "incomplete" not in output.lower()
+    assert len(re.findall(r"weak .*restart.* trying \S+seed=4 once more", output)) == 1
+    for name, machine in lab.machines.items():
+        copies = machine.root.glob("var/lib/hierfl-trials/**/rows.npz")
+        assert [file.parent.name for file in copies] == NODES[name][-1:]
+        assert output.count(f"{name}: copying data") == 1
+    assert len((far.root / "var/lib/hierfl/readings").read_text()) >= 3 * 8
+
+    (tmp_path / "nets.py").write_text(NETWORK)
+    assert hierfl(*sweep, "--out", "calm", cwd=tmp_path, timeout=PATIENCE_S).returncode == 0
+    rows = [*csv.DictReader((tmp_path / "night/table.csv").read_text().splitlines())]
+    for rate, row in zip(("0.002", "0.02"), rows, strict=True):
+        names = [f"algorithm.lr={rate}-seed={seed}" for seed in (1, 2, 3, 4)]
+        calm = [summary(tmp_path / "calm" / name) for name in names]
+        hashes = [summary(tmp_path / "night" / name)["model_sha256"] for name in names]
+        assert hashes == [one["model_sha256"] for one in calm]
+        assert float(row["accuracy"]) == pytest.approx(np.mean([one["accuracy"] for one in calm]))
+        assert float(row["joules"]) == pytest.approx(5 * float(row["wall_s"]), rel=0.15)
+
+
+def test_a_run_resumes_after_an_orderly_reboot_of_a_hub_behind_a_router(lab, tmp_path) -> None:
+    hub = lab.machines["hub"]
+    public = f"{NET}.200"
+    write_own_project(
+        lab, edges=[EDGES[0] | {"address": f"{public}:4800"}], security={"certs": "certs"}
+    )
+    command = ["run", "tree.yaml", *HOSTS, "--out", "one"]
+    refused = lab.hierfl(*command, cwd=tmp_path)
+    assert f"far: slow-link cannot reach east on hub at {public}:4800" in refused.stderr
+    assert refused.returncode == 1 and not (tmp_path / "one/config.yaml").exists()
+
+    lab.forward_port(public, 4800, hub)
+    lab.forward_port(f"{NET}.201", 4801, hub)
+    with lab.start_hierfl(*command, f"--set=cloud.address={NET}.201:4801", cwd=tmp_path) as process:
+        read_until(process, "^round")
+        hub.switch_off(is_orderly=True)
+        hub.switch_on()
+        output = process.stdout.read()
+    print(output)
+    assert process.returncode == 0 and "restart" in output and "once more" in output
+    assert summary(tmp_path / "one")["steps"] == 16
+
+
+def test_a_full_disk_is_named(lab, tmp_path) -> None:
+    hub = lab.machines["hub"]
+    write_own_project(lab)
+    folder = "/var/lib/hierfl-trials"
+    hub.run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=8m", "tmpfs", folder).check_returncode()
+    with lab.start_hierfl("run", "tree.yaml", *HOSTS, cwd=tmp_path) as process:
+        read_until(process, "^round")
+        hub.run("dd", "if=/dev/zero", f"of={folder}/filler", "bs=4k")
+        output = process.stdout.read()
+    print(output)
+    assert process.returncode == 1 and "disk is full" in output
+    assert "restarted" not in output and "once more" not in output
+    assert lab.hierfl("clean", *HOSTS, cwd=tmp_path).returncode == 0
+    assert hub.run("ls", folder).stdout == "filler\n"
+
+
+def test_a_host_without_internet_is_named(lab, tmp_path) -> None:
+    write_own_project(lab)
+    change_hosts(lab, python=None)
+    index = f"index-url = https://{NET}.254/"
+    for machine in lab.machines.values():
+        (machine.root / "usr/local/bin/python3").write_text(f'#!/bin/sh\nexec {INTERPRETER} "$@"')
+        (machine.root / "opt/hierfl-trials").mkdir()
+        settings = f"[install]\n{index}\nextra-{index}\nretries = 1\n"
+        (machine.root / "opt/hierfl-trials/pip.conf").write_text(settings)
+    done = lab.hierfl("run", "tree.yaml", *HOSTS, cwd=tmp_path)
+    print(done.stdout, done.stderr)
+    assert "far: installing hierfl" in done.stdout
+    assert "far: pip cannot reach its package index" in done.stderr
+    assert done.returncode == 1 and "conflict" not in done.stderr
+
+
+def test_clean_removes_an_abandoned_run_and_leaves_a_deployment_alone(lab, tmp_path) -> None:
+    hub, far, _ = lab.machines.values()
+    write_own_project(lab, algorithm={"rounds": 1000})
+    with lab.start_hierfl("run", "tree.yaml", *HOSTS, cwd=tmp_path) as process:
+        for machine in lab.machines.values():
+            machine.wait("test", "-e", "/run/hierfl-claim.started")
+        refused = lab.hierfl("clean", *HOSTS, cwd=tmp_path)
+        process.kill()
+    assert refused.returncode == 1 and refused.stderr.count("in use by a command") == 3
+
+    sets = [f"cloud.address={hub.address}:4900", f"edges.0.address={hub.address}:4901"]
+    options = [f"--set={text}" for text in (*sets, "security.insecure=true")]
+    write_topology(tmp_path / "garden.yaml", model="mlp", data=TINY_DATA, algorithm={"rounds": 1})
+    deployed = lab.hierfl("deploy", "garden.yaml", *HOSTS, *options, "--apply", cwd=tmp_path)
+    assert deployed.returncode == 0, deployed.stderr
+    pid = hub.show("hierfl-edge@east", "MainPID")
+    (far.root / "opt/hierfl-trials/bin").mkdir(parents=True)
+    (far.root / "var/lib/hierfl/own.csv").touch()
+    for machine in lab.machines.values():  # as if the claims had expired
+        machine.wait("sh", "-c", "! pgrep -f 'head -[c]'")
+        (machine.root / "run/hierfl-claim").write_text("0123abcd -100 a killed command\n")
+
+    done = lab.hierfl("clean", *HOSTS, cwd=tmp_path)
+    print(done.stdout)
+    assert done.returncode == 0 and "far: stopped slow-link of an abandoned run" in done.stdout
+    for machine in lab.machines.values():
+        assert not machine.run("systemctl", "list-units", "--no-legend", "hierfl-trial*").stdout
+        for folder in ("opt", "etc", "var/lib"):
+            assert not (machine.root / folder / "hierfl-trials").exists()
+        assert (machine.root / "etc/hierfl/topology.yaml").exists()
+    assert hub.show("hierfl-edge@east", "MainPID") == pid != "0"
+    assert (far.root / "var/lib/hierfl/own.csv").exists()
+
+    (far.root / "opt/hierfl-trials/bin").mkdir(parents=True)
+    change_hosts(lab, python="/opt/hierfl-trials/bin/python")
+    again = lab.hierfl("clean", *HOSTS, cwd=tmp_path).stdout
+    assert "hub: nothing to remove" in again and "far: kept /opt/hierfl-trials" in again

@@ -34,9 +34,10 @@ from hierfl.cloud.views.state import RunState
 from hierfl.config import load_config
 from hierfl.config.yaml_dialect import TopologyLoader, format_inline_value
 from hierfl.deploy.containers.compose import render_compose_file
-from hierfl.deploy.ssh.apply import install_package
+from hierfl.deploy.ssh.installation import install_package
 from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
 from hierfl.deploy.ssh.package import InstallPackage
+from hierfl.deploy.ssh.scripts import read_script
 from hierfl.deploy.ssh.units import render_unit_file
 from hierfl.errors import ConfigError
 from hierfl.experiments.table import ExperimentTable
@@ -163,10 +164,11 @@ def check_compose(text):
 def check_hosts(text):
     """The file of --wheel in a script, and the values of hosts.yaml in a unit."""
     scripts = []
-    remote = SimpleNamespace(run_as_root=lambda script, _: scripts.append(script))
-    install_package(remote, HostPaths(), InstallPackage(file_name(text), b"", b""))
-    word = re.search(r"--no-deps (.*)\necho ", scripts[0], re.DOTALL)[1]
-    printed = subprocess.run(["sh", "-c", f"printf %s {word}"], capture_output=True, check=True)
+    remote = SimpleNamespace(run_as_root=lambda script, *_, **__: scripts.append(script))
+    install_package(remote, HostPaths(), InstallPackage(file_name(text), b"", b""), len)
+    script = scripts[0].removesuffix(read_script("install_package.sh")) + 'printf %s "$2"'
+    assert "pip_install" not in script
+    printed = subprocess.run(["sh", "-c", script], capture_output=True, check=True)
     assert os.fsdecode(printed.stdout) == f"/opt/hierfl/package/{file_name(text)}"
 
     config = load_config(None, ["edges=[{name: e, devices: [d]}]"])

@@ -14,7 +14,7 @@ from hierfl.file_names import RunFiles
 FETCHED_SUMMARY = f"{RunFiles.SUMMARY}.fetched"
 """The name of summary.json until all is unpacked, since that file marks a run as finished."""
 
-LOCAL_FILES = (RunFiles.CONFIG, RunFiles.HOSTS, RunFiles.LOCK, RunFiles.PAGE_TOKEN)
+LOCAL_FILES = (RunFiles.CODE, RunFiles.CONFIG, RunFiles.HOSTS, RunFiles.LOCK, RunFiles.PAGE_TOKEN)
 """Never taken from a host. The local config.yaml has the paths of this machine."""
 
 

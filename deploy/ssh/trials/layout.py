@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import count
@@ -31,6 +31,18 @@ FIRST_PORT = 4700
 
 MAX_STARTS = 5
 """With `restart: always`, how often a node is started; nobody may be watching an endless loop."""
+
+MIN_SYSTEMD_VERSION = 240
+"""The first version with `Type=exec` and `StandardOutput=append:`."""
+
+SYSTEMD_VERSION_BY_SETTING = {
+    "ProtectHostname": 242,
+    "RestrictSUIDSGID": 242,
+    "ProtectKernelLogs": 244,
+    "ProtectClock": 245,
+    "ProtectProc": 247,
+}
+"""The newer parts of the sandbox. An older systemd skips them in a file, but systemd-run fails."""
 
 OUTPUT_LOG = "run.log"
 """The log with the cloud's standard output."""
@@ -69,6 +81,16 @@ class TrialFolder:
         return f"{self.path}/work"
 
 
+def use_trial_paths(host: InventoryHost) -> InventoryHost:
+    """Return a host with the venv and the configuration folder of trials."""
+    paths = HostPaths(
+        venv=host.paths.venv + FOLDER_SUFFIX,
+        config=host.paths.config + FOLDER_SUFFIX,
+        state=host.paths.state,
+    )
+    return host.model_copy(update={"paths": paths})
+
+
 def select_trial_hosts(inventory: HostInventory, config: Config, file: Path) -> HostInventory:
     """Return the hosts that have nodes of a trial, with only these nodes and the paths of trials.
 
@@ -79,12 +101,7 @@ def select_trial_hosts(inventory: HostInventory, config: Config, file: Path) -> 
     hosts = []
     for host in inventory.hosts:
         if nodes := tuple(node for node in host.nodes if node in known):
-            paths = HostPaths(
-                venv=host.paths.venv + FOLDER_SUFFIX,
-                config=host.paths.config + FOLDER_SUFFIX,
-                state=host.paths.state,
-            )
-            hosts.append(host.model_copy(update={"nodes": nodes, "paths": paths}))
+            hosts.append(use_trial_paths(host).model_copy(update={"nodes": nodes}))
     selected = inventory.model_copy(update={"hosts": tuple(hosts)})
     placed = config.tree.later.union(map_nodes_to_machines(selected, config))
     if missing := [node for node in config.tree.names if node not in placed]:
@@ -168,6 +185,14 @@ def build_node_command(host: InventoryHost, unit: SystemdUnit, folder: TrialFold
     if unit.role == CLOUD:
         options = ["--out", folder.run, *(["--page", host.page] if host.page else [])]
     return [python, "-P", "-m", "hierfl", unit.role, host.paths.topology, *options, "--launched"]
+
+
+def build_listening_options(config: Config, node: str, forwarded: Collection[str]) -> list[str]:
+    """Return the options that let a parent with a `forwarded` address listen on all interfaces."""
+    if node not in config.tree.children or config.address_of(node) not in forwarded:
+        return []
+    port = split_address(config.address_of(node))[1]
+    return ["--set", f"{config.tree.key_of(node)}.address=0.0.0.0:{port}"]
 
 
 def iter_unit_settings(

@@ -2,39 +2,40 @@
 
 from __future__ import annotations
 
+import os
+import re
+import secrets
 import shlex
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from io import BytesIO
 from ipaddress import ip_address
 from pathlib import Path
 from typing import IO
 
-from hierfl.config import CLOUD, Config
-from hierfl.deploy.ssh.apply import build_user_command, install_package
+from hierfl.config import Config
 from hierfl.deploy.ssh.desired_state import HostFileEntry, pack_tar_archive
-from hierfl.deploy.ssh.host_facts import build_firmware_check
 from hierfl.deploy.ssh.inventory import InventoryHost
-from hierfl.deploy.ssh.package import InstallPackage
-from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.deploy.ssh.scripts import build_script_call, group_lines, read_script
+from hierfl.deploy.ssh.ssh import HostUnreachable, LineSplitter, RemoteShell
 from hierfl.deploy.ssh.trials.layout import (
     FOLDER_SUFFIX,
     OUTPUT_LOG,
+    SYSTEMD_VERSION_BY_SETTING,
     TrialFolder,
+    build_listening_options,
     build_node_command,
     get_ledger_folder,
-    get_secret_file,
     iter_unit_settings,
 )
 from hierfl.deploy.ssh.units import (
-    PI_FIRMWARE_GROUP,
     UNIT_ROLES,
     get_unit_file_path,
     list_host_units,
 )
 from hierfl.errors import RunFailed
 from hierfl.file_names import RunFiles
-from hierfl.limits import MAX_OUTPUT_BYTES
 
 RUNTIME_FOLDER = "/run"
 """Emptied at each boot. It has the claim, and systemd keeps a folder here for each running node."""
@@ -47,6 +48,14 @@ CLAIM_S = 60
 FETCHED_STATE_FILES = ("*.steps.jsonl", "*.placements.jsonl", "*.privacy.json", "*.model/*")
 """What is fetched of the nodes' state: the records for `hierfl replay` and of privacy, and the
 models of `adapt`. Checkpoints are large, and the secrets of noise must not leave a device."""
+
+
+RESTART_FAULT = "restart"
+DISK_FAULT = "disk"
+
+
+class ClaimLost(RunFailed):
+    """A machine has restarted since it was claimed, or another command has taken it."""
 
 
 @dataclass(frozen=True)
@@ -74,6 +83,7 @@ class MachineFacts:
         package_fingerprint: that of the installed package.
         hierfl_version: the version in the host's `python`, if it was asked for.
         code_hashes: the SHA-256 of each file of the user's code, by path.
+        systemd_version: None if it is unknown.
     """
 
     address: str
@@ -83,31 +93,29 @@ class MachineFacts:
     package_fingerprint: str
     hierfl_version: str
     code_hashes: dict[str, str]
+    systemd_version: int | None
 
 
 class TrialMachine:
     """Runs the steps of trials on one host. Each step can raise what `run_as_root` raises.
 
+    The steps are the scripts `trial_*.sh`, all of which can be repeated after a lost connection.
+
     Args:
-        host: the host, as `select_trial_hosts` returns it.
-        ssh_config: ssh's configuration; None: the user's own.
-        password: the password for sudo.
+        host: the host, as `use_trial_paths` returns it.
+        remote: its shell.
         owner: this command.
     """
 
-    def __init__(
-        self, host: InventoryHost, ssh_config: Path | None, password: str, owner: ClaimOwner
-    ) -> None:
+    def __init__(self, host: InventoryHost, remote: RemoteShell, owner: ClaimOwner) -> None:
         self.host = host
-        self.remote = RemoteShell(host, ssh_config, password)
+        self.remote = remote
         self._owner = owner
-        self._units = f"{UNIT_PREFIX}-{owner.name}"
-        self._folders = f"{host.paths.state}{FOLDER_SUFFIX}/{owner.name}"
-        self._claim_file = f"{RUNTIME_FOLDER}/hierfl-claim"
+        self._trials_folder = host.paths.state + FOLDER_SUFFIX
 
     def locate_folder(self, attempt: str, name: str) -> TrialFolder:
         """Return the folder of an attempt, whose run folder is called `name`."""
-        return TrialFolder(f"{self._folders}-{attempt}", name)
+        return TrialFolder(f"{self._trials_folder}/{self._owner.name}-{attempt}", name)
 
     def claim(
         self, folder: TrialFolder, kept: Collection[str], checks_python: bool
@@ -119,40 +127,12 @@ class TrialMachine:
             kept: the attempts whose folders stay; this command's other folders are removed.
             checks_python: whether to ask for the version of hierfl in the host's `python`.
         """
-        paths = self.host.paths
-        version = shlex.quote("import hierfl; print('python', hierfl.__version__)")
         python = self.host.python if checks_python else None
-        script = f"""
-echo connection $1
-if [ -f {folder.path}/started ]; then echo state started; fi
-if systemctl show --property=ExecStart {self._units}-{CLOUD}.service | grep -qF {folder.path}/
-then echo state running; fi
-if [ -f {folder.run}/{RunFiles.SUMMARY} ]; then echo state finished; fi
-for unit in {" ".join(map(get_unit_file_path, UNIT_ROLES))}; do
-  [ -f $unit ] || continue
-  topology=$(sed -n 's|^ExecStart=.* \\([^ ]*/topology.yaml\\) .*|\\1|p' $unit)
-  echo deployed $(sed -n 's/^name: //p' "$topology" 2>/dev/null || echo unnamed)
-done
-if systemctl list-units --no-legend --state=active,activating hierfl-cloud.service \\
-  'hierfl-edge@*' 'hierfl-device@*' | grep -q hierfl-; then echo active; exit; fi
-lock
-if is_claimed && [ "$owner" != {self._owner.name} ]; then
-  if has_nodes "$owner" || [ $(($(uptime_s) - since)) -lt {CLAIM_S} ] || is_installing; then
-    printf 'busy %s\\n' "$description"
-    exit
-  fi
-fi
-write_claim
-unlock
-{self._build_removal(kept)}
-{f"{python} -c {version} 2>/dev/null || true" if python else ""}
-if [ -x {paths.venv}/bin/python ]; then echo package $(cat {paths.package_stamp_file} || true); fi
-find {paths.code} -type f -exec sha256sum {{}} + 2>/dev/null | sed 's/^/hash /'
-"""
-        lines = defaultdict[str, list[str]](list)  # by their first word
-        for line in self._run(script).splitlines():
-            kind, _, rest = line.partition(" ")
-            lines[kind].append(rest)
+        summary = f"{folder.run}/{RunFiles.SUMMARY}"
+        lines = self._run_step(
+            "claim", folder.path, summary, CLAIM_S, python or "", _join_unit_files(), *kept
+        )
+        systemd = re.match("[0-9]+", "".join(lines["systemd"]))
         deployed = next(iter(lines["deployed"]), "")
         hashes = (line.partition("  ") for line in lines["hash"])
         return MachineFacts(
@@ -163,11 +143,33 @@ find {paths.code} -type f -exec sha256sum {{}} + 2>/dev/null | sed 's/^/hash /'
             "".join(lines["package"]),
             "".join(lines["python"]),
             {path: digest for digest, _, path in hashes},
+            int(systemd[0]) if systemd else None,
         )
 
-    def install(self, package: InstallPackage) -> None:
-        """Install a package into the venv of trials."""
-        install_package(self.remote, self.host.paths, package)
+    def has_files(self, names: Sequence[str], folders: Sequence[str]) -> bool:
+        """Return whether one of some folders has all the files of a data set."""
+        script = build_script_call("find_dataset.sh", " ".join(names), *folders)
+        return bool(self.remote.run_as_root(script, on_retry=lambda _: None))
+
+    def hash_files(self, folder: str) -> dict[str, str]:
+        """Return the SHA-256 of each file in a folder, by its relative path."""
+        output = BytesIO()
+        self._receive_output(build_script_call("hash_files.sh", folder), output)
+        entries = (os.fsdecode(one).partition("  ./") for one in output.getvalue().split(b"\0"))
+        return {path: digest for digest, _, path in entries if path}
+
+    def write_data(self, folder: str, archive: bytes | Path, stale: Sequence[str] = ()) -> None:
+        """Remove the `stale` files from a folder of copied data, and unpack a tar archive there."""
+        host = self.host
+        self._run_step("write_data", folder, host.user, host.paths.state, *stale, data=archive)
+
+    def probe_ports(
+        self, action: str, token: str, addresses: Sequence[str]
+    ) -> defaultdict[str, list[str]]:
+        """Run probe_ports.py; return its lines by their first word."""
+        python = self.host.python or f"{self.host.paths.venv}/bin/python"
+        program = read_script("probe_ports.py")
+        return self._run_step("probe", python, program, action, token, *addresses)
 
     def start(
         self,
@@ -175,6 +177,7 @@ find {paths.code} -type f -exec sha256sum {{}} + 2>/dev/null | sed 's/^/hash /'
         folder: TrialFolder,
         entries: Sequence[HostFileEntry],
         facts: MachineFacts,
+        forwarded: Collection[str],
     ) -> None:
         """Write a trial's files, and start its nodes; they go on from any state in `folder`.
 
@@ -183,6 +186,7 @@ find {paths.code} -type f -exec sha256sum {{}} + 2>/dev/null | sed 's/^/hash /'
             folder: the attempt's folder.
             entries: the result of `list_trial_entries`; code that is there already is not sent.
             facts: the result of `claim`.
+            forwarded: the parents' addresses that their machines do not have.
         """
         host = self.host
         paths = host.paths
@@ -199,91 +203,57 @@ find {paths.code} -type f -exec sha256sum {{}} + 2>/dev/null | sed 's/^/hash /'
             shared.append(paths.data)
         starts = []
         for unit in list_host_units(config, host):
-            name = f"{self._units}-{unit.node}"
+            name = f"{UNIT_PREFIX}-{self._owner.name}-{unit.node}"
             settings = [
                 *iter_unit_settings(config, host, unit, folder),
                 f"RuntimeDirectory={name}",
                 "RuntimeDirectoryPreserve=restart",
             ]
             command = ["systemd-run", "--quiet", "--collect", f"--unit={name}.service"]
-            command += [f"--property={setting}" for setting in settings]
-            starts.append(shlex.join([*command, *build_node_command(host, unit, folder)]))
-        script = [
-            f'is_claimed && [ "$owner" = {self._owner.name} ] || '
-            "{ echo 'another command has taken this machine' >&2; exit 1; }",
-            "write_claim",
-            self._build_stop(),
-            f"id -u {host.user} >/dev/null 2>&1 || {build_user_command(host)}",
-            f"if {build_firmware_check(host.user)}; then",
-            f"  usermod --append --groups {PI_FIRMWARE_GROUP} {host.user}",
-            "fi",
-            f"[ -d {paths.state} ] || install -d -m 750 -o {host.user} {paths.state}",
-            # Not as root, who would follow a link that a node has put in the place of a folder.
-            *(f"runuser -u {host.user} -- mkdir -p {path}" for path in shared if path),
-            *(f"rm {shlex.quote(path)}" for path in sorted(stale)),
-            f"find {paths.code} -type d -empty -delete 2>/dev/null || true",
-            f"rm -rf {paths.certs} {folder.exits}",
-            "tar -xpf - -C /",
-            f"install -d -m 700 {folder.logs}",
-            f"install -d -m 700 -o {host.user} {' '.join(writable)}",
+            command += [f"--property={one}" for one in settings if _is_supported(one, facts)]
+            command += build_node_command(host, unit, folder)
+            command += build_listening_options(config, unit.node, forwarded)
+            starts.append(shlex.join(command))
+        self._run_step(
+            "start",
+            folder.path,
+            secrets.token_hex(8),
+            host.user,
+            paths.state,
+            " ".join(writable),
+            " ".join(shared),
+            "\n".join(sorted(stale)),
             *starts,
-            f"touch {folder.path}/started",
-        ]
-        self._run("\n".join(script), pack_tar_archive(changed))
+            data=pack_tar_archive(changed),
+        )
 
     def watch(self, folder: TrialFolder, report: Callable[[str], None]) -> None:
-        """Report lines until the host's nodes have ended; `TrialMonitor.handle` describes them.
+        """Report lines until the host's nodes have ended; `TrialMonitor.handle` describes them."""
+        lines = LineSplitter(report)
 
-        Between two heartbeats the loop starts only `sleep`, since the machine is being measured.
-        """
-        script = f"""
-set +e
-output={folder.logs}/{OUTPUT_LOG}
-[ -f $output ] || output=/dev/null
-exec 3<$output
-nodes='{" ".join(self.host.nodes)}' tick=0 text=
-while [ -n "$nodes" ]; do
-  running= ended=
-  for node in $nodes; do
-    if [ -d {RUNTIME_FOLDER}/{self._units}-$node ]
-    then running="$running $node"; else ended="$ended $node"; fi
-  done
-  nodes=$running
-  while IFS= read -r part <&3; do printf 'output %s\\n' "$text$part"; text=; done
-  text=$text$part
-  if [ $((tick % 10)) = 0 ] || [ -n "$ended" ]; then
-    echo rounds $(wc -l 2>/dev/null < {folder.run}/{RunFiles.METRICS})
-    lock
-    is_claimed && [ "$owner" = {self._owner.name} ] && write_claim
-    unlock
-  fi
-  for node in $ended; do echo exit $node $(head -c 80 {folder.exits}/$node 2>/dev/null); done
-  tick=$((tick + 1))
-  [ -z "$nodes" ] || sleep 0.5
-done
-"""
-        unfinished = b""
+        def receive(piece: bytes) -> None:
+            self.remote.retries.note_answer()
+            lines.write(piece)
 
-        def split_lines(piece: bytes) -> None:
-            nonlocal unfinished
-            *lines, unfinished = (unfinished + piece).split(b"\n")
-            unfinished = unfinished[:MAX_OUTPUT_BYTES]
-            for line in lines:
-                report(line.decode(errors="replace"))
+        def report_error(error: HostUnreachable) -> None:
+            lines.clear()
+            report(f"error {error.message.splitlines()[0]}")
 
-        self.remote.run_as_root(self._add_functions(script), sink=split_lines)
+        files = (f"{folder.logs}/{OUTPUT_LOG}", f"{folder.run}/{RunFiles.METRICS}")
+        script = self._build_step("watch", folder.path, *files, *self.host.nodes)
+        self.remote.run_as_root(script, sink=receive, on_retry=report_error)
+
+    def find_fault(self, folder: TrialFolder) -> str:
+        """Return `RESTART_FAULT`, `DISK_FAULT` or "" for the time since the attempt's start."""
+        return "".join(self._run_step("diagnose", folder.path)["fault"])
 
     def fetch(self, folder: TrialFolder, archive: IO[bytes]) -> None:
         """Stop the nodes, and write a tar archive with `logs`, `runs` and the cloud's `work`."""
         state = f"runs/*/{RunFiles.CHECKPOINTS}"
-        wanted = " ".join(f"-o -path '{state}/{pattern}'" for pattern in FETCHED_STATE_FILES)
-        script = f"""
-{self._build_stop()}
-cd {folder.path} 2>/dev/null || exit 0
-find {RunFiles.LOGS} runs work/{CLOUD} -type f \\( ! -path '{state}/*' {wanted} \\) \\
-  -print0 2>/dev/null | tar --null --hard-dereference -T - -cf -
-"""
-        self.remote.run_as_root(script, sink=archive.write)
+        tests = ["!", "-path", f"{state}/*"]
+        for pattern in FETCHED_STATE_FILES:
+            tests += ["-o", "-path", f"{state}/{pattern}"]
+        self._receive_output(self._build_step("fetch", folder.path, *tests), archive)
 
     def release(self, kept: Collection[str], stops: bool) -> None:
         """Remove the claim, the keys, and the folders of all attempts but those in `kept`.
@@ -292,48 +262,40 @@ find {RunFiles.LOGS} runs work/{CLOUD} -type f \\( ! -path '{state}/*' {wanted} 
             kept: see `claim`.
             stops: whether to stop this command's nodes; otherwise running ones keep the claim.
         """
-        paths = self.host.paths
-        self._run(f"""
-{self._build_stop() if stops else ""}
-{self._build_removal(kept)}
-lock
-if has_nodes {self._owner.name} || {{ is_claimed && [ "$owner" != {self._owner.name} ]; }}
-then exit; fi
-rm -rf {paths.certs} {paths.topology} {get_secret_file(self.host)} {self._claim_file}
-""")
+        self._run_step("release", "stop" if stops else "leave", *kept)
 
-    def _run(self, script: str, data: bytes = b"") -> str:
-        return self.remote.run_as_root(self._add_functions(script), data)
+    def clean(self, needed: Sequence[str]) -> defaultdict[str, list[str]]:
+        """Run trial_clean.sh, which spares `needed` paths; return its lines by their first word."""
+        return self._run_step("clean", CLAIM_S, _join_unit_files(), " ".join(needed))
 
-    def _add_functions(self, script: str) -> str:
-        """Return a script that can use the claim: a line with owner, time and description.
-
-        The time is the uptime, because a Pi's clock jumps when it reaches a time server.
-        """
-        venv = self.host.paths.venv
-        description = shlex.quote(self._owner.description)
-        claim = self._claim_file
-        return f"""
-cd /
-umask 022
-lock() {{ exec 9>{claim}.lock; flock 9; }}
-unlock() {{ exec 9>&-; }}
-uptime_s() {{ read -r up _ < /proc/uptime; echo ${{up%.*}}; }}
-is_claimed() {{ [ -s {claim} ] && read -r owner since description < {claim}; }}
-write_claim() {{ printf '%s %s %s\\n' {self._owner.name} $(uptime_s) {description} > {claim}; }}
-has_nodes() {{ ls -d {RUNTIME_FOLDER}/{UNIT_PREFIX}-"$1"-* >/dev/null 2>&1; }}
-is_installing() {{ [ -d {venv} ] && ! flock -n {venv} true; }}
-{script}"""
-
-    def _build_stop(self) -> str:
-        return f"systemctl stop '{self._units}-*'"
-
-    def _build_removal(self, kept: Collection[str]) -> str:
-        patterns = "|".join(f"*-{attempt}" for attempt in kept) or "none"
-        return (
-            f"for folder in {self._folders}-*; do "
-            f"case $folder in {patterns}) ;; *) rm -rf $folder ;; esac; done"
+    def _build_step(self, step: str, *arguments: object) -> str:
+        return build_script_call(
+            f"trial_{step}.sh",
+            f"{RUNTIME_FOLDER}/hierfl-claim",
+            f"{RUNTIME_FOLDER}/{UNIT_PREFIX}",
+            self._owner.name,
+            self._owner.description,
+            self.host.paths.venv,
+            self.host.paths.config,
+            self._trials_folder,
+            *arguments,
         )
+
+    def _run_step(
+        self, step: str, *arguments: object, data: bytes | Path = b""
+    ) -> defaultdict[str, list[str]]:
+        script = self._build_step(step, *arguments)
+        lines = group_lines(self.remote.run_as_root(script, data, on_retry=lambda _: None))
+        if lines["unclaimed"]:
+            raise ClaimLost("has restarted, or another command has taken it")
+        return lines
+
+    def _receive_output(self, script: str, file: IO[bytes]) -> None:
+        def empty_file(_: HostUnreachable) -> None:
+            file.seek(0)
+            file.truncate()
+
+        self.remote.run_as_root(script, sink=file.write, on_retry=empty_file)
 
     def _choose_address(self, connection: str) -> str:
         """Return the server's address in `SSH_CONNECTION`, if other machines can use it."""
@@ -344,6 +306,16 @@ is_installing() {{ [ -d {venv} ] && ! flock -n {venv} true; }}
         if address is None or (address.version == 6 and address.is_link_local):
             return self.host.destination.rpartition("@")[2]
         return str(address)
+
+
+def _join_unit_files() -> str:
+    return " ".join(map(get_unit_file_path, UNIT_ROLES))
+
+
+def _is_supported(setting: str, facts: MachineFacts) -> bool:
+    """Return whether a host's systemd knows a setting, given as KEY=VALUE."""
+    needed = SYSTEMD_VERSION_BY_SETTING.get(setting.partition("=")[0], 0)
+    return facts.systemd_version is None or facts.systemd_version >= needed
 
 
 def _make_refusal(deployed: str, is_active: bool, other_command: str) -> RunFailed | None:
@@ -357,6 +329,6 @@ def _make_refusal(deployed: str, is_active: bool, other_command: str) -> RunFail
         return RunFailed(
             f"in use by {other_command}",
             "Repeat this command when that one has ended. If it was killed, the machine is free\n"
-            f"{CLAIM_S} s after its trial, which `systemctl stop '{UNIT_PREFIX}-*'` ends there.",
+            f"{CLAIM_S} s after its trial, which `hierfl clean` ends and removes.",
         )
     return None

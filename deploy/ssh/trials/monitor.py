@@ -13,18 +13,17 @@ from math import inf
 from hierfl.config import CLOUD, Config
 from hierfl.config.hosts import list_process_nodes
 from hierfl.deploy.launcher.supervisor import EXIT_GRACE_S
-from hierfl.deploy.ssh.ssh import HostUnreachable
+from hierfl.deploy.ssh.inventory import RECONNECT_TIMEOUT_S
+from hierfl.deploy.ssh.ssh import RETRY_DELAYS_S, HostUnreachable
 from hierfl.deploy.ssh.trials.layout import TrialFolder
-from hierfl.deploy.ssh.trials.machine import TrialMachine
+from hierfl.deploy.ssh.trials.machine import DISK_FAULT, RESTART_FAULT, TrialMachine
 from hierfl.errors import ConfigError, HierflError, ParentFailed, RunFailed
 from hierfl.membership.deadlines import DEVICE_STARTUP_S
 from hierfl.membership.policy import can_fail_over, can_run_without
 from hierfl.units import format_duration
 
-SILENCE_S = 120.0
-"""Seconds without an answer after which a host counts as gone; it reports every 5 s."""
-
-RECONNECT_DELAY_S = 3.0
+MIN_SILENCE_S = 20.0
+"""A host that is silent for less time never counts as gone; it reports every 5 s."""
 
 MAX_TICK_S = 2.0
 """The most seconds that pass between two looks at the clock; more means that this machine slept."""
@@ -39,12 +38,16 @@ class TrialFailure:
         process: the process whose log has the cause.
         exit_code: that of the command, if it ends with this failure.
         would_repeat: whether other trials would wait as long, and then fail in the same way.
+        is_outage: whether a machine has restarted or fallen silent, so that another try may work.
+        fault: the machine's fault that `message` names, or "".
     """
 
     message: str
     process: str = CLOUD
     exit_code: int = RunFailed.exit_code
     would_repeat: bool = False
+    is_outage: bool = False
+    fault: str = ""
 
 
 class TrialMonitor:
@@ -54,7 +57,8 @@ class TrialMonitor:
         config: the trial's configuration.
         machines: the name of each process's host.
         show: gets each line of the cloud's output, once.
-        warn: gets a sentence when a node is lost, a host does not answer, or no round ends.
+        warn: gets a sentence when a node is lost, or no round ends.
+        silence_s: the seconds without an answer after which a host counts as gone.
 
     Attributes:
         rounds: the number of finished rounds.
@@ -68,6 +72,7 @@ class TrialMonitor:
         machines: Mapping[str, str],
         show: Callable[[str], None],
         warn: Callable[[str], None],
+        silence_s: float = RECONNECT_TIMEOUT_S,
     ) -> None:
         self.rounds = 0
         self.losses = list[str]()
@@ -76,6 +81,8 @@ class TrialMonitor:
         self._machines = machines
         self._show = show
         self._warn = warn
+        self._silence_s = max(silence_s, MIN_SILENCE_S)
+        self._faults = dict[str, str]()  # by host
         self._heard_at = dict.fromkeys(machines.values(), 0.0)
         self._errors = dict[str, str]()  # by host, while it does not answer
         self._ended_at = dict[str, float]()
@@ -92,14 +99,13 @@ class TrialMonitor:
             host: its name.
             line: `output TEXT` of the cloud, from the first line on in each connection; `rounds N`,
                 also as a heartbeat; `exit PROCESS RESULT STATUS`, with systemd's words, which are
-                missing after a power cut; or `error TEXT` if the connection has failed.
+                missing after a power cut; before that `fault KIND`, as `TrialMachine.find_fault`
+                returns it; or `error TEXT` if the connection has failed.
             now: the time.
         """
         kind, _, text = line.partition(" ")
         has_cloud = host == self._machines[CLOUD]
         if kind == "error":
-            if host not in self._errors:
-                self._warn(f"{host} {text}; trying again")
             self._errors[host] = text
             if has_cloud:  # the next connection sends the output from its beginning
                 self._received_lines = 0
@@ -114,6 +120,8 @@ class TrialMonitor:
         elif kind == "rounds" and has_cloud and text.isdecimal() and int(text) != self.rounds:
             self.rounds = int(text)
             self._round_at = now
+        elif kind == "fault":
+            self._faults[host] = text
         elif kind == "exit":
             process, result, status = (*text.split(), "", "", "")[:3]
             if self._machines.get(process) == host and process not in self._ended_at:
@@ -134,12 +142,14 @@ class TrialMonitor:
         return has_all_ended or now - self._ended_at.get(CLOUD, inf) > EXIT_GRACE_S
 
     def _handle_exit(self, process: str, result: str, status: str, now: float) -> None:
-        has_followed_parent = result == "success" or status == str(ParentFailed.exit_code)
-        if self.failure is not None or (
-            result == "success" if process == CLOUD else has_followed_parent
-        ):
+        host = self._machines[process]
+        fault = self._faults.get(host, "")
+        # For systemd, an end by the SIGTERM of a shutdown is a success.
+        has_succeeded = result == "success" and (status == "0" or fault != RESTART_FAULT)
+        has_followed_parent = process != CLOUD and status == str(ParentFailed.exit_code)
+        if self.failure is not None or has_succeeded or has_followed_parent:
             return
-        message = f"{process} on {self._machines[process]} {_describe_exit(result, status)}"
+        message = f"{process} on {host} {_describe_exit(result, status, fault)}"
         self._dead.add(process)
         if process != CLOUD and self._can_go_on(self._dead):
             self.losses.append(message)
@@ -148,7 +158,8 @@ class TrialMonitor:
         is_wrong = status == str(ConfigError.exit_code)
         has_waited = not self.rounds and now >= self._config.quorum.round_timeout
         code = ConfigError.exit_code if is_wrong else RunFailed.exit_code
-        self.failure = TrialFailure(message, process, code, has_waited)
+        is_outage = fault == RESTART_FAULT or not (result or fault)
+        self.failure = TrialFailure(message, process, code, has_waited, is_outage, fault)
 
     def _can_go_on(self, processes: set[str]) -> bool:
         nodes = {node for name in processes for node in list_process_nodes(self._config, name)}
@@ -156,7 +167,7 @@ class TrialMonitor:
 
     def _find_timeout(self, now: float) -> TrialFailure | None:
         hub = self._machines[CLOUD]
-        if now - self._heard_at[hub] > SILENCE_S:
+        if now - self._heard_at[hub] > self._silence_s:
             raise HostUnreachable(
                 f"{hub} {self._errors.get(hub, 'does not answer')}",
                 "The trial may go on there. Repeat the command to fetch its results.",
@@ -166,11 +177,16 @@ class TrialMonitor:
         gone = {
             process
             for process, host in self._machines.items()
-            if process not in self._ended_at and heard - self._heard_at[host] > SILENCE_S
+            if process not in self._ended_at and heard - self._heard_at[host] > self._silence_s
         }
-        if gone and heard - self._round_at > SILENCE_S and not self._can_go_on(self._dead | gone):
+        if (
+            gone
+            and heard - self._round_at > self._silence_s
+            and not self._can_go_on(self._dead | gone)
+        ):
             hosts = ", ".join(sorted({self._machines[process] for process in gone}))
-            return TrialFailure(f"{hosts} did not answer, and no round ended, for {SILENCE_S:g} s")
+            message = f"{hosts} did not answer, and no round ended, for {self._silence_s:g} s"
+            return TrialFailure(message, is_outage=True)
         # The nodes' own limits for connecting, enrolment and a round come first.
         limit = 3 * self._config.quorum.round_timeout + 2 * DEVICE_STARTUP_S
         if not (self.rounds or self._has_warned_of_start) and now > limit:
@@ -184,9 +200,13 @@ class TrialMonitor:
         return None
 
 
-def _describe_exit(result: str, status: str) -> str:
+def _describe_exit(result: str, status: str, fault: str) -> str:
+    if fault == RESTART_FAULT:
+        return "was ended by a restart of its machine"
+    if fault == DISK_FAULT:
+        return "has ended, and its machine's disk is full"
     if not result:
-        return "is gone; its machine may have restarted"
+        return "is gone without an exit status"
     if result == "oom-kill":
         return "ran out of memory (see `memory` in the hosts file)"
     return (
@@ -220,7 +240,7 @@ def watch_trial(
                 return
             except HierflError as error:
                 lines.put((name, f"error {error.message.splitlines()[0]}"))
-            is_done.wait(RECONNECT_DELAY_S)
+            is_done.wait(RETRY_DELAYS_S[-1])  # the trial may outlast the host's absence
 
     threads = [threading.Thread(target=watch_host, args=pair, daemon=True) for pair in folders]
     now = 0.0

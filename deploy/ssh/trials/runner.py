@@ -6,36 +6,46 @@ import getpass
 import re
 import secrets
 import socket
-import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import cache, cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from types import TracebackType
-from typing import IO, Self, TypeVar
+from typing import IO, Self
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.conflicts import check_conflicts
 from hierfl.config.features import RunMode
-from hierfl.deploy.ssh.fleet import MAX_PARALLEL_HOSTS, HostFleet
+from hierfl.deploy.ssh.fleet import LINKS_WARNING, HostFleet, has_link_limits
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost, read_inventory
-from hierfl.deploy.ssh.ssh import HostUnreachable
+from hierfl.deploy.ssh.ssh import FULL_DISK_HINT, HostUnreachable
 from hierfl.deploy.ssh.trials import layout
 from hierfl.deploy.ssh.trials.archives import (
     FETCHED_SUMMARY,
     remove_fetched_files,
     unpack_trial_archive,
 )
-from hierfl.deploy.ssh.trials.machine import ClaimOwner, MachineFacts, TrialMachine
+from hierfl.deploy.ssh.trials.data_copies import TrialData
+from hierfl.deploy.ssh.trials.host_pool import HostPool, print_warning, require_all
+from hierfl.deploy.ssh.trials.machine import (
+    DISK_FAULT,
+    RESTART_FAULT,
+    ClaimLost,
+    ClaimOwner,
+    MachineFacts,
+    TrialMachine,
+)
 from hierfl.deploy.ssh.trials.monitor import TrialFailure, TrialMonitor, watch_trial
 from hierfl.deploy.ssh.trials.packages import TrialPackages
+from hierfl.deploy.ssh.trials.preparation import HostPreparation
 from hierfl.errors import ConfigError, HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.process.manager import LOG_TAIL_LINES, quote_log_lines
 from hierfl.process.replace_file import rename_path, replace_file
 from hierfl.quoting import escape_unprintable
+from hierfl.runs.code_record import describe_code_change, record_code
 from hierfl.runs.folder import claim_run_folder, report_write_errors
 from hierfl.runs.host_record import (
     HostRecord,
@@ -46,32 +56,29 @@ from hierfl.runs.host_record import (
     read_host_record,
 )
 from hierfl.runs.locks import hold_lock
-from hierfl.units import format_count
+from hierfl.units import format_count, join_names
 from hierfl.version import __version__
 
 LOCK_FILE = ".hosts.lock"
-
-FETCH_TRIES = 3
-"""How often a host is asked for a trial's files; a Pi on Wi-Fi can miss a login."""
 
 PROGRESS_INTERVAL_S = 10.0
 """The least seconds between two lines on the progress of an experiment's trial."""
 
 _COLOUR_PATTERN = re.compile(r"\x1b\[[0-9;]*m")  # as in Flower's log
 
-T = TypeVar("T")
-
 
 class TrialFailed(RunFailed):
-    """A trial has started on the machines and failed there; others may succeed.
+    """A trial has failed on the machines, or could not use them; others may succeed.
 
     Attributes:
         reason: the node, its machine and its error, in one line.
         would_repeat: see `TrialFailure`.
+        is_outage: see `TrialFailure`.
     """
 
     reason = ""
     would_repeat = False
+    is_outage = False
 
 
 @dataclass
@@ -137,8 +144,11 @@ class HostRunner:
         self._inventory: HostInventory | None = None
         self._packages = TrialPackages()
         self._used_hosts = dict[str, InventoryHost]()
+        self._checked_hosts = set[str]()
         self._kept_attempts = set[str]()
         self._has_nodes = False
+        self._warn_once = cache(print_warning)
+        self._missing_runs = dict[Path, RunFailed]()
 
     def __enter__(self) -> Self:
         for folder in self._list_folders():
@@ -153,12 +163,18 @@ class HostRunner:
     ) -> None:
         stops = self._has_nodes or isinstance(error, KeyboardInterrupt)
         with self._stack:
-            results = self._run_on_hosts(
+            if not self._used_hosts:
+                return
+            if isinstance(error, KeyboardInterrupt):
+                self._pool.shorten_retries()
+            results = self._pool.try_on_hosts(
                 self._used_hosts.values(),
                 lambda machine: machine.release(self._kept_attempts, stops),
             )
         if left := [name for name, result in results.items() if result is not None]:
-            _warn(f"{', '.join(left)} could not be cleaned up; nodes there end by themselves")
+            print_warning(
+                f"{', '.join(left)} could not be cleaned up; `hierfl clean` does it later"
+            )
 
     def plan(self, runs: Mapping[Path, Config]) -> None:
         """Check the runs that will follow, by folder, so that one installation serves them all.
@@ -168,6 +184,8 @@ class HostRunner:
         """
         for config in runs.values():
             check_conflicts(config, RunMode.SSH_HOSTS)
+            if has_link_limits(config):
+                self._warn_once(LINKS_WARNING)
             if "__main__:" in config.to_yaml():
                 problem = "code that this script or notebook defines cannot run on other machines"
                 raise ConfigError("--hosts", problem, "Move it into a module.")
@@ -189,12 +207,60 @@ class HostRunner:
     def run(self, config: Config, folder: Path) -> None:
         """Run one of the planned runs, or take it over, and fetch its files into `folder`.
 
+        A run that a machine's restart or absence has ended is repeated once, when it is back.
+
         Raises:
-            TrialFailed: if the run fails; its logs are in `folder`.
-            HierflError: if the machines cannot be used, or `folder` has another run.
+            TrialFailed: if the run fails, with its logs in `folder`, or a machine cannot be used.
+            HierflError: if `folder` has another run, or this machine lacks something.
         """
-        assert self._inventory is not None
         self._lock_out()
+        try:
+            self._run_with_repetition(config, folder)
+        except TrialFailed:
+            raise
+        except RunFailed as cause:
+            self._missing_runs[folder] = cause
+            self._write_missing_run(config, folder)
+            error = TrialFailed(cause.message, cause.hint)
+            error.reason = " ".join(cause.message.split())
+            error.would_repeat = True
+            raise error from None
+
+    def check_complete(self) -> None:
+        """Raise RunFailed if runs are missing because a machine could not be used."""
+        if self._missing_runs:
+            names = [folder.name for folder in self._missing_runs]
+            *_, cause = self._missing_runs.values()
+            raise RunFailed(
+                f"the results lack {format_count(len(names), 'run')}: {join_names(names)}\n"
+                f"  {cause.message}",
+                "Repeat the command when the machines can be used; finished runs are kept.",
+            )
+
+    def _write_missing_run(self, config: Config, folder: Path) -> None:
+        """Give a run that could not start a folder, if there will be a table that names it."""
+        has_results = any((one / RunFiles.SUMMARY).exists() for one in self._list_folders())
+        if has_results and not (folder / RunFiles.CONFIG).exists():
+            with report_write_errors(folder):
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            HostRecord({}).write(folder)
+            with claim_run_folder(config, folder):
+                pass  # writes config.yaml
+
+    def _run_with_repetition(self, config: Config, folder: Path) -> None:
+        try:
+            return self._run_attempt(config, folder)
+        except ClaimLost as error:
+            reason = " ".join(error.message.split())
+        except TrialFailed as error:
+            if not error.is_outage:
+                raise
+            reason = error.reason
+        print_warning(f"{reason}; trying {folder.name} once more")
+        return self._run_attempt(config, folder)
+
+    def _run_attempt(self, config: Config, folder: Path) -> None:
+        assert self._inventory is not None
         if (folder / RunFiles.SUMMARY).exists():  # another command has finished it meanwhile
             return
         inventory = layout.select_trial_hosts(self._inventory, config, self._file)
@@ -208,9 +274,15 @@ class HostRunner:
         known = {name: one.states for name, one in facts.items() if isinstance(one, MachineFacts)}
         states = known.get(trial.hub, frozenset())
         is_complete = all("started" in one for one in known.values())
-        if "finished" in states or ("running" in states and is_complete):
+        changed = describe_code_change(config, folder) if states else ""
+        is_running = "running" in states and is_complete
+        if "finished" in states or (is_running and not (changed and self._is_experiment)):
             self._say(f"{folder.name} has gone on since the last command")
+            if changed:
+                print_warning(f"{folder.name} has the code from before the change of {changed}")
         else:
+            if changed and self._is_experiment:
+                print_warning(f"{folder.name} starts again, since its code has changed: {changed}")
             self._start_trial(trial, facts, resumes="started" in states and not self._is_experiment)
         self._has_nodes = True
         try:
@@ -251,61 +323,74 @@ class HostRunner:
 
         def claim(machine: TrialMachine) -> MachineFacts:
             host = machine.host
-            is_new = host.name not in self._used_hosts
+            is_new = host.name not in self._checked_hosts
             facts = machine.claim(trial.locate_folder(machine), self._kept_attempts, is_new)
             if facts.refusal is None or facts.states:
                 self._used_hosts[host.name] = host
             if is_new and facts.refusal is None:
                 self._check_host(host, facts)
+                self._checked_hosts.add(host.name)
             return facts
 
         # Of two commands that begin together, the one that gets the first host gets all.
         first, *others = sorted(trial.inventory.hosts, key=lambda host: host.destination)
         if self._used_hosts or trial.record.attempt:
-            return self._run_on_hosts([first, *others], claim)
-        facts = self._run_on_hosts([first], claim)
+            return self._pool.try_on_hosts([first, *others], claim)
+        facts = self._pool.try_on_hosts([first], claim)
         answer = facts[first.name]
         if isinstance(answer, MachineFacts) and answer.refusal is not None:
             return facts
-        return facts | self._run_on_hosts(others, claim)
+        return facts | self._pool.try_on_hosts(others, claim)
 
     def _check_host(self, host: InventoryHost, facts: MachineFacts) -> None:
+        if facts.systemd_version and facts.systemd_version < layout.MIN_SYSTEMD_VERSION:
+            problem = f"has systemd {facts.systemd_version}"
+            raise RunFailed(problem, f"--hosts needs {layout.MIN_SYSTEMD_VERSION} or later.")
         if host.python and not facts.hierfl_version:
             hint = f"It is this host's `python` in {self._file}. Without that key, hierfl installs."
             raise RunFailed(f"{host.python} has no hierfl", hint)
         if facts.hierfl_version not in ("", __version__):
-            _warn(f"{host.name} has hierfl {facts.hierfl_version}; this machine has {__version__}")
+            print_warning(
+                f"{host.name} has hierfl {facts.hierfl_version}; this machine has {__version__}"
+            )
         if facts.deployed:
-            _warn(f"{host.name} has the stopped federation {facts.deployed}, which is left alone")
+            print_warning(
+                f"{host.name} has the stopped federation {facts.deployed}, which is left alone"
+            )
 
     def _start_trial(
         self, trial: _Trial, answers: Mapping[str, MachineFacts | HierflError], resumes: bool
     ) -> None:
         facts = _require_claims(answers)
         addresses = {node: facts[host].address for node, host in trial.record.machines.items()}
+        preparation = self._preparation
+        inventory = preparation.plan_data(trial.config, trial.inventory)
         with TemporaryDirectory() as certs:
             config = layout.assign_addresses(trial.config, addresses)
             config = layout.add_trial_certificates(config, Path(certs))
             topology = Path(trial.record.topology) if trial.record.topology else self._topology
-            fleet = HostFleet(config, self._file, topology=topology, hosts=trial.inventory)
+            fleet = HostFleet(config, self._file, topology=topology, hosts=inventory)
             fleet.add_encoder_files()
-        if not resumes:
-            self._begin_attempt(trial)
-        if missing := self._packages.select_missing(fleet, facts):
-            self._say(f"installing hierfl on {', '.join(missing)}")
-            hosts = [host for host in trial.inventory.hosts if host.name in missing]
-            _require_all(self._run_on_hosts(hosts, lambda one: one.install(missing[one.host.name])))
+        if preparation.supply_hosts(fleet, facts):
             facts = _require_claims(self._claim_hosts(trial))  # claims may have expired meanwhile
+        # Before config.yaml is written, so that the folder still takes a corrected address.
+        preparation.check_routes(config, inventory, trial.record.machines)
+        if resumes:
+            for warning in record_code(trial.config, trial.folder, resumes=True):
+                print_warning(warning)
+        else:
+            self._begin_attempt(trial)
+        forwarded = preparation.forwarded_addresses
         secret = layout.draw_run_secret()
         desired = {state.host.name: state for state in fleet.desired_states}
 
         def start(machine: TrialMachine) -> None:
             name = machine.host.name
             entries = layout.list_trial_entries(desired[name], secret)
-            machine.start(config, trial.locate_folder(machine), entries, facts[name])
+            machine.start(config, trial.locate_folder(machine), entries, facts[name], forwarded)
 
         self._has_nodes = True
-        _require_all(self._run_on_hosts(trial.inventory.hosts, start))
+        self._pool.run_on_hosts(inventory.hosts, start)
 
     def _begin_attempt(self, trial: _Trial) -> None:
         """Remove the files of an earlier attempt, and write config.yaml and a new record."""
@@ -325,7 +410,7 @@ class HostRunner:
     # -- watching and fetching ---------------------------------------------------------------------
 
     def _watch_trial(self, trial: _Trial) -> TrialMonitor:
-        machines = [*map(self._connect, trial.inventory.hosts)]
+        machines = [*map(self._pool.connect, trial.inventory.hosts)]
         hub = next(machine for machine in machines if machine.host.name == trial.hub)
         shown_rounds = 0
         shown_at = 0.0
@@ -345,7 +430,9 @@ class HostRunner:
                 self._say(f"     {trial.folder.name}: round {shown_rounds}{total}")
 
         hosts = {process: host.name for host in trial.inventory.hosts for process in host.nodes}
-        monitor = TrialMonitor(trial.config, hosts, show_output, _warn)
+        monitor = TrialMonitor(
+            trial.config, hosts, show_output, print_warning, trial.inventory.reconnect_timeout
+        )
         watch_trial(monitor, [(one, trial.locate_folder(one)) for one in machines], show_rounds)
         return monitor
 
@@ -357,9 +444,9 @@ class HostRunner:
                 host.name: stack.enter_context(TemporaryFile(dir=folder))
                 for host in trial.inventory.hosts
             }
-            errors = self._run_on_hosts(
+            errors = self._pool.try_on_hosts(
                 trial.inventory.hosts,
-                lambda one: _fetch_archive(one, trial.locate_folder(one), archives[one.host.name]),
+                lambda one: one.fetch(trial.locate_folder(one), archives[one.host.name]),
             )
             if error := errors[trial.hub]:
                 hint = "Repeat the command to fetch the results."
@@ -373,7 +460,7 @@ class HostRunner:
             silent = [host for host in trial.inventory.hosts if errors[host.name]]
             losses = monitor.losses + [
                 f"{host.name} did not answer at the end, so its files are still there, in "
-                + trial.locate_folder(self._connect(host)).path
+                + trial.locate_folder(self._pool.connect(host)).path
                 for host in silent
             ]
             is_finished = FETCHED_SUMMARY in files
@@ -390,58 +477,48 @@ class HostRunner:
                     self._kept_attempts.discard(attempt)
         if not is_finished:
             failure = monitor.failure or TrialFailure(f"{CLOUD} on {trial.hub} has left no results")
-            raise _make_trial_error(failure, folder)
+            raise self._explain_failure(trial, failure)
 
-    # -- all hosts at once -------------------------------------------------------------------------
+    def _explain_failure(self, trial: _Trial, failure: TrialFailure) -> TrialFailed:
+        """Return a trial's error with the machines' faults, which other nodes may notice first."""
+        faults = self._pool.try_on_hosts(
+            trial.inventory.hosts, lambda one: one.find_fault(trial.locate_folder(one))
+        )
+        for host, fault in faults.items():
+            if failure.is_outage or fault == failure.fault:
+                continue
+            if fault == DISK_FAULT:
+                failure = replace(failure, message=f"{host}'s disk is full, and {failure.message}")
+            elif fault == RESTART_FAULT or isinstance(fault, HostUnreachable):
+                what = "has restarted" if fault == RESTART_FAULT else "does not answer"
+                message = f"{host} {what}, and {failure.message}"
+                failure = replace(failure, message=message, is_outage=True)
+        hint = f"{FULL_DISK_HINT}\n" if DISK_FAULT in faults.values() else ""
+        return _make_trial_error(failure, trial.folder, hint)
 
-    def _connect(self, host: InventoryHost) -> TrialMachine:
+    # -- what needs `plan` and the lock ------------------------------------------------------------
+
+    @cached_property
+    def _pool(self) -> HostPool:
         assert self._inventory is not None and self._owner is not None
-        return TrialMachine(host, self._inventory.ssh_config, self._password, self._owner)
+        return HostPool(self._inventory, self._password, self._owner)
 
-    def _run_on_hosts(
-        self, hosts: Iterable[InventoryHost], action: Callable[[TrialMachine], T]
-    ) -> dict[str, T | HierflError]:
-        """Run an action on hosts in parallel; return its result or its error by host."""
-        machines = [*map(self._connect, hosts)]
-
-        def run_action(machine: TrialMachine) -> T | HierflError:
-            try:
-                return action(machine)
-            except HierflError as error:
-                return error
-
-        with ThreadPoolExecutor(MAX_PARALLEL_HOSTS) as pool:
-            try:
-                results = [*pool.map(run_action, machines)]
-            except BaseException:
-                # Leaving the pool waits for its threads, so their ssh processes are ended first.
-                for machine in machines:
-                    machine.remote.close()
-                raise
-        return {one.host.name: result for one, result in zip(machines, results, strict=True)}
+    @cached_property
+    def _preparation(self) -> HostPreparation:
+        assert self._inventory is not None
+        private = [self._file, self._out, self._topology, self._inventory.ssh_config]
+        private += [host.identity for host in self._inventory.hosts]
+        data = TrialData([*filter(None, private)], self._say, self._warn_once)
+        return HostPreparation(self._pool, self._packages, data, self._say)
 
     def _say(self, line: str) -> None:
-        if self._progress:
-            print(escape_unprintable(line), flush=True)
-
-
-def _warn(line: str) -> None:
-    print(f"warning: {escape_unprintable(line)}", file=sys.stderr, flush=True)
-
-
-def _fetch_archive(machine: TrialMachine, folder: layout.TrialFolder, archive: IO[bytes]) -> None:
-    """Fetch a host's files of a trial, in up to `FETCH_TRIES` logins."""
-    for _ in range(FETCH_TRIES - 1):
-        with suppress(HostUnreachable):
-            return machine.fetch(folder, archive)
-        archive.seek(0)
-        archive.truncate()
-    return machine.fetch(folder, archive)
+        if self._progress:  # in one write, since the hosts' threads share the stream
+            print(f"{escape_unprintable(line)}\n", end="", flush=True)
 
 
 def _require_claims(answers: Mapping[str, MachineFacts | HierflError]) -> dict[str, MachineFacts]:
     """Return the facts of all hosts; raise RunFailed if one has failed or refused."""
-    return _require_all(
+    return require_all(
         {
             name: answer.refusal or answer if isinstance(answer, MachineFacts) else answer
             for name, answer in answers.items()
@@ -449,18 +526,7 @@ def _require_claims(answers: Mapping[str, MachineFacts | HierflError]) -> dict[s
     )
 
 
-def _require_all(results: Mapping[str, T | HierflError]) -> dict[str, T]:
-    """Return the results of all hosts; raise RunFailed with the errors if there are any."""
-    errors = {name: one for name, one in results.items() if isinstance(one, HierflError)}
-    if errors:
-        lines: Sequence[str] = [f"{name}: {error.message}" for name, error in errors.items()]
-        if len(lines) > 1:
-            lines = [f"{format_count(len(lines), 'host')} cannot be used:", *lines]
-        raise RunFailed("\n  ".join(lines), next(iter(errors.values())).hint)
-    return {name: one for name, one in results.items() if not isinstance(one, HierflError)}
-
-
-def _make_trial_error(failure: TrialFailure, folder: Path) -> TrialFailed:
+def _make_trial_error(failure: TrialFailure, folder: Path, hint: str) -> TrialFailed:
     """Return the error of a failed trial, with the end of the log that has the cause."""
     log = folder / RunFiles.LOGS / f"{failure.process}.log"
     lines = log.read_bytes().splitlines() if log.is_file() else []
@@ -468,10 +534,12 @@ def _make_trial_error(failure: TrialFailure, folder: Path) -> TrialFailed:
     tail = lines[min([max(0, len(lines) - LOG_TAIL_LINES), *causes[-1:]]) :]
     quoted = quote_log_lines(b"\n".join(tail))
     error = TrialFailed(
-        f"{failure.message}; the end of {log.name}:\n{quoted}", f"All logs are in {log.parent}."
+        f"{failure.message}; the end of {log.name}:\n{quoted}",
+        f"{hint}All logs are in {log.parent}.",
     )
     error.exit_code = failure.exit_code
     error.would_repeat = failure.would_repeat
+    error.is_outage = failure.is_outage
     error.reason = failure.message
     if causes:
         error.reason += lines[causes[-1]].removeprefix(b"error").decode(errors="replace")

@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from hierfl.code_copy import freeze_user_code
 from hierfl.config import Config
 from hierfl.deploy.ssh.trials.runner import HostRunner
 from hierfl.errors import ConfigError
@@ -32,6 +33,7 @@ def choose_run_folder(config: Config) -> Path:
     return runs / f"{config.name}-{datetime.now():%Y%m%d-%H%M%S}"
 
 
+@freeze_user_code()
 def run_once(
     config: Config,
     hosts: Path,

@@ -114,7 +114,7 @@ def test_the_help_lists_a_first_months_commands_and_all_others_on_request(hierfl
 
     assert len(listed("--help")) == 17 and "tune" not in listed("-h")
     assert {"certs", "doctor"} <= listed("--help"), "the first recipe for machines uses them"
-    assert len(listed("--help", "--all")) == 33
+    assert len(listed("--help", "--all")) == 34
     assert listed("--help", "--all") == listed("--all") == listed("--all", "--help")
 
 

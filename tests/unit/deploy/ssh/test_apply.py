@@ -241,7 +241,7 @@ def test_a_venv_without_pip_is_completed(host: InventoryHost, tmp_path: Path) ->
     """As one that was created before the package python3-venv was installed."""
     venv = Path(host.paths.venv)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
-    (tmp_path / "bin" / "python3").symlink_to(sys.executable)
+    put_program(tmp_path, "python3", f'exec "{sys.executable}" "$@"')
     package = InstallPackage("none-1-py3-none-any.whl", b"not a wheel", b"")
     with pytest.raises(RunFailed, match=r"none-1-py3-none-any\.whl"):  # from pip
         apply_desired_state(RemoteShell(host, None), DesiredHostState(CONFIG, host), print, package)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from hierfl.config import load_config
+from hierfl.deploy.ssh.inventory import RECONNECT_TIMEOUT_S as SILENCE_S
 from hierfl.deploy.ssh.ssh import HostUnreachable
-from hierfl.deploy.ssh.trials.monitor import SILENCE_S, TrialMonitor
+from hierfl.deploy.ssh.trials.monitor import TrialMonitor
 
 MACHINES = {"cloud": "hub", "east": "hub", "east-0": "attic", "east-1": "shed"}
 
@@ -42,7 +43,7 @@ def test_a_node_that_outlives_the_cloud_is_not_waited_for_long() -> None:
         ("exit-code 2", "ended with exit code 2", 2),
         ("signal KILL", "ended with signal SIGKILL", 1),
         ("oom-kill KILL", "ran out of memory (see `memory` in the hosts file)", 1),
-        ("", "is gone; its machine may have restarted", 1),
+        ("", "is gone without an exit status", 1),
     ],
 )
 def test_the_failure_names_the_first_node_that_did_not_follow_its_parent(words, message, code):
@@ -101,3 +102,20 @@ def test_output_is_shown_once_although_each_connection_sends_all() -> None:
     for line in ("output a", "output a", "error lost", "output a", "output a", "output b"):
         monitor.handle("hub", line, 1)
     assert shown == ["a", "a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "words", "cause"),
+    [
+        ("restart", "", "restart of its machine"),
+        ("restart", "exit-code 130", "restart of its machine"),
+        ("restart", "success TERM", "restart of its machine"),
+        ("disk", "", "disk is full"),
+    ],
+)
+def test_a_machines_fault_is_named_and_only_a_restart_is_an_outage(fault, words, cause) -> None:
+    monitor = make_monitor()
+    monitor.handle("attic", f"fault {fault}", 2)
+    monitor.handle("attic", f"exit east-0 {words}", 2)
+    assert monitor.failure.message.endswith(cause)
+    assert monitor.failure.is_outage == (fault == "restart")

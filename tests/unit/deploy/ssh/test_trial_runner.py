@@ -14,7 +14,7 @@ import yaml
 
 import hierfl as api
 from hierfl.config import load_config
-from hierfl.deploy.ssh import units
+from hierfl.deploy.ssh import ssh, units
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.ssh import HostUnreachable
 from hierfl.deploy.ssh.trials import layout, machine, runner
@@ -31,11 +31,16 @@ PROGRAMS = {
 [ ! -e $LAB/off ] || { echo "No route to host" >&2; exit 255; }
 echo >> $LAB/logins
 for last; do :; done
+login=$(wc -l < $LAB/logins)
+[ ! -e $LAB/at-login ] || . $LAB/at-login
 SSH_CONNECTION="127.0.0.9 50000 127.0.0.2 22" exec sh -c "$last"
 """,
-    "systemctl": "if [ $1 = list-units ]; then cat $LAB/active 2>/dev/null; fi",
+    "systemctl": """
+case $1 in list-units) cat $LAB/active ;; --version) cat $LAB/version ;; esac 2>/dev/null
+""",
     "runuser": 'shift 3; exec "$@"',  # other users cannot enter the test's folder
     "systemd-run": """
+echo "$*" >> $LAB/systemd-run.log
 for word; do
   case $word in
     --property=StandardOutput=*) output=${word#*append:} ;;
@@ -88,6 +93,7 @@ def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(machine, "RUNTIME_FOLDER", str(lab / "run"))
     monkeypatch.setattr("hierfl.experiments.search.write_sweep_plot", lambda *_: "")
     monkeypatch.setattr("hierfl.experiments.comparison.write_comparison_plot", lambda *_: "")
+    monkeypatch.setattr(ssh, "RETRY_DELAYS_S", (0.01, 0.01))
     write_run(lab / "result", [0.5, 0.9])
     host = {
         "name": "hub",
@@ -96,7 +102,7 @@ def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         "python": str(lab / "bin" / "python"),
         "paths": {name: str(lab / name) for name in ("venv", "config", "state")},
     }
-    (tmp_path / "hosts.yaml").write_text(yaml.dump({"hosts": [host]}))
+    (tmp_path / "hosts.yaml").write_text(yaml.dump({"hosts": [host], "reconnect_timeout": 0.1}))
     (tmp_path / "tree.yaml").write_text(TREE)
     monkeypatch.chdir(tmp_path)
     return lab
@@ -303,20 +309,92 @@ def test_a_trial_leaves_a_paused_deployments_place_in_the_ledger(monkeypatch, tm
 
 
 @needs_root
-def test_a_login_that_fails_while_fetching_is_repeated(hierfl, lab, monkeypatch) -> None:
-    fetch = machine.TrialMachine.fetch
-    failures = [HostUnreachable("timed out")]
-
-    def fetch_or_fail(self, folder, archive) -> None:
-        if failures:
-            archive.write(b"the start of an archive")
-            raise failures.pop()
-        fetch(self, folder, archive)
-
-    monkeypatch.setattr(machine.TrialMachine, "fetch", fetch_or_fail)
+@pytest.mark.parametrize(
+    "failure",
+    [
+        'echo "Connection timed out" >&2',
+        'sh -c "$last" | { dd bs=1 count=9 status=none; cat > /dev/null; }',
+    ],
+)
+def test_each_step_is_repeated_after_a_failed_login_or_a_lost_answer(hierfl, lab, failure) -> None:
+    (lab / "at-login").write_text(f"if [ $((login % 2)) = 1 ]; then {failure}; exit 255; fi")
     done = hierfl("run", "tree.yaml", "--out", "one", *HOSTS)
     assert done.code == 0 and "incomplete" not in done.err
-    assert Path("one/logs/a-1.log").exists()
+    assert done.err.count("; trying again") == 5
+    assert Path("one/logs/a-1.log").exists() and list_started(lab) == ["one"]
+    assert list_left(lab) == ["hierfl-claim.lock"]
+
+
+@needs_root
+def test_a_machine_that_stays_away_leaves_a_table_that_names_the_missing_runs(hierfl, lab) -> None:
+    (lab / "at-login").write_text("[ $login != 4 ] || touch $LAB/off")
+    grid = ("--grid", "algorithm.lr=1,2,3")
+    done = hierfl("sweep", "tree.yaml", *grid, "--out", "out", *HOSTS)
+    assert done.code == 1 and "lack 2 runs: algorithm.lr=2" in done.err
+    assert done.err.count("trying again") == 1
+    table = Path("out/table.md").read_text()
+    assert "90.0" in table and "hub: cannot be reached: No route to host" in table
+    (lab / "off").unlink()
+    assert hierfl("sweep", "tree.yaml", *grid, "--out", "out", *HOSTS).code == 0
+    assert len(list_started(lab)) == 3 and "reached" not in Path("out/table.md").read_text()
+
+
+@needs_root
+@pytest.mark.medium
+def test_compare_in_python_returns_what_finished_before_a_machine_left(lab: Path) -> None:
+    (lab / "at-login").write_text("[ $login != 4 ] || touch $LAB/off")
+    found = api.compare(
+        "tree.yaml", algorithms=["hier-sgd", "ef-lion"], seeds=1, hosts="hosts.yaml"
+    )
+    assert "cannot be reached" in found.failed["ef-lion-1"]
+    assert [row["mean"] for row in found.table()] == [0.9, None]
+
+
+@needs_root
+@pytest.mark.some(1)
+@pytest.mark.parametrize(("logins", "starts", "code"), [("3", 2, 0), ("2", 1, 0), ("3|8", 2, 1)])
+def test_a_trial_is_repeated_once_after_a_reboot(hierfl, lab, logins, starts, code) -> None:
+    attempt = f"{lab}/state-trials/*"
+    reboot = f"rm -f {lab}/run/* {attempt}/exits/* {attempt}/runs/*/summary.json"
+    (lab / "at-login").write_text(f"case $login in {logins}) {reboot} ;; esac")
+    done = hierfl("sweep", "tree.yaml", "--grid", "seed=1", *HOSTS)
+    assert done.code == code and "restart" in done.err and done.err.count("once more") == 1
+    assert len(list_started(lab)) == starts and (lab / "found").read_text() == ""
+
+
+@needs_root
+@pytest.mark.some(1)
+@pytest.mark.parametrize("version", [245, 247])
+def test_an_older_systemd_gets_only_the_settings_that_it_knows(hierfl, lab, version) -> None:
+    (lab / "version").write_text(f"systemd {version} ({version}.4-4)\n+PAM\n")
+    assert hierfl("run", "tree.yaml", *HOSTS).code == 0
+    settings = (lab / "systemd-run.log").read_text()
+    assert "ProtectClock" in settings and ("ProtectProc" in settings) == (version == 247)
+
+
+@needs_root
+def test_a_systemd_that_is_too_old_is_named(hierfl, lab: Path) -> None:
+    (lab / "version").write_text("systemd 239 (239-78.el8)\n")
+    assert "hub: has systemd 239" in hierfl(*SWEEP, *HOSTS).err and not list_started(lab)
+
+
+def test_ignored_links_are_named_once(hierfl, lab: Path) -> None:
+    (lab / "off").touch()
+    assert "`links`" not in hierfl(*SWEEP, *HOSTS).err
+    done = hierfl(*SWEEP, *HOSTS, "--set", "links.device.up=1mbit")
+    assert done.err.count("`links` is ignored") == 1
+
+
+@needs_root
+def test_a_run_that_resumes_with_other_code_says_so(hierfl, lab: Path) -> None:
+    Path("resumed_net.py").write_text("ACTIVATION = 'relu'\n")
+    command = ("run", "tree.yaml", "--set", "model=resumed_net:build", "--out", "one", *HOSTS)
+    (lab / "fails-one").touch()
+    assert hierfl(*command).code == 1
+    (lab / "fails-one").unlink()
+    Path("resumed_net.py").write_text("ACTIVATION = 'tanh'\n")
+    assert "the code has changed since this run began (resumed_net.py)" in hierfl(*command).err
+    assert json.loads(Path("one/code.json").read_text())["changed_on_resume"] == ["resumed_net.py"]
 
 
 @needs_root

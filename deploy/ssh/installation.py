@@ -1,0 +1,116 @@
+"""Installs hierfl into a host's venv, shows the progress, and names the cause of a failure."""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+
+from hierfl.config.requirements import format_hierfl_requirement
+from hierfl.deploy.ssh.desired_state import iter_folder_entries, pack_tar_archive
+from hierfl.deploy.ssh.inventory import HostPaths
+from hierfl.deploy.ssh.package import InstallPackage
+from hierfl.deploy.ssh.scripts import build_script_call
+from hierfl.deploy.ssh.ssh import HostUnreachable, LineSplitter, RemoteShell, make_script_error
+from hierfl.errors import RunFailed
+from hierfl.process.manager import LOG_TAIL_LINES
+from hierfl.units import format_count, format_duration
+
+PROGRESS_INTERVAL_S = 10.0
+
+_DOWNLOAD_PATTERN = re.compile(r"\s*(?:Collecting|Downloading) (?:\S*/)?(\S+(?: \([\d.]+ \w+\))?)")
+_CONNECTION_ERROR_PATTERN = re.compile(
+    r"WARNING: .*Retrying|Could not fetch URL|is not a trusted or secure host"
+)
+_NO_VERSIONS_PATTERN = re.compile(r"have no matching distributions .*\n\s*(\S+)")
+
+
+class PipOutput:
+    """Follows the lines of an installation.
+
+    Attributes:
+        activity: what the host is doing, in a few words.
+    """
+
+    def __init__(self) -> None:
+        self.activity = "preparing the venv"
+        self._tail = deque[str](maxlen=LOG_TAIL_LINES)
+        self._connection_error = ""
+
+    def add_line(self, line: str) -> None:
+        """Take a line of venv or pip."""
+        if download := _DOWNLOAD_PATTERN.match(line):
+            self.activity = f"downloading {download[1]}"
+            self._connection_error = ""
+        elif line.startswith("Installing collected packages:"):
+            self.activity = f"unpacking {format_count(line.count(',') + 1, 'package')}"
+            self._connection_error = ""
+        elif _CONNECTION_ERROR_PATTERN.search(line):
+            self.activity = "waiting for the package index"
+            self._connection_error = line.strip()
+        elif line.strip() and not line.startswith("Requirement already satisfied"):
+            self._tail.append(line)
+
+    def explain_failure(self, error: RunFailed) -> RunFailed:
+        """Return the error for a failed installation, given that of its script."""
+        # pip takes an index that does not answer for one without versions, and reports a conflict.
+        if self._connection_error:
+            return RunFailed(
+                f"pip cannot reach its package index:\n{self._connection_error}",
+                "Connect the host to the internet, name a mirror in its /etc/pip.conf, or give\n"
+                "it the key `python` with an interpreter that has hierfl.",
+            )
+        output = "\n".join([*self._tail, error.message])
+        if missing := _NO_VERSIONS_PATTERN.search(output):
+            return RunFailed(
+                f"pip's package index has no suitable version of {missing[1]}, or is out of reach",
+                "Check the host's internet access, its /etc/pip.conf and its version of Python.",
+            )
+        return make_script_error(output) if self._tail else error
+
+
+def install_package(
+    remote: RemoteShell, paths: HostPaths, package: InstallPackage, report: Callable[[str], None]
+) -> None:
+    """Install a package into `paths.venv`; `report` gets a line every `PROGRESS_INTERVAL_S`.
+
+    Raises:
+        RunFailed: if the host cannot be reached, or the installation fails.
+    """
+    files = {
+        package.name: package.wheel,
+        "constraints.txt": package.constraints,
+        "requirements.txt": "\n".join(package.requirements).encode(),
+    }
+    if package.preferences:
+        files["preferences.txt"] = package.preferences
+    wheel = f"{paths.venv}/package/{package.name}"
+    with_extras = format_hierfl_requirement(package.extras, wheel)
+    script = build_script_call(
+        "install_package.sh", paths.venv, wheel, with_extras, package.compute_fingerprint()
+    )
+    archive = pack_tar_archive(iter_folder_entries("package", files))
+    output = PipOutput()
+    lines = LineSplitter(output.add_line)
+    is_done = threading.Event()
+    begin = time.monotonic()
+
+    def show_progress() -> None:
+        while not is_done.wait(PROGRESS_INTERVAL_S):
+            report(f"{output.activity} ({format_duration(time.monotonic() - begin)})")
+
+    report(f"installing {package.name} into {paths.venv}")
+    thread = threading.Thread(target=show_progress, daemon=True)
+    thread.start()
+    try:
+        remote.run_as_root(script, archive, lines.write, on_retry=lambda _: lines.clear())
+    except HostUnreachable:
+        raise
+    except RunFailed as error:
+        raise output.explain_failure(error) from None
+    finally:
+        is_done.set()
+        thread.join()
+    report(f"installed in {format_duration(time.monotonic() - begin)}")

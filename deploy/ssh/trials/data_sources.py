@@ -1,0 +1,131 @@
+"""Selects the user's data that a host with `copy_data` gets: those of its nodes, and no others."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from hierfl.config import CLOUD, Config
+from hierfl.config.node_config import AppNodeConfigs
+from hierfl.errors import ConfigError, DataError
+from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
+
+APP_DATA_FOLDER = "data"
+"""The relative path that leads a Flower app's nodes to their host's data."""
+
+_PLACEHOLDER_PATTERN = re.compile(r"\{(name|edge|role)\}")
+
+
+@dataclass(frozen=True)
+class DataSources:
+    """The data of one host on this machine.
+
+    Attributes:
+        base: the folder that a folder on the host stands for.
+        root: `data.root` relative to `base`, with its placeholders.
+        paths: the files and folders below `base` that are copied.
+    """
+
+    base: Path
+    root: str
+    paths: frozenset[Path]
+
+    def list_files(self) -> dict[str, Path]:
+        """Return all files by their paths relative to `base`; links are followed.
+
+        Raises:
+            DataError: if a folder cannot be read.
+        """
+        files = [*self.paths]
+        for path in filter(Path.is_dir, self.paths):
+            for place, _, names in os.walk(path, onerror=raise_read_error, followlinks=True):
+                files += [Path(place, name) for name in names]
+        return {file.relative_to(self.base).as_posix(): file for file in files if file.is_file()}
+
+
+def raise_read_error(error: OSError) -> NoReturn:
+    """Raise the DataError for a file that cannot be copied."""
+    raise DataError(f"{error.filename or 'the data'} cannot be copied: {error.strerror}") from None
+
+
+def has_builtin_data(config: Config) -> bool:
+    """Return whether all nodes load the same built-in data set."""
+    return (
+        config.app is None
+        and config.data.dataset.name in BUILTIN_DATASET_FACTS
+        and not _PLACEHOLDER_PATTERN.search(str(config.data.root))
+    )
+
+
+def select_data_sources(
+    config: Config, nodes: Iterable[str], private: Iterable[Path], warn: Callable[[str], None]
+) -> DataSources:
+    """Return the data that some nodes read.
+
+    Args:
+        config: the configuration.
+        nodes: the devices of one host, and the cloud if it runs there.
+        private: files and folders that must not leave this machine.
+        warn: gets a sentence for each path of a Flower app that is not copied.
+
+    Raises:
+        ConfigError: if data are missing, or cannot be copied without those of other nodes.
+    """
+    nodes = {*nodes}
+    readers = (CLOUD, *config.tree.devices)
+    if config.app is not None:
+        base = Path.cwd()
+        root = APP_DATA_FOLDER
+        configs = AppNodeConfigs(config)
+        paths = {node: _list_app_paths(configs.select_texts(node)) for node in readers}
+        for node in sorted(nodes):
+            for key, text in configs.select_texts(node).items():
+                if "/" in text and os.path.exists(text) and not _list_app_paths({key: text}):
+                    warn(f"copy_data leaves out app.node_config.{key}, which is not in {root}/")
+    else:
+        base, root = _split_data_root(config)
+        paths = {node: [Path(os.path.abspath(config.data_root(node) or ""))] for node in readers}
+        if config.data.is_own and not paths[CLOUD][0].exists():  # it needs no test data
+            paths[CLOUD] = []
+        is_common = "{name}" not in root and "{edge}" not in root
+        if config.data.is_own and is_common and not nodes.issuperset(config.tree.devices):
+            problem = "all devices have the same data.root, so a host would get the others' data"
+            raise ConfigError("copy_data", problem, "Give each a folder, as in data/{name}.")
+    own = {path: node for node in sorted(nodes) for path in paths[node]}
+    foreign = {path.resolve(): f"the data of {node}" for node in readers for path in paths[node]}
+    for path in own:
+        foreign.pop(path.resolve(), None)
+    foreign |= {path.resolve(): str(path) for path in private}
+    _check_paths(own, foreign)
+    return DataSources(base, root, frozenset(own))
+
+
+def _check_paths(own: Mapping[Path, str], foreign: Mapping[Path, str]) -> None:
+    """Raise ConfigError if a node's path (path -> node) is missing or contains a foreign one."""
+    contents = {folder: what for path, what in foreign.items() for folder in (path, *path.parents)}
+    for path, node in own.items():
+        if not path.exists():
+            hint = "If the data are on its host already, remove that host's copy_data."
+            raise ConfigError("copy_data", f"{path}, the data of {node}, does not exist", hint)
+        if what := contents.get(path.resolve()):
+            hint = "Give these data a folder of their own, or remove that host's copy_data."
+            raise ConfigError("copy_data", f"{path}, the data of {node}, also has {what}", hint)
+
+
+def _list_app_paths(texts: Mapping[str, str]) -> list[Path]:
+    """Return the values of a node config that lead into `APP_DATA_FOLDER`, as absolute paths."""
+    paths = [Path(os.path.normpath(text)) for text in texts.values()]
+    return [path.absolute() for path in paths if path.is_relative_to(APP_DATA_FOLDER)]
+
+
+def _split_data_root(config: Config) -> tuple[Path, str]:
+    """Split `data.root` before its first part with a placeholder, or else before its last part."""
+    if config.data.root is None:
+        raise ConfigError("copy_data", "needs data.root, the folder of each node's data")
+    parts = Path(os.path.abspath(config.data.root)).parts
+    first = next((at for at, part in enumerate(parts) if _PLACEHOLDER_PATTERN.search(part)), -1)
+    return Path(*parts[:first]), "/".join(parts[first:])

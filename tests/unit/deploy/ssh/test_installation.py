@@ -1,0 +1,46 @@
+"""What an installation shows while it runs, and when it fails."""
+
+from __future__ import annotations
+
+import queue
+from types import SimpleNamespace
+
+import pytest
+
+from hierfl.deploy.ssh import installation
+from hierfl.deploy.ssh.inventory import HostPaths
+from hierfl.deploy.ssh.package import InstallPackage
+from hierfl.errors import RunFailed
+
+RETRY = "WARNING: Retrying (Retry(total=0)) after connection broken by 'NewConnectionError'"
+CONFLICT = "ERROR: Cannot install hierfl because these versions have conflicting dependencies."
+
+
+def test_progress_is_shown_while_pip_is_silent(monkeypatch) -> None:
+    monkeypatch.setattr(installation, "PROGRESS_INTERVAL_S", 0.01)
+    shown = queue.SimpleQueue()
+
+    def run_as_root(script, data, sink, on_retry) -> None:
+        sink(b"  Downloading https://index.invalid/torch-2.9.whl (104.1 MB)\n")
+        while not shown.get(timeout=60).startswith("downloading torch-2.9.whl (104.1 MB)"):
+            pass
+
+    remote = SimpleNamespace(run_as_root=run_as_root)
+    installation.install_package(remote, HostPaths(), InstallPackage("a.whl", b"", b""), shown.put)
+    assert [shown.get() for _ in range(shown.qsize())][-1].startswith("installed in")
+
+
+@pytest.mark.parametrize(
+    ("lines", "cause"),
+    [
+        ([RETRY, CONFLICT], "pip cannot reach its package index"),
+        ([RETRY, "Collecting numpy", CONFLICT], CONFLICT),
+        ([CONFLICT, "some have no matching distributions available:", " click"], "pip's package"),
+        (["ERROR: OSError: [Errno 28] No space left on device"], "its disk is full"),
+    ],
+)
+def test_a_failure_names_its_cause(lines, cause) -> None:
+    output = installation.PipOutput()
+    for line in lines:
+        output.add_line(line)
+    assert output.explain_failure(RunFailed("ended with exit code 1")).message.startswith(cause)
