@@ -275,7 +275,7 @@ def fingerprint_app_code(folder: Path) -> str:
     digest = hashlib.sha256()
     for file in sorted([folder / "pyproject.toml", *iter_app_modules(folder)]):
         try:
-            content = hashlib.sha256(file.read_bytes()).hexdigest()
+            content = hashlib.sha256(read_user_file(file)).hexdigest()
         except OSError as error:
             raise ConfigError(str(file), f"cannot be read: {error.strerror}") from None
         digest.update(f"{file.relative_to(folder).as_posix()} {content}\n".encode())
