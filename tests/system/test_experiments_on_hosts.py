@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import yaml
 
+from hierfl.learning.runtime.dataset_sources import IDX_STEMS
 from hierfl.runs.node_table import read_node_table
 from tests.system.harness import ROOT, TINY_DATASET, TINY_FOLDER, hierfl, summary
 from tests.system.machines import INTERPRETER, NET, PATIENCE_S, PORT, PYTHON, Lab, why_not
@@ -329,3 +330,18 @@ def test_clean_removes_an_abandoned_run_and_leaves_a_deployment_alone(lab, tmp_p
     change_hosts(lab, python="/opt/hierfl-trials/bin/python")
     again = lab.hierfl("clean", *HOSTS, cwd=tmp_path).stdout
     assert "hub: nothing to remove" in again and "far: kept /opt/hierfl-trials" in again
+
+
+def test_a_built_in_data_set_reaches_hosts_without_internet(lab, tmp_path) -> None:
+    random = np.random.default_rng(1)
+    (tmp_path / "sets/mnist").mkdir(parents=True)
+    for stem in IDX_STEMS:
+        shape = (300, 28, 28) if "images" in stem else (300,)
+        header = bytes([0, 0, 8, len(shape)]) + np.array(shape, ">u4").tobytes()
+        values = random.integers(10, size=shape, dtype="uint8")
+        (tmp_path / "sets/mnist" / stem).write_bytes(header + values.tobytes())
+    data = {"dataset": "mnist", "root": "sets"}
+    write_topology(tmp_path / "tree.yaml", model="mlp", data=data, algorithm={"rounds": 1})
+    done = lab.hierfl("run", "tree.yaml", *HOSTS, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count("copying data: 4 files") == 3
