@@ -184,12 +184,11 @@ def edge(
         bool, typer.Option("--one-bit", help="With --each-client, compress the links below.")
     ] = False,
     exact_arrays: Annotated[
-        list[int],
+        list[str],
         typer.Option(
             "--exact-array",
-            min=0,
             metavar="POSITION",
-            help="With --one-bit, never round this array, counted from 0. Repeatable.",
+            help="With --one-bit, never round this array: 0 is the first, -1 the last. Repeatable.",
         ),
     ] = [],  # noqa: B006
     nodes_csv: Annotated[

@@ -348,8 +348,8 @@ class ServerEnd:
         if self.exact_arrays and not self._has_warned_of_release:
             self._has_warned_of_release = True
             flower_log.warning(
-                "warning: node %d rounds the arrays of exact_arrays; upgrade hierfl to 0.7.0 or "
-                "later there, and at its edge",
+                "warning: node %d rounds the arrays of exact_arrays; upgrade hierfl there, and "
+                "at its edge",
                 node,
             )
 

@@ -56,7 +56,7 @@ class EachClientSettings:
     """
 
     one_bit: bool = False
-    exact_arrays: Sequence[int] = ()
+    exact_arrays: Sequence[str | int] = ()
     nodes_csv: Path | None = None
 
     def number_file(self, run: int) -> EachClientSettings:
