@@ -129,6 +129,7 @@ def test_on_flowers_engine_noise_that_is_too_small_with_edges_is_refused(tmp_pat
     with_an_edge_tier(app)
     with (app / "witness" / "server_app.py").open("a") as file:
         file.write("from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping")
+        file.write("\nWRAPPER = DifferentialPrivacyServerSideFixedClipping\n")
     with engine(tmp_path / "home") as here:
         here.app = app
         with here.run(**config(tmp_path / "seen", asks=False)) as run:

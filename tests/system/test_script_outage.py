@@ -65,5 +65,14 @@ os._exit(any(server.exception() for server in servers))
 @pytest.mark.system
 @pytest.mark.slow
 def test_results_that_are_sent_during_an_outage_arrive() -> None:
-    command = ["unshare", "--net", "--pid", "--kill-child", sys.executable, "-c", SCRIPT]
+    command = [
+        "unshare",
+        "--net",
+        "--pid",
+        "--mount-proc",
+        "--kill-child",
+        sys.executable,
+        "-c",
+        SCRIPT,
+    ]
     subprocess.run(command, env=ENVIRONMENT, timeout=OUTAGE_S + LIMIT_S, check=True)

@@ -127,7 +127,7 @@ def test_results_that_cannot_be_written_are_shown(hierfl: Run, tree: Path) -> No
     command = ("sweep", tree, "--grid", "seed=1", "--out")
     Path("file").touch()
     refused = hierfl(*command, "file")
-    assert refused.code == 2 and "file/run is, or is below, a file" in refused.err
+    assert refused.code == 2 and "file is, or is below, a file" in refused.err
     Path("out/table.md").mkdir(parents=True)
     code, out, err = hierfl(*command, "out")
     assert code == 1 and "| accuracy | loss | MB |" in out
