@@ -30,6 +30,7 @@ from torch import Tensor, nn
 
 from hierfl.flower import OneBit, onebit
 from hierfl.learning.data.datasets import load_builtin_dataset
+from hierfl.learning.runtime.torch_settings import import_torchvision
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 
@@ -114,6 +115,7 @@ class PretrainedResNet(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
+        import_torchvision()
         timm = import_module("timm")
         self.net = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
 
@@ -335,10 +337,12 @@ def print_comparison(name: str, setting: Setting, methods: list[str], seeds: lis
         runs = exact if method == "float32" else [run(setting, method, seed) for seed in seeds]
         cells = []
         for number in exact[0]:
-            accuracy = mean(one[number][0] for one in runs)
+            scores = [one[number][0] for one in runs]
+            accuracy = mean(scores)
             gap = accuracy - mean(one[number][0] for one in exact)
             saving = sum(one[number][1] for one in exact) / sum(one[number][1] for one in runs)
-            cells.append(f"round {number}: {accuracy:5.1f}% {gap:+5.1f} {saving:5.1f}x")
+            span = f"({min(scores):.1f} to {max(scores):.1f})"
+            cells.append(f"round {number}: {accuracy:5.1f}% {span} {gap:+5.1f} {saving:5.1f}x")
         print(f"{name:14}{method:8}", *cells, sep="   ", flush=True)
 
 
