@@ -121,7 +121,7 @@ class RequestHistory:
         if recipients.will_train:
             self._batch[place] = sent, known  # with its own original, so that tiny changes add up
         noise = known.sensitivity.estimate_noise(known.accumulated_error, compute_rms(known.errors))
-        return replace(sent, original=array, sensitivity=known.sensitivity, noise=noise)
+        return SentArray(array, sent.version, sent.rounded, known.sensitivity, noise, sent.original)
 
     def finish_batch(self) -> None:
         """Let the arrays since the last call become the history of later ones."""

@@ -28,9 +28,10 @@ class SentArray:
     Attributes:
         original: the strategy's array.
         version: names the array as nodes hold it.
-        rounded: the array as nodes hold it; None: it is the original.
+        rounded: the array as nodes hold it; None: it is exact.
         sensitivity: how training has responded to the rounding of its earlier versions.
         noise: the root mean square of what the rounding of requests leaves in its next version.
+        earlier: an earlier, nearly equal original, which nodes get in its place if it is exact.
     """
 
     original: Array
@@ -38,6 +39,7 @@ class SentArray:
     rounded: RoundedArray | None
     sensitivity: Sensitivity = field(default_factory=Sensitivity)
     noise: float = 0.0
+    earlier: Array | None = None
 
     @classmethod
     def from_rounded(cls, array: Array, source: bytes, rounded: RoundedArray | None) -> SentArray:
@@ -123,7 +125,7 @@ class VersionStore:
         values = read_floats(sent.original)
         if values is None or is_small(values):
             return sent.original
-        return payloads.deflate_array(sent.original)
+        return payloads.deflate_array(sent.earlier or sent.original)
 
     def forget_oldest(self, request_bytes: int) -> None:
         """Free memory after a batch whose largest request had so many bytes."""

@@ -107,6 +107,16 @@ def test_the_rounding_errors_of_a_mean_of_frozen_arrays_are_no_change():
     assert federation.count_bytes("down") - before < 50
 
 
+def test_a_node_that_joins_later_gets_such_a_frozen_array_only_once():
+    federation = Federation(lambda index, received: received, 3)
+    federation.exchange({0: [draw(0)], 1: [draw(0)]})
+    model = [np.nextafter(draw(0), np.float32(9))]
+    federation.exchange(model)
+    before = federation.count_bytes("down")
+    federation.exchange(model)
+    assert federation.count_bytes("down") - before < 100
+
+
 def test_values_that_a_node_leaves_alone_stay_exact():
     def fit(index, received):
         received[0][:5] += 0.1 * draw(index, (5, 50))
