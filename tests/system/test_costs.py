@@ -41,7 +41,7 @@ def test_each_node_reports_what_it_costs(tmp_path: Path) -> None:
     used = [line["node_costs"] for line in metrics(out) if "joules" in line.get("node_costs", {})]
     joules = [one["joules"] for one in used]
     assert joules == sorted(joules) and joules[-1] > 0
-    assert (out / "logs" / "east.log").read_text().count("the meter of east is left out") == 1
+    assert (out / "logs" / "east.log").read_text().count("the meter of east has missed") == 1
     page = tmp_path / "report.html"
     assert hierfl("report", str(out), "--out", str(page)).returncode == 0
     text = page.read_text(encoding="utf-8")
