@@ -22,7 +22,7 @@ from hierfl.flower.compression.arrays import (
     widen_floats,
 )
 from hierfl.flower.compression.downlink import RoundedArray, round_to_step
-from hierfl.flower.compression.request_history import Recipients, RequestHistory
+from hierfl.flower.compression.request_history import ArrayRecipients, RequestHistory
 from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.compression.steps import (
     Scale,
@@ -47,7 +47,7 @@ class ServerEndWithoutMeasuring(ServerEnd):
 
 
 class _RoundedVersionStore(VersionStore):
-    def find_newest(self, recipients: Recipients) -> RoundedArray | None:
+    def find_newest(self, recipients: ArrayRecipients) -> RoundedArray | None:
         held = (self._stored[one].held for one in self._sort_newest_first(recipients.held))
         return next((one for one in held if isinstance(one, RoundedArray)), None)
 
@@ -68,7 +68,9 @@ class _MagnitudeHistory(RequestHistory):
         self._earlier_arrays: dict[str, SentArray] = {}
         self._new_arrays: dict[str, SentArray] = {}
 
-    def round(self, place: str, array: Array, source: bytes, recipients: Recipients) -> SentArray:
+    def round(
+        self, place: str, array: Array, source: bytes, recipients: ArrayRecipients
+    ) -> SentArray:
         latest = self._earlier_arrays.get(place)
         sent = self._store.find(array, source) or self._round(array, source, latest, recipients)
         self._new_arrays[place] = latest if latest and latest.version == sent.version else sent
@@ -79,7 +81,7 @@ class _MagnitudeHistory(RequestHistory):
         self._new_arrays = {}
 
     def _round(
-        self, array: Array, source: bytes, latest: SentArray | None, recipients: Recipients
+        self, array: Array, source: bytes, latest: SentArray | None, recipients: ArrayRecipients
     ) -> SentArray:
         values = read_floats(array)
         if values is None or is_small(values) or has_only_whole_numbers(values):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 
 from hierfl.errors import ConfigError
 from hierfl.flower.compression.exemptions import ExactArrays, parse_exact_arrays
@@ -56,11 +56,6 @@ def observe_compressors(observe: Callable[[Compressor], None]) -> Iterator[None]
         yield
     finally:
         _observers.remove(observe)
-
-
-def use_flat_format() -> AbstractContextManager[None]:
-    """Let all new compressors of this process send what release 0.5.0 sent, for its stored run."""
-    return use_compressor_class(ModelCompressor)
 
 
 @contextmanager

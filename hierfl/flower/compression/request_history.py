@@ -34,7 +34,7 @@ MAX_SHORT_SAMPLES = 2**14
 
 
 @dataclass(frozen=True)
-class Recipients:
+class ArrayRecipients:
     """The nodes of a batch that get the same array in one place.
 
     Attributes:
@@ -60,7 +60,7 @@ class _VersionSample:
     step: float  # 0: the version is exact
     sensitivity: Sensitivity
     accumulated_error: float  # see `Sensitivity.accumulate_errors`
-    requests: set[tuple[int, str]]  # those in which it was sent; see `Recipients`
+    requests: set[tuple[int, str]]  # those in which it was sent; see `ArrayRecipients`
 
     def shorten(self) -> _VersionSample:
         return replace(self, values=_shorten(self.values), errors=_shorten(self.errors))
@@ -84,7 +84,9 @@ class RequestHistory:
         self._latest: dict[str, tuple[SentArray, _VersionSample]] = {}
         self._batch: dict[str, tuple[SentArray, _VersionSample]] = {}
 
-    def round(self, place: str, array: Array, source: bytes, recipients: Recipients) -> SentArray:
+    def round(
+        self, place: str, array: Array, source: bytes, recipients: ArrayRecipients
+    ) -> SentArray:
         """Return an array as its recipients get it.
 
         Args:
@@ -129,7 +131,9 @@ class RequestHistory:
             self._latest = payloads.merge_held(self._latest, self._batch)
             self._batch = {}
 
-    def _remember(self, sent: SentArray, sample: _VersionSample, recipients: Recipients) -> None:
+    def _remember(
+        self, sent: SentArray, sample: _VersionSample, recipients: ArrayRecipients
+    ) -> None:
         for version in {*recipients.held} - {sent.version}:
             if recipients.will_train and version in self._samples:  # these nodes have moved on
                 self._samples[version].requests.clear()
@@ -152,7 +156,7 @@ class RequestHistory:
         return sent if change <= MIN_RELATIVE_STEP * compute_spread(sample.values) else None
 
     def _find_earlier(
-        self, place: str, shape: tuple[int, ...], sample: Floats, recipients: Recipients
+        self, place: str, shape: tuple[int, ...], sample: Floats, recipients: ArrayRecipients
     ) -> _VersionSample | None:
         """Return the version before an array; the latest may be the model of other nodes."""
         known = [self._samples[one] for one in sorted(recipients.held) if one in self._samples]

@@ -23,7 +23,7 @@ from hierfl.flower.compression.flat.compressor import CompressedRequest, ModelCo
 from hierfl.flower.compression.refusals import check_clipping, make_missing_mod_error
 from hierfl.flower.compression.replies import DecodedArray, decode_arrays
 from hierfl.flower.compression.reply_history import ArrayReply
-from hierfl.flower.compression.request_history import Recipients, RequestHistory
+from hierfl.flower.compression.request_history import ArrayRecipients, RequestHistory
 from hierfl.flower.compression.rounds import TrainingRounds
 from hierfl.flower.compression.steps import is_small
 from hierfl.flower.compression.versions import SentArray, VersionStore
@@ -186,8 +186,9 @@ class ServerEnd:
             held = payloads.merge_held(group.held, {at: one.version for at, one in arrays.items()})
             held = interned.setdefault(tuple(held.items()), held)
             content = self._build_content(group.content, (group.results[at][1] for at in arrays))
+            shared = content, [*arrays.values()], held
             for message in group.messages:
-                requests[id(message)] = content, [*arrays.values()], held
+                requests[id(message)] = shared
         return [self._start_request(message, *requests[id(message)]) for message in messages]
 
     def _group_messages(self, messages: list[Message]) -> list[_MessageGroup]:
@@ -354,9 +355,11 @@ class ServerEnd:
             )
 
 
-def _describe_recipients(place: str, groups: list[_MessageGroup], *, are_all: bool) -> Recipients:
+def _describe_recipients(
+    place: str, groups: list[_MessageGroup], *, are_all: bool
+) -> ArrayRecipients:
     metadata = [message.metadata for group in groups for message in group.messages]
-    return Recipients(
+    return ArrayRecipients(
         [(one.dst_node_id, one.message_type) for one in metadata],
         {group.held[place] for group in groups if place in group.held},
         are_all,

@@ -15,8 +15,9 @@ from flwr.serverapp.strategy import (
 
 from hierfl.errors import ConfigError
 from hierfl.flower import OneBit, onebit
+from hierfl.flower.compression.flat.compressor import ModelCompressor
 from hierfl.flower.compression.flat.mod import run_flat_mod
-from hierfl.flower.compression.formats import use_flat_format
+from hierfl.flower.compression.formats import use_compressor_class
 from hierfl.flower.compression.server_end import SECURE_AGGREGATION_KEY
 from hierfl.flower.edges import bundle
 from hierfl.flower.edges.averaging import ReplyAverager
@@ -138,7 +139,7 @@ def test_an_array_that_begins_as_integers_gets_fractions(options):
 
 
 def test_a_stored_run_of_release_0_5_gets_that_releases_messages():
-    with use_flat_format():
+    with use_compressor_class(ModelCompressor):
         strategy = OneBit(make_fedavg())
     grid = Federation(None).link
     for value in (np.array([0]), np.array([0.5])):
