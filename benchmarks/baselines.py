@@ -19,7 +19,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from safetensors.torch import load_file
 
@@ -69,8 +69,8 @@ SPLITS = {
 }
 
 
-def train_with_hierfl(problem: PlainProblem) -> None:
-    """Run the topology's federation in memory, and load its final model."""
+def train_with_hierfl(problem: PlainProblem) -> list[dict[str, Any]]:
+    """Run the topology's federation in memory, load its final model, and return its metrics."""
     config = problem.config
     with tempfile.TemporaryDirectory() as out:
         run_with_loaded_data(
@@ -83,12 +83,13 @@ def train_with_hierfl(problem: PlainProblem) -> None:
             lambda edge, record: None,
         )
         problem.model.module.load_state_dict(load_file(Path(out, "model.safetensors")))
+        return [json.loads(line) for line in Path(out, "metrics.jsonl").read_bytes().splitlines()]
 
 
 class TrainingMethod(NamedTuple):
     """A row of the table: how it trains, the rate at which its search begins, and its keys."""
 
-    train: Callable[[PlainProblem], None]
+    train: Callable[[PlainProblem], object]
     first_lr: float
     sets: Sequence[str] = ()
 
@@ -107,7 +108,7 @@ METHODS = {
 }
 
 
-def search_rate(first: float, score: Callable[[float], float]) -> float:
+def search_rate(first: float, score: Callable[[float], float | tuple[float, ...]]) -> float:
     """Return a rate, `first` times a power of 2, that scores as high as half of it and twice it.
 
     >>> search_rate(1.0, lambda lr: -abs(lr - 7))

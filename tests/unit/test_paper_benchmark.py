@@ -1,0 +1,37 @@
+"""What `benchmarks.paper` counts, and on which samples it chooses a rate."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks import paper
+from benchmarks.paper import PaperSetting
+
+TASK = [
+    "model=linear",
+    "data.dataset=digits",
+    "algorithm.rounds=2",
+    "edges=[{name: a, devices: 2}]",
+]
+
+
+def test_the_bytes_are_those_of_one_device_in_both_directions():
+    run = paper.measure_run(TASK, PaperSetting("hier-sgd", "iid"), lr=0.4, seed=1)
+    vector_bytes = 4 * (64 * 10 + 10)
+    assert run["bytes"] == [pytest.approx(2 * 30 * vector_bytes, rel=0.03)]
+    assert min(run["test"][-1], run["validation"]) > 0.8
+    assert run["test"][-1] != run["validation"]
+
+
+def test_the_test_set_does_not_choose_the_rate_and_no_run_is_repeated(monkeypatch, tmp_path):
+    calls = []
+
+    def measure_run(task, setting, lr, seed):
+        calls.append((lr, seed))
+        return {"lr": lr, "validation": -abs(lr - 0.8), "test": [-abs(lr - 0.2)]}
+
+    monkeypatch.setattr(paper, "measure_run", measure_run)
+    for _ in range(2):
+        runs = paper.measure_setting(PaperSetting("hier-sgd", "iid"), [1, 2], tmp_path)
+        assert [run["lr"] for run in runs] == [0.8, 0.8]
+    assert sorted(calls) == [(0.2, 1), (0.4, 1), (0.8, 1), (0.8, 2), (1.6, 1)]
