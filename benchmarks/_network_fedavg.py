@@ -7,7 +7,6 @@ Flower's engine. The server scores the model itself, so that metrics cost FedAvg
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -25,6 +24,7 @@ from hierfl.learning.training.evaluation import compute_metric_sums, compute_met
 from hierfl.learning.training.node_data import load_all_node_data
 from hierfl.learning.training.setup import make_trainer, prepare_evaluation_samples
 from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.planning.plan import make_lr_schedule
 from hierfl.process.ports import wait_until_listening
 
 PORT = 4700
@@ -35,34 +35,25 @@ Curve = list[tuple[float, float]]
 _COMPUTE_LOCK = threading.Lock()  # the clients are threads, and PyTorch's generator is global
 
 
-@dataclass(frozen=True)
-class FedAvgSettings:
-    """AdamW's rate and decay, a client's gradients in a round, and the rounds."""
-
-    lr: float
-    weight_decay: float
-    local_steps: int
-    rounds: int
-
-
 class AdamClient(NumPyClient):
-    """Trains with AdamW, whose moments stay at the client between rounds."""
+    """Trains with AdamW and the topology's schedule; the moments stay between rounds."""
 
-    def __init__(self, trainer: DeviceTrainer, settings: FedAvgSettings, seed: list[int]) -> None:
+    def __init__(self, trainer: DeviceTrainer, config: Config, number: int) -> None:
         self._trainer = trainer
-        self._steps = settings.local_steps
-        self._draws = np.random.default_rng(seed)
+        self._steps = int(config.algorithm.options["local_steps"])
+        self._schedule = make_lr_schedule(config)
+        self._draws = np.random.default_rng([config.seed, number])
         self._weights = torch.from_numpy(trainer.model.weights)
         self._optimizer = torch.optim.AdamW(
             [self._weights],
-            settings.lr,
-            (0.9, 0.99),
-            weight_decay=settings.weight_decay,
+            betas=(0.9, 0.99),
+            weight_decay=config.algorithm.weight_decay,
             fused=True,
         )
 
     def fit(self, parameters: NDArrays, config: Any) -> Any:
         model = self._trainer.model
+        self._optimizer.param_groups[0]["lr"] = float(self._schedule.compute_rate(config["round"]))
         with _COMPUTE_LOCK:
             model.weights[:] = parameters[0]
             model.set_buffers(parameters[1])
@@ -78,27 +69,29 @@ class FedAvgFederation:
 
     def __init__(self, config: Config, metric: str) -> None:
         data, facts = load_all_node_data(config)
-        self._seed = config.seed
+        self._config = config
         self._metric = metric
-        self.trainers = [make_trainer(config, one, data[one], facts) for one in config.tree.devices]
+        self._trainers = [
+            make_trainer(config, one, data[one], facts) for one in config.tree.devices
+        ]
         holders = config.tree.devices if config.data.is_own else [CLOUD]
         self._held_out = [prepare_evaluation_samples(config, data[one], facts) for one in holders]
-        model = self.trainers[0].model
+        model = self._trainers[0].model
         self._initial = ndarrays_to_parameters([model.weights, model.buffers()])
 
     def _score(self, arrays: NDArrays) -> float:
-        task = self.trainers[0].task
-        model = self.trainers[0].model
+        task = self._trainers[0].task
+        model = self._trainers[0].model
         model.weights[:] = arrays[0]
         model.set_buffers(arrays[1])
         parts = [compute_metric_sums(task, model, one) for one in self._held_out if one]
         sums = {name: torch.stack([part[name] for part in parts]).sum(0) for name in parts[0]}
         return compute_metrics(task, sums)[self._metric]
 
-    def train(self, settings: FedAvgSettings) -> Curve:
+    def train(self) -> Curve:
         """Run all rounds, and score the model after each."""
         curve: Curve = []
-        count = len(self.trainers)
+        count = len(self._trainers)
         address = f"127.0.0.1:{PORT}"
 
         def evaluate(round_: int, arrays: NDArrays, _: object) -> None:
@@ -107,7 +100,7 @@ class FedAvgFederation:
                 curve.append((sum(count_port_bytes(packets, PORT)) / count, score))
 
         def run_client(number: int) -> None:
-            client = AdamClient(self.trainers[number], settings, [self._seed, number])
+            client = AdamClient(self._trainers[number], self._config, number)
             wait_until_listening("127.0.0.1", PORT)
             start_client(server_address=address, client=client.to_client(), insecure=True)
 
@@ -116,12 +109,15 @@ class FedAvgFederation:
             min_fit_clients=count,
             min_available_clients=count,
             initial_parameters=self._initial,
+            on_fit_config_fn=lambda round_: {"round": round_},
             evaluate_fn=evaluate,
         )
         with capture_packets() as packets:
             for number in range(count):
                 threading.Thread(target=run_client, args=(number,), daemon=True).start()
             start_server(
-                server_address=address, config=ServerConfig(settings.rounds), strategy=strategy
+                server_address=address,
+                config=ServerConfig(self._config.algorithm.rounds),
+                strategy=strategy,
             )
         return curve

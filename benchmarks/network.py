@@ -1,15 +1,15 @@
 """Measures the IP bytes on a device's link until the common model keeps a fixed held-out score.
 
-    python -m benchmarks.network FOLDER [NAME ...] [--rates LR ...] [--rounds N ...] [--out FOLDER]
+    python -m benchmarks.network FOLDER [NAME ...] [--seeds N ...] [--out FOLDER]
 
-FOLDER has the sets of `benchmarks.real_data`. The target is 2 points or 5% short of the last score
-of `init`'s vote at every step. Every method runs to its end, and has reached the target at the
-evaluation from which all its scores are at least as good.
+FOLDER has the sets of `benchmarks.real_data`. A seed's target is 2 points or 5% short of the last
+score of `init`'s vote at every step. Every method runs to its end, and has reached the target at
+the evaluation from which all its scores are at least as good.
 
 That vote and `init --metered` run as they are written, without `adapt`, with a process for each
-node. Flower's FedAvg gets the best of a grid of rates and local epochs, and twice the gradients. On
-Fashion-MNIST, the algorithm of `--metered` also gets that grid. Uploading sends each device's files
-as one xz archive.
+node. Flower's FedAvg gets the same schedule, twice the gradients, and the search of
+`_network_search`; on Fashion-MNIST, so does the algorithm of `--metered`. Uploading sends each
+device's files as one xz archive.
 
 No link has TLS. Needs Linux and root; the same command goes on with the missing results.
 """
@@ -19,7 +19,6 @@ from __future__ import annotations
 import argparse
 import gzip
 import io
-import json
 import logging
 import lzma
 import math
@@ -27,39 +26,34 @@ import multiprocessing
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from itertools import product
 from pathlib import Path
 from statistics import fmean
-from tempfile import TemporaryDirectory
-from typing import Any
 
+import numpy as np
 import yaml
 
 import hierfl
 from benchmarks._capture import capture_packets, count_port_bytes
-from benchmarks._network_fedavg import Curve, FedAvgFederation, FedAvgSettings
+from benchmarks._network_fedavg import Curve, FedAvgFederation
+from benchmarks._network_search import TargetScore, TunedSettings, search_settings
 from benchmarks._real_data_sets import RealDataSet
+from benchmarks._stored_results import Result, load_or_measure
 from benchmarks.real_data import call_command, print_row
-from hierfl.experiments.table_targets import find_lasting_start
+from hierfl.config import Config
 from hierfl.learning.runtime.dataset_sources import DATASET_SOURCES, find_dataset_folder
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.link.network_meter import count_packet_bytes
 from hierfl.planning.plan import resolve_config
 from hierfl.scaffold.training_settings import make_metered_algorithm
-from hierfl.units import format_bytes
 
 FASHION = "fashion-mnist"
 SETS = (FASHION, "spoken-digits", "turbofan", "heart")
 FASHION_ROUNDS = 100
 """For a built-in set `init` writes only a short trial, so it gets a usual length, and the `mlp`."""
-
-GRID_RATES = (0.003, 0.01, 0.001)
-GRID_ROUNDS = (4, 12, 36)
-"""The rounds among which the gradients are divided, which gives the local epochs."""
 
 LABELS = {
     "vote": "a vote at every step",
@@ -69,37 +63,18 @@ LABELS = {
 }
 FIRST_EDGE_PORT = 4701
 
-Result = dict[str, Any]
-Grid = list[tuple[int, float]]
-"""The rounds and the rate of each run to try."""
-
 
 @dataclass(frozen=True)
-class TargetScore:
-    """The accuracy, or else the error, that a method must reach."""
+class DataSetResults:
+    """Each seed's run by key of `LABELS`, and the IP bytes of uploading a device's data."""
 
-    metric: str
-    value: float
+    runs: dict[str, list[Result]]
+    upload_bytes: float
 
-    @classmethod
-    def from_vote(cls, vote: Result) -> TargetScore:
-        """Derive the target from the vote's last score; its best one can be a lucky spike."""
-        _, score = vote["curve"][-1]
-        metric = vote["metric"]
-        return cls(metric, score - 0.02 if metric == "accuracy" else 1.05 * score)
-
-    def compute_gap(self, score: float) -> float:
-        """Return by how much a score falls short; 0 if it does not."""
-        return max(self.value - score if self.metric == "accuracy" else score - self.value, 0.0)
-
-    def count_bytes(self, curve: Curve) -> float:
-        """Return the bytes from which a curve stays at the target; infinite if it ends short."""
-        start = find_lasting_start([self.compute_gap(score) == 0 for _, score in curve])
-        return math.inf if start is None else curve[start][0]
-
-    def rank_curve(self, curve: Curve) -> tuple[float, float]:
-        """Return a key that sorts by the bytes to the target, then by the gap at the end."""
-        return self.count_bytes(curve), self.compute_gap(curve[-1][1])
+    @property
+    def targets(self) -> list[TargetScore]:
+        """Each seed's target."""
+        return [TargetScore.from_vote(vote) for vote in self.runs["vote"]]
 
 
 def write_topology(data: Path, project: Path, is_metered: bool) -> Path:
@@ -125,19 +100,25 @@ def write_topology(data: Path, project: Path, is_metered: bool) -> Path:
     return file
 
 
-def measure_hierfl(topology: Path) -> Result:
+def choose_metric(config: Config) -> str:
+    """Return the name of the score that is compared."""
+    return "accuracy" if config.task == "classification" else "mae"
+
+
+def measure_hierfl(topology: Path, overrides: Sequence[str]) -> Result:
     """Run a topology. The kernel's count is divided among the rounds as in `network_bytes`."""
     out = topology.with_name("run")
-    shutil.rmtree(out, ignore_errors=True)  # that of an interrupted benchmark
+    shutil.rmtree(out, ignore_errors=True)
     with capture_packets() as packets:
         command = [sys.executable, "-m", "hierfl", "run", str(topology), "--out", str(out)]
+        command += [f"--set={override}" for override in overrides]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     run = hierfl.load_run(out)
     ports = range(FIRST_EDGE_PORT, FIRST_EDGE_PORT + len(run.config.edges))
     counted = sum(sum(count_port_bytes(packets, port)) for port in ports)
     links = ("device_up", "device_down")
     ratio = counted / sum(run.network_bytes[link] for link in links)
-    metric = "accuracy" if run.config.task == "classification" else "mae"
+    metric = choose_metric(run.config)
     curve = [
         (ratio * sum(line["network_bytes"][link] for link in links) / run.devices, line[metric])
         for line in run.metrics
@@ -147,51 +128,52 @@ def measure_hierfl(topology: Path) -> Result:
     return {"curve": curve, "metric": metric, "parameters": parameters, "kernel/reported": ratio}
 
 
-def train_fedavg(topology: Path, settings: FedAvgSettings, metric: str) -> Result:
-    """Run FedAvg once; gRPC's threads belong to one network namespace, so this needs a process."""
-    config = resolve_config(hierfl.load_config(topology))
-    federation = FedAvgFederation(config, metric)
-    curve = federation.train(settings)
-    batches = fmean(one.examples for one in federation.trainers) / config.algorithm.batch_size
-    return {"curve": curve, "lr": settings.lr, "epochs": settings.local_steps / batches}
+def train_fedavg(topology: Path, overrides: Sequence[str]) -> Curve:
+    """Run FedAvg with the data, model, rates and local steps of a topology."""
+    config = resolve_config(hierfl.load_config(topology, overrides))
+    return FedAvgFederation(config, choose_metric(config)).train()
 
 
-def count_grid_gradients(metered: Path) -> int:
-    """Return a device's gradients in a run of the grid: twice those of the topology."""
+def measure_fedavg(topology: Path, overrides: Sequence[str]) -> Result:
+    """Run FedAvg in a new process, since gRPC's threads belong to one network namespace."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
+        return {"curve": process.submit(train_fedavg, topology, overrides).result()}
+
+
+def measure_defaults(topology: Path, seeds: Sequence[int]) -> list[Result]:
+    """Return each seed's run of a topology as it is written."""
+    return [
+        load_or_measure(
+            topology.with_name(f"seed-{seed}.json"),
+            partial(measure_hierfl, topology, [f"seed={seed}"]),
+        )
+        for seed in seeds
+    ]
+
+
+def measure_tuned(
+    measure: Callable[[Path, Sequence[str]], Result],
+    metered: Path,
+    targets: Mapping[int, TargetScore],
+    out: Path,
+) -> list[Result]:
+    """Search a method's settings, and return each seed's run with them."""
     algorithm = hierfl.load_config(metered).algorithm
-    return 2 * algorithm.rounds * algorithm.edge_steps * int(algorithm.options["local_steps"])
+    gradients = 2 * algorithm.rounds * algorithm.edge_steps * int(algorithm.options["local_steps"])
 
+    def run(settings: TunedSettings, seed: int) -> Result:
+        overrides = [
+            f"seed={seed}",
+            f"algorithm.lr={settings.lr}",
+            f"algorithm.rounds={settings.rounds}",
+            "algorithm.edge_steps=1",
+            f"algorithm.options.local_steps={gradients // settings.rounds}",
+        ]
+        file = out / f"rounds-{settings.rounds}-lr-{settings.lr}-seed-{seed}.json"
+        return load_or_measure(file, partial(measure, metered, overrides))
 
-def tune_fedavg(metered: Path, target: TargetScore, grid: Grid) -> Result:
-    """Return the run with the fewest bytes; if none reaches the target, the closest."""
-    algorithm = hierfl.load_config(metered).algorithm
-    gradients = count_grid_gradients(metered)
-    results = []
-    for rounds, lr in grid:
-        settings = FedAvgSettings(lr, algorithm.weight_decay, gradients // rounds, rounds)
-        with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
-            results.append(process.submit(train_fedavg, metered, settings, target.metric).result())
-        print(f"{settings}: {results[-1]['curve'][-1][1]:.4g}", file=sys.stderr)
-    return min(results, key=lambda result: target.rank_curve(result["curve"]))
-
-
-def tune_metered(metered: Path, target: TargetScore, grid: Grid) -> Result:
-    """Try FedAvg's grid in memory, and measure the settings that need the fewest exchanges."""
-    tree = yaml.safe_load(metered.read_bytes())
-    gradients = count_grid_gradients(metered)
-    trials = []
-    for rounds, lr in grid:
-        tree["algorithm"] |= {"rounds": rounds, "lr": lr, "edge_steps": 1}
-        tree["algorithm"]["options"]["local_steps"] = gradients // rounds
-        file = metered.parents[1] / f"tuned-{rounds}-{lr}/topology.yaml"
-        file.parent.mkdir(exist_ok=True)
-        file.write_text(yaml.safe_dump(tree))
-        with TemporaryDirectory() as folder:
-            run = hierfl.run(file, runtime="memory", out=Path(folder, "run"), progress=False)
-            curve = [(line["round"], line[target.metric]) for line in run.metrics]
-        trials.append((target.rank_curve(curve), file))
-    _, best = min(trials)
-    return measure_hierfl(best) | {"settings": best.parent.name}
+    best = search_settings(lambda settings, seed: run(settings, seed)["curve"], targets)
+    return [run(best, seed) | best._asdict() for seed in targets]
 
 
 def measure_upload(data: Path, topology: Path) -> Result:
@@ -210,75 +192,76 @@ def measure_upload(data: Path, topology: Path) -> Result:
     return {"bytes": fmean(sum(count_packet_bytes(size, has_tls=False)) for size in sizes)}
 
 
-def measure_set(data: Path, out: Path, grid: Grid) -> dict[str, Result]:
-    """Return each method's result, from its file in `out` if that exists."""
-
-    def recall(method: str, measure: Callable[[], Result]) -> Result:
-        file = out / f"{method}.json"
-        if not file.exists():
-            file.write_text(json.dumps(measure()))
-        return dict(json.loads(file.read_bytes()))
-
+def measure_set(data: Path, out: Path, seeds: Sequence[int]) -> DataSetResults:
+    """Measure what `out` does not have yet."""
     voting = write_topology(data, out / "vote", is_metered=False)
     metered = write_topology(data, out / "metered", is_metered=True)
-    vote = recall("vote", partial(measure_hierfl, voting))
-    target = TargetScore.from_vote(vote)
-    results = {
-        "vote": vote,
-        "metered": recall("metered", partial(measure_hierfl, metered)),
-        "fedavg": recall("fedavg", partial(tune_fedavg, metered, target, grid)),
-        "upload": recall("upload", partial(measure_upload, data, voting)),
+    votes = measure_defaults(voting, seeds)
+    targets = dict(zip(seeds, map(TargetScore.from_vote, votes), strict=True))
+    runs = {
+        "vote": votes,
+        "metered": measure_defaults(metered, seeds),
+        "fedavg": measure_tuned(measure_fedavg, metered, targets, out / "fedavg"),
     }
     if data.name == FASHION:
-        results["tuned"] = recall("tuned", partial(tune_metered, metered, target, grid))
-    return results
+        runs["tuned"] = measure_tuned(measure_hierfl, metered, targets, out / "tuned")
+    upload = load_or_measure(out / "upload.json", partial(measure_upload, data, voting))
+    return DataSetResults(runs, upload["bytes"])
 
 
-def format_cells(results: dict[str, Result]) -> list[str]:
+def format_cell(runs: Sequence[Result], targets: Sequence[TargetScore]) -> str:
+    """Return the mean and the range of the kB to the target, or where the runs end if one misses.
+
+    A mean of only the seeds that reach the target would flatter the method.
+    """
+    sizes = [one.count_bytes(run["curve"]) / 1e3 for run, one in zip(runs, targets, strict=True)]
+    if misses := sizes.count(math.inf):
+        size, score = np.mean([run["curve"][-1] for run in runs], axis=0)
+        cell = f"{misses} missed: {score:.3g} after {size / 1e3:,.0f}"
+    else:
+        cell = f"{fmean(sizes):,.0f} ({min(sizes):,.0f} to {max(sizes):,.0f})"
+    return cell + (" [{rounds} rounds, lr {lr:g}]".format(**runs[0]) if "lr" in runs[0] else "")
+
+
+def format_cells(results: DataSetResults) -> list[str]:
     """Return a set's cells of the table."""
-    target = TargetScore.from_vote(results["vote"])
-    cells = [f"{results['vote']['parameters']:,}", f"{target.metric} {target.value:.3g}"]
-    for method in LABELS:
-        if method not in results:
-            cells.append("-")
-            continue
-        curve = results[method]["curve"]
-        if (size := target.count_bytes(curve)) < math.inf:
-            cells.append(format_bytes(round(size)))
-        else:
-            size, score = curve[-1]
-            cells.append(f"ends at {score:.3g} after {format_bytes(round(size))}")
-    cells[-1] += " (lr {lr:g}, {epochs:.2g} epochs)".format(**results["fedavg"])
-    return [*cells, format_bytes(round(results["upload"]["bytes"]))]
+    targets = results.targets
+    return [
+        f"{results.runs['vote'][0]['parameters']:,}",
+        f"{targets[0].metric} {fmean(target.value for target in targets):.3g}",
+        *(
+            format_cell(results.runs[method], targets) if method in results.runs else "-"
+            for method in LABELS
+        ),
+        f"{results.upload_bytes / 1e3:,.0f}",
+    ]
 
 
-def draw_curves(results_by_set: dict[str, dict[str, Result]], file: Path) -> None:
-    """Draw the score against the bytes, with a panel for each set."""
+def draw_curves(results_by_set: dict[str, DataSetResults], file: Path) -> None:
+    """Draw the mean score of the seeds against the bytes, with a panel for each set."""
     from matplotlib.figure import Figure
 
     figure = Figure((3 * len(results_by_set), 3.6), layout="constrained")
     panels = figure.subplots(1, len(results_by_set), squeeze=False)[0]
     for panel, (name, results) in zip(panels, results_by_set.items(), strict=True):
-        target = TargetScore.from_vote(results["vote"])
-        for method, label in LABELS.items():
-            curve = results.get(method, {}).get("curve", [])
-            panel.plot(
-                [size for size, _ in curve], [score for _, score in curve], ".-", label=label
-            )
-        panel.axvline(results["upload"]["bytes"], color="grey", label="uploading the data")
-        panel.axhline(target.value, color="black", linestyle=":", label="target")
-        panel.set(title=name, xscale="log", xlabel="IP bytes of a device", ylabel=target.metric)
+        for method, runs in results.runs.items():
+            sizes, scores = np.mean([run["curve"] for run in runs], axis=0).T
+            panel.plot(sizes, scores, ".-", label=LABELS[method])
+        panel.axvline(results.upload_bytes, color="grey", label="uploading the data")
+        target = fmean(one.value for one in results.targets)
+        panel.axhline(target, color="black", linestyle=":", label="target")
+        metric = results.targets[0].metric
+        panel.set(title=name, xscale="log", xlabel="IP bytes of a device", ylabel=metric)
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=90)
 
 
 def main() -> None:
-    """Print a row for each set, and write network.png."""
+    """Print a row for each set, in kB, and write network.png."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path, metavar="FOLDER")
     parser.add_argument("names", nargs="*", default=SETS, metavar="NAME")
-    parser.add_argument("--rates", type=float, nargs="+", default=GRID_RATES, metavar="LR")
-    parser.add_argument("--rounds", type=int, nargs="+", default=GRID_ROUNDS, metavar="N")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], metavar="N")
     parser.add_argument("--out", type=Path, default=Path("runs/network"))
     arguments = parser.parse_args()
     logging.disable(logging.WARNING)
@@ -287,10 +270,11 @@ def main() -> None:
     headers = ["set", "parameters", "target", *LABELS.values(), "uploading"]
     print_row(headers)
     print_row("---" for _ in headers)
-    grid = list(product(arguments.rounds, arguments.rates))
     results = {}
     for name in arguments.names:
-        results[name] = measure_set(arguments.folder.resolve() / name, arguments.out / name, grid)
+        results[name] = measure_set(
+            arguments.folder.resolve() / name, arguments.out / name, arguments.seeds
+        )
         print_row([name, *format_cells(results[name])])
     draw_curves(results, arguments.out / "network.png")
 
