@@ -72,7 +72,7 @@ nav:
       - Rules for models: model-rules.md
       - Files and metrics of a run: run-files.md
       - Rules for Flower apps: flower-rules.md
-      - Other ways to edges: flower-edges.md
+      - Other ways to add edges: flower-edges.md
       - What works together: conflicts.md
       - Limits of inputs: limits.md
       - Protocol of boards: micro-protocol.md
