@@ -101,6 +101,7 @@ def test_each_task_learns_and_reports_metrics(task: str, monkeypatch: pytest.Mon
     losses = []
     for rounds in (1, 12):
         sets = ["--set", "runtime=memory", "--set", f"algorithm.rounds={rounds}"]
+        sets += ["--set", "adapt.steps=10"]  # the default would take most of the test's time
         assert run("run", "topology.yaml", "--out", f"runs/{rounds}", *sets) == 0
         lines = Path(f"runs/{rounds}/metrics.jsonl").read_text().splitlines()
         losses.append(json.loads(lines[-1])["train_loss"])
