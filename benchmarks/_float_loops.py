@@ -7,6 +7,7 @@ Every method computes as many gradients of samples as the topology's devices do 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 
 import torch
 from torch import nn
@@ -21,6 +22,7 @@ from hierfl.learning.training.node_data import (
     require_facts,
 )
 from hierfl.learning.training.setup import build_flat_model
+from hierfl.learning.training.tasks import make_task
 from hierfl.planning.plan import make_lr_schedule
 
 
@@ -36,6 +38,8 @@ class PlainProblem:
     """
 
     def __init__(self, config: Config, data: NodeData) -> None:
+        # Runs share the loaded data, but the task holds the seed of the initial weights.
+        data = replace(data, task=make_task(config))
         facts = require_facts(data)
         self.config = config
         self.model = build_flat_model(config, data.task, facts)

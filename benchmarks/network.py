@@ -252,7 +252,8 @@ def draw_curves(results_by_set: dict[str, DataSetResults], file: Path) -> None:
         panel.axhline(target, color="black", linestyle=":", label="target")
         metric = results.targets[0].metric
         panel.set(title=name, xscale="log", xlabel="IP bytes of a device", ylabel=metric)
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
+    fullest = max(panels, key=lambda panel: len(panel.lines))
+    figure.legend(*fullest.get_legend_handles_labels(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=90)
 
 

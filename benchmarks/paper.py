@@ -137,7 +137,7 @@ def draw_curves(runs_by_setting: Mapping[PaperSetting, Sequence[Result]], file: 
         panel.set(title=f"{title} ({split})", xscale="log", xlabel="MB of a device, up and down")
         panel.xaxis.set_major_formatter("{x:g}")
         panel.grid(alpha=0.3)
-    panels[0].set(ylabel="test accuracy, %", ylim=(60, 90))
+    panels[0].set(ylabel="test accuracy, %", ylim=(50, 90))
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=90)
 

@@ -23,6 +23,13 @@ def test_the_bytes_are_those_of_one_device_in_both_directions():
     assert run["test"][-1] != run["validation"]
 
 
+def test_the_cloud_begins_with_the_model_of_each_seed():
+    """Otherwise the devices, which build that model, would have to download the cloud's."""
+    setting = PaperSetting("hier-signsgd", "iid")
+    first, second = (paper.measure_run(TASK, setting, 0.003, seed) for seed in (1, 2))
+    assert first["bytes"] == second["bytes"]
+
+
 def test_the_test_set_does_not_choose_the_rate_and_no_run_is_repeated(monkeypatch, tmp_path):
     calls = []
 
