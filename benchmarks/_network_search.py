@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -17,6 +17,13 @@ SEARCHED_ROUNDS = (4, 12, 36)
 """The rounds among which a device's gradients are divided, which gives the local epochs."""
 
 FIRST_RATE = 0.006
+
+
+class SearchSpace(NamedTuple):
+    """The numbers of rounds to try, and the rates; without rates, `search_rate` finds them."""
+
+    rounds: Sequence[int] = SEARCHED_ROUNDS
+    rates: Sequence[float] = ()
 
 
 class TunedSettings(NamedTuple):
@@ -57,17 +64,20 @@ class TargetScore:
 
 
 def search_settings(
-    get_curve: Callable[[TunedSettings, int], Curve], targets: Mapping[int, TargetScore]
+    get_curve: Callable[[TunedSettings, int], Curve],
+    targets: Mapping[int, TargetScore],
+    space: SearchSpace,
 ) -> TunedSettings:
     """Return the cheapest settings with which every seed reaches its target.
 
-    The first seed searches the rate for each of `SEARCHED_ROUNDS`. Its cheapest run has often just
+    The first seed searches the rate for each number of rounds. Its cheapest run has often just
     reached the target by luck, so the other seeds must confirm it. If they confirm no settings,
     those with the first seed's best final score are returned.
 
     Args:
         get_curve: returns the curve of settings with a seed; it is asked repeatedly.
         targets: each seed's target.
+        space: the settings to try.
     """
     first_seed, target = next(iter(targets.items()))
     tried: dict[TunedSettings, Curve] = {}
@@ -81,8 +91,9 @@ def search_settings(
         return -needed, -gap
 
     lr = FIRST_RATE
-    for rounds in SEARCHED_ROUNDS:
-        lr = search_rate(lr, partial(score_rate, rounds))
+    for rounds in space.rounds:
+        score = partial(score_rate, rounds)
+        lr = max(space.rates, key=score) if space.rates else search_rate(lr, score)
     for settings in sorted(tried, key=lambda one: target.rank_curve(tried[one])):
         if all(targets[seed].count_bytes(get_curve(settings, seed)) < math.inf for seed in targets):
             return settings

@@ -1,6 +1,7 @@
 """Measures the IP bytes on a device's link until the common model keeps a fixed held-out score.
 
     python -m benchmarks.network FOLDER [NAME ...] [--seeds N ...] [--out FOLDER]
+        [--rounds N ...] [--rates LR ...]
 
 FOLDER has the sets of `benchmarks.real_data`. A seed's target is 2 points or 5% short of the last
 score of `init`'s vote at every step. Every method runs to its end, and has reached the target at
@@ -39,7 +40,13 @@ import yaml
 import hierfl
 from benchmarks._capture import capture_packets, count_port_bytes
 from benchmarks._network_fedavg import Curve, FedAvgFederation
-from benchmarks._network_search import TargetScore, TunedSettings, search_settings
+from benchmarks._network_search import (
+    SEARCHED_ROUNDS,
+    SearchSpace,
+    TargetScore,
+    TunedSettings,
+    search_settings,
+)
 from benchmarks._real_data_sets import RealDataSet
 from benchmarks._stored_results import Result, load_or_measure
 from benchmarks.real_data import call_command, print_row
@@ -155,6 +162,7 @@ def measure_tuned(
     measure: Callable[[Path, Sequence[str]], Result],
     metered: Path,
     targets: Mapping[int, TargetScore],
+    space: SearchSpace,
     out: Path,
 ) -> list[Result]:
     """Search a method's settings, and return each seed's run with them."""
@@ -172,7 +180,7 @@ def measure_tuned(
         file = out / f"rounds-{settings.rounds}-lr-{settings.lr}-seed-{seed}.json"
         return load_or_measure(file, partial(measure, metered, overrides))
 
-    best = search_settings(lambda settings, seed: run(settings, seed)["curve"], targets)
+    best = search_settings(lambda settings, seed: run(settings, seed)["curve"], targets, space)
     return [run(best, seed) | best._asdict() for seed in targets]
 
 
@@ -192,7 +200,7 @@ def measure_upload(data: Path, topology: Path) -> Result:
     return {"bytes": fmean(sum(count_packet_bytes(size, has_tls=False)) for size in sizes)}
 
 
-def measure_set(data: Path, out: Path, seeds: Sequence[int]) -> DataSetResults:
+def measure_set(data: Path, out: Path, seeds: Sequence[int], space: SearchSpace) -> DataSetResults:
     """Measure what `out` does not have yet."""
     voting = write_topology(data, out / "vote", is_metered=False)
     metered = write_topology(data, out / "metered", is_metered=True)
@@ -201,10 +209,10 @@ def measure_set(data: Path, out: Path, seeds: Sequence[int]) -> DataSetResults:
     runs = {
         "vote": votes,
         "metered": measure_defaults(metered, seeds),
-        "fedavg": measure_tuned(measure_fedavg, metered, targets, out / "fedavg"),
+        "fedavg": measure_tuned(measure_fedavg, metered, targets, space, out / "fedavg"),
     }
     if data.name == FASHION:
-        runs["tuned"] = measure_tuned(measure_hierfl, metered, targets, out / "tuned")
+        runs["tuned"] = measure_tuned(measure_hierfl, metered, targets, space, out / "tuned")
     upload = load_or_measure(out / "upload.json", partial(measure_upload, data, voting))
     return DataSetResults(runs, upload["bytes"])
 
@@ -263,6 +271,8 @@ def main() -> None:
     parser.add_argument("folder", type=Path, metavar="FOLDER")
     parser.add_argument("names", nargs="*", default=SETS, metavar="NAME")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], metavar="N")
+    parser.add_argument("--rounds", type=int, nargs="+", default=SEARCHED_ROUNDS, metavar="N")
+    parser.add_argument("--rates", type=float, nargs="+", default=(), metavar="LR")
     parser.add_argument("--out", type=Path, default=Path("runs/network"))
     arguments = parser.parse_args()
     logging.disable(logging.WARNING)
@@ -271,10 +281,11 @@ def main() -> None:
     headers = ["set", "parameters", "target", *LABELS.values(), "uploading"]
     print_row(headers)
     print_row("---" for _ in headers)
+    space = SearchSpace(arguments.rounds, arguments.rates)
     results = {}
     for name in arguments.names:
         results[name] = measure_set(
-            arguments.folder.resolve() / name, arguments.out / name, arguments.seeds
+            arguments.folder.resolve() / name, arguments.out / name, arguments.seeds, space
         )
         print_row([name, *format_cells(results[name])])
     draw_curves(results, arguments.out / "network.png")

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from benchmarks._network_fedavg import AdamClient
-from benchmarks._network_search import TargetScore, search_settings
+from benchmarks._network_search import SearchSpace, TargetScore, search_settings
 from benchmarks.network import format_cell
 from hierfl.config import load_config
 from hierfl.planning.plan import resolve_config
@@ -55,15 +55,19 @@ def test_the_search_rejects_settings_with_which_a_later_seed_misses():
     def get_curve(settings, seed):
         return make_curve(settings, 0.7 if (settings.rounds, seed) == (4, 2) else 0.85)
 
-    assert search_settings(get_curve, dict.fromkeys([0, 1], ACCURACY)) == (4, 0.048)
-    assert search_settings(get_curve, dict.fromkeys([0, 1, 2], ACCURACY)) == (12, 0.048)
+    assert search_settings(get_curve, dict.fromkeys([0, 1], ACCURACY), SearchSpace()) == (4, 0.048)
+    assert search_settings(get_curve, dict.fromkeys([0, 1, 2], ACCURACY), SearchSpace()) == (
+        12,
+        0.048,
+    )
 
 
 def test_a_search_that_never_reaches_the_target_returns_the_closest_settings():
     def get_curve(settings, seed):
         return make_curve(settings, {4: math.nan, 12: 0.7, 36: 0.6}[settings.rounds])
 
-    assert search_settings(get_curve, {0: ACCURACY}) == (12, 0.048)
+    assert search_settings(get_curve, {0: ACCURACY}, SearchSpace()) == (12, 0.048)
+    assert search_settings(get_curve, {0: ACCURACY}, SearchSpace([36], [0.001, 0.01])) == (36, 0.01)
 
 
 def test_a_cell_does_not_hide_a_seed_that_misses():
