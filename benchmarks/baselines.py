@@ -19,7 +19,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from safetensors.torch import load_file
 
@@ -35,10 +35,12 @@ from hierfl.config import CLOUD, load_config
 from hierfl.deploy.launcher.in_process import run_with_loaded_data
 from hierfl.experiments.table import compute_mean_and_std, format_mean_and_std
 from hierfl.experiments.table_formats import format_markdown_table
+from hierfl.file_names import RunFiles
 from hierfl.learning.runtime.torch_settings import use_single_thread
 from hierfl.learning.training.node_data import NodeData, load_node_data, require_facts
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.planning.plan import resolve_config
+from hierfl.runs.results import JsonRow, read_metrics
 
 TASKS = {
     "fashion-mnist": [*SETS, "model=mlp", "data.dataset=fashion-mnist", "algorithm.rounds=40"],
@@ -69,7 +71,7 @@ SPLITS = {
 }
 
 
-def train_with_hierfl(problem: PlainProblem) -> list[dict[str, Any]]:
+def train_with_hierfl(problem: PlainProblem) -> list[JsonRow]:
     """Run the topology's federation in memory, load its final model, and return its metrics."""
     config = problem.config
     with tempfile.TemporaryDirectory() as out:
@@ -83,7 +85,7 @@ def train_with_hierfl(problem: PlainProblem) -> list[dict[str, Any]]:
             lambda edge, record: None,
         )
         problem.model.module.load_state_dict(load_file(Path(out, "model.safetensors")))
-        return [json.loads(line) for line in Path(out, "metrics.jsonl").read_bytes().splitlines()]
+        return read_metrics(Path(out, RunFiles.METRICS))[0]
 
 
 class TrainingMethod(NamedTuple):
