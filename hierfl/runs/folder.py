@@ -17,7 +17,7 @@ from hierfl.checkpoint.store import make_private_folder
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.digest import shared_config_values
-from hierfl.config.formats import make_app_run_header
+from hierfl.config.formats import RawConfig, make_app_run_header
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.secrets import choose_file_mode, protect_topology_file
 from hierfl.config.stored_reading import read_stored_config
@@ -96,9 +96,11 @@ def claim_run_folder(
             folder.mkdir(mode=0o700, exist_ok=True)
             if not launched:
                 stack.enter_context(hold_lock(folder / RunFiles.LOCK, str(folder)))
-                _clear_failed_start(config, folder, keep_same=resume)
-            refuse_existing_results(folder, resume)
-            _write_config(config, folder / RunFiles.CONFIG, source)
+            if not launched and _clear_failed_start(config, folder, keep_same=resume):
+                _store_config(config, folder / RunFiles.CONFIG, stored={})
+            else:
+                refuse_existing_results(folder, resume)
+                _write_config(config, folder / RunFiles.CONFIG, source)
             messages = check_resumable(config, folder, nodes, accept_loss) if resume else []
             if not launched:
                 messages += record_code(config, folder, resumes=resume and _has_rounds(folder))
@@ -168,7 +170,7 @@ def change_run_config(
         with suppress(FileNotFoundError):
             summary.rename(renamed_summary)
         try:
-            _store_config(changed, file)
+            _store_config(changed, file, read_stored_config(folder))
         except OSError:
             with suppress(FileNotFoundError):
                 renamed_summary.rename(summary)  # the number of rounds has not changed
@@ -210,8 +212,11 @@ def refuse_existing_results(folder: Path, resume: bool) -> None:
     )
 
 
-def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) -> None:
-    """Remove the files of a run that has failed before the end of its first round.
+def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) -> bool:
+    """Remove the files of a run that has not ended its first round; return whether this was done.
+
+    config.yaml stays for the caller to replace in one step, since other commands of an experiment
+    may be about to read it.
 
     Args:
         config: the configuration of the new run.
@@ -236,18 +241,17 @@ def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) ->
             for path in state_files
         )
     ):
-        return
+        return False
     # Checkpoints have the first model, whatever `start_from` says now.
     has_same_start = (
         any(path.suffix != ".lock" for path in state_files)
         or load_config(file).start_from == make_paths_absolute(config).start_from
     )
     if keep_same and has_same_start and not describe_config_changes(config, file):
-        return
+        return False
     for path in (
         *state_files,
         *(run_folder / name for name in FIRST_ROUND_FILES if name != states.name),
-        file,
     ):
         path.unlink(missing_ok=True)
     # In reverse order, each subfolder comes before its parent.
@@ -255,12 +259,14 @@ def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) ->
         folder.rmdir()
     with suppress(FileNotFoundError):
         states.rmdir()
+    return True
 
 
 def is_generated_config(file: Path) -> bool:
     """Return whether `claim_run_folder` wrote this configuration file, rather than a user."""
     with suppress(OSError, ConfigError, UnicodeDecodeError):
-        return _format_config(load_config(file), file) == file.read_text(encoding="utf-8")
+        expected = _format_config(load_config(file), read_stored_config(file.parent))
+        return expected == file.read_text(encoding="utf-8")
     return False
 
 
@@ -350,17 +356,17 @@ def report_write_errors(folder: Path) -> Iterator[None]:
         ) from None
 
 
-def _store_config(config: Config, file: Path) -> None:
+def _store_config(config: Config, file: Path, stored: RawConfig) -> None:
     """Write a run's config.yaml; it keeps the secrets, which a resumed run needs."""
-    text = _format_config(make_paths_absolute(config), file)
+    text = _format_config(make_paths_absolute(config), stored)
     replace_file(file, text.encode(), mode=choose_file_mode(config))
 
 
-def _format_config(config: Config, file: Path) -> str:
-    """Return the text of a run's config.yaml, which may exist already."""
+def _format_config(config: Config, stored: RawConfig) -> str:
+    """Return the text of a run's config.yaml; `stored` is its content so far, {} for a new run."""
     if config.app is None:
         return config.to_yaml()
-    return config.to_yaml(make_app_run_header(read_stored_config(file.parent)))
+    return config.to_yaml(make_app_run_header(stored))
 
 
 def _write_config(config: Config, file: Path, source: Path | None) -> None:
@@ -369,7 +375,7 @@ def _write_config(config: Config, file: Path, source: Path | None) -> None:
     Addresses, timeouts and other keys that can differ between nodes may have changed since.
     """
     if not file.exists():
-        _store_config(config, file)
+        _store_config(config, file, stored={})
         return
     protect_topology_file(config, file)  # an existing file may be readable by all users
     if source is not None and source.exists() and file.samefile(source):

@@ -140,6 +140,31 @@ def test_a_run_that_failed_at_its_start_leaves_its_folder_to_the_next(
     assert {path.name for path in tmp_path.iterdir()} == {".lock", "config.yaml", "mine.txt"}
 
 
+def test_a_new_start_never_leaves_a_folder_without_its_configuration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: Config
+) -> None:
+    """Other commands of an experiment read the file while a trial starts."""
+    file = claim(config, tmp_path) / "config.yaml"
+    written = file.read_text()
+
+    def fail_to_sync(descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "fsync", fail_to_sync)
+    with pytest.raises(RunFailed, match="cannot write into"):
+        claim(config, tmp_path, source=file)
+    assert file.read_text() == written
+
+
+def test_an_app_that_starts_anew_does_not_keep_an_earlier_format(tmp_path: Path) -> None:
+    app = make_paths_absolute(load_config(None, ["app=mine"]))
+    file = claim(app, tmp_path) / "config.yaml"
+    written = file.read_text()
+    file.write_text(app.to_yaml({"format": 4, "release": "0.5.0"}))
+    claim(app, tmp_path)
+    assert file.read_text() == written
+
+
 def test_after_a_power_cut_the_same_command_explains_how_to_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: Config
 ) -> None:
