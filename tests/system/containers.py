@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = ("README.md", "docs/tutorial-containers.md", "docs/containers.md")
 COMMAND_LIMIT_S = 2400  # building the image takes minutes
 WAIT_LIMIT_S = 900
+PODMAN_EXIT_LIMIT_S = 60
 
 
 def list_documented_commands() -> list[str]:
@@ -146,7 +147,18 @@ class Engine:
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGINT)
-            process.wait(WAIT_LIMIT_S)
+            self._wait_for_interrupted_compose(process, cwd)
+
+    def _wait_for_interrupted_compose(self, process: subprocess.Popen, folder: Path) -> None:
+        """Wait until Ctrl-C has stopped a project's containers, and Compose has ended."""
+        wait_for(lambda: not Project(self, folder).list_running())
+        if self is PODMAN:
+            # podman-compose 1.6 now cancels its own clean-up. If that is just starting a process,
+            # it never ends (CPython's issue 125502).
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(PODMAN_EXIT_LIMIT_S)
+            process.terminate()
+        process.wait(WAIT_LIMIT_S)
 
 
 DOCKER = Engine("docker", "docker compose")
@@ -181,6 +193,9 @@ class Project:
 
     def type(self, command: str, change: Callable[[str], str] = lambda text: text) -> str:
         return self.engine.type(command, self.folder, change)
+
+    def list_running(self) -> list[str]:
+        return self.engine("ps", "-q", self._filter).split()
 
     def find_id(self, service: str) -> str:
         label = f"--filter=label=com.docker.compose.service={service}"

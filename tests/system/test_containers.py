@@ -75,6 +75,13 @@ def source(tmp_path_factory):
     return clone_repository(tmp_path_factory.mktemp("source"))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def untag_earlier_image():
+    """podman-compose builds only a missing image, and would test the code of an earlier run."""
+    if PODMAN.is_there():
+        PODMAN("untag", "localhost/hierfl", "localhost/hierfl", fails=True)
+
+
 @pytest.fixture
 def clone(source, tmp_path):
     """A fresh clone. Compose names the project after its folder."""
