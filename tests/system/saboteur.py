@@ -34,8 +34,10 @@ def arm(point: str, out: Path, victim: str, marker: Path) -> None:
 
     @functools.wraps(original)
     def deadly(*args: Any, **kwargs: Any) -> Any:
-        with calls.open("ab") as counter:
-            left = int(number) - counter.tell() - counter.write(b".")
+        # Append first: before that, two threads could see the same size, and skip a number.
+        with calls.open("ab", buffering=0) as counter:
+            counter.write(b".")
+            left = int(number) - counter.tell()
         if left == 0 and when == "before":
             die()
         result = original(*args, **kwargs)
