@@ -16,7 +16,16 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-COMMITS = ("fbc867d", "5af5381", "373fd89", "01ac878", "1aacf4de", "0a630696", "73caa65e")
+COMMITS = (
+    "fbc867d",
+    "5af5381",
+    "373fd89",
+    "01ac878",
+    "1aacf4de",
+    "0a630696",
+    "73caa65e",
+    "d4f9bb24",
+)
 """The releases from 0.1.0 on, in their order; the second and third are both 0.2.0."""
 
 KEEP_WAKEUP = """

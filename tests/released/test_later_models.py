@@ -30,6 +30,7 @@ READ_BY = {
     "1aacf4de": {"alarms", "forecast", "adapted"},
     "0a630696": {"alarms", "forecast", "adapted", "local-clock"},
     "73caa65e": {"alarms", "forecast", "adapted", "local-clock", "recent-past"},
+    "d4f9bb24": {"alarms", "forecast", "adapted", "local-clock", "recent-past"},
 }
 """The models that a release must still read. It must refuse the others."""
 

@@ -18,7 +18,13 @@ from tests.released.history import unpack_release
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
-RELEASES = {"0.2.0": "373fd89", "0.4.0": "1aacf4de", "0.5.0": "0a630696", "0.6.0": "73caa65e"}
+RELEASES = {
+    "0.2.0": "373fd89",
+    "0.4.0": "1aacf4de",
+    "0.5.0": "0a630696",
+    "0.6.0": "73caa65e",
+    "0.7.0": "d4f9bb24",
+}
 RUN = Path("run")
 JOURNAL = RUN / "checkpoints/replies"
 RESUME = "run --resume --out run"
@@ -115,6 +121,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
         ("0.5.0", "OneBit older sampled"),
         ("0.5.0", "one_bit relay"),
         ("0.6.0", "OneBit loop sampled"),
+        ("0.7.0", "one_bit sampled relay"),
         ("now", "OneBit edges"),
         ("now", "OneBit loop sampled"),
         ("now", "OneBit older sampled"),
