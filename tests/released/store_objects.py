@@ -1,7 +1,8 @@
 """Pickles the objects that users get from a release, each with an expression and its value.
 
 For a release: `python tests/released/store_objects.py tests/released/COMMIT/objects.pickle`. The
-runs and objects that a release does not have yet are left out, and named.
+runs and objects that a release does not have yet are left out, and named. It needs the oldest
+Python that hierfl supports, which cannot read all pickles of later ones.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import pickle
 import sys
 import tempfile
+import tomllib
 import wave
 from contextlib import chdir
 from pathlib import Path
@@ -118,7 +120,15 @@ def make_objects() -> dict[str, tuple[object, str, list[object]]]:
     return objects
 
 
+def require_oldest_python() -> None:
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    oldest = project["requires-python"].split(",")[0].removeprefix(">=")
+    if not sys.version.startswith(f"{oldest}."):
+        sys.exit(f"run this with Python {oldest}, which cannot read all pickles of later versions")
+
+
 if __name__ == "__main__":
+    require_oldest_python()
     with open(sys.argv[1], "wb") as out, tempfile.TemporaryDirectory() as folder, chdir(folder):
         write_data()
         RelativePathPickler(out).dump(make_objects())
