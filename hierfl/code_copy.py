@@ -10,18 +10,21 @@ import json
 import linecache
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source
 from pathlib import Path
 from types import CodeType, ModuleType
+from typing import Any, TypeVar, cast
 
 from hierfl.errors import RunFailed
 
 CODE_COPY_VARIABLE = "HIERFL_CODE_COPY"
 """The environment variable with the file of the copy that a trial's processes use."""
+
+_Result = TypeVar("_Result")
 
 
 class CodeCopy(MetaPathFinder):
@@ -29,6 +32,7 @@ class CodeCopy(MetaPathFinder):
 
     def __init__(self) -> None:
         self._contents: dict[str, bytes] = {}
+        self.results: dict[str, Any] = {}  # of `compute_once`
 
     def read(self, file: Path) -> bytes:
         """Return a file's content, which is read from the disk only the first time."""
@@ -117,3 +121,13 @@ def read_user_file(file: Path) -> bytes:
     """
     copy = activate_code_copy()
     return copy.read(file) if copy else file.read_bytes()
+
+
+def compute_once(key: str, compute: Callable[[], _Result]) -> _Result:
+    """Return `compute()`; while a command has a copy, its first result for this key."""
+    copy = activate_code_copy()
+    if copy is None:
+        return compute()
+    if key not in copy.results:
+        copy.results[key] = compute()
+    return cast(_Result, copy.results[key])

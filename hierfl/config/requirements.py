@@ -11,9 +11,10 @@ from dataclasses import dataclass
 
 from packaging.requirements import InvalidRequirement, Requirement
 
+from hierfl.config.project_files import UserCodeBundle, list_project_files
 from hierfl.config.schema import Config
 from hierfl.config.sections import MetricExporters
-from hierfl.config.user_modules import UserCodeBundle, collect_user_code, iter_module_references
+from hierfl.config.user_modules import iter_module_references
 from hierfl.errors import ConfigError
 
 ALL_ROLES = ("cloud", "edge", "device")
@@ -119,14 +120,14 @@ def find_requirements(
     Args:
         config: the configuration.
         roles: the roles of the nodes.
-        code: the result of `collect_user_code`, if the caller has it already.
+        code: the result of `list_project_files`, if the caller has it already.
 
     Raises:
         ConfigError: if one of the user's modules is missing, or has a syntax error.
     """
     rules = list_extra_rules(config, roles)
     encoder = get_pretrained_name(config) if {*roles} & {*ROLES_WITH_DATA} else None
-    return TopologyRequirements(tuple(rules), code or collect_user_code(config), encoder)
+    return TopologyRequirements(tuple(rules), code or list_project_files(config), encoder)
 
 
 def needs_torch(config: Config, roles: Collection[str], code: Iterable[bytes]) -> bool:

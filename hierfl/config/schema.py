@@ -152,6 +152,9 @@ class Config(FormerConfigKeys):
         speeds: the time that a device needs for one gradient, by name or pattern, such as `{pi-*:
             40ms, pi-3: 2x}`. If set, `runtime: memory` simulates the run's duration from these
             times and `links`.
+        include_files: the files besides code that go to nodes and into exported models, as patterns
+            of .gitignore that start at the folder of your modules or app: `[study/words.txt]`;
+            null: all in your packages or app. Keys and nodes' data never do.
     """
 
     name: NodeName = "demo"
@@ -201,6 +204,7 @@ class Config(FormerConfigKeys):
     radio_watts: dict[NonEmptyText, RadioWatts] = Field(default_factory=dict)
     meter: MeterCommandsByNode = Field(default={})
     nodes_csv: Bool | None = None
+    include_files: tuple[NonEmptyText, ...] | None = None
 
     @property
     def tree(self) -> Tree:

@@ -17,7 +17,7 @@ from typing import Any
 from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
 from hierfl.config.formats import make_model_header
-from hierfl.config.user_modules import collect_user_code
+from hierfl.config.project_files import list_project_files
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
@@ -136,7 +136,7 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
         HierflError: if the folder cannot be written; an existing folder is then unchanged.
     """
     new = folder.with_name(f"{folder.name}.new")
-    code = collect_user_code(config).read_files()
+    code = list_project_files(config).read_files()
     try:
         shutil.rmtree(new, ignore_errors=True)
         new.mkdir(parents=True)

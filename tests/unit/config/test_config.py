@@ -132,6 +132,7 @@ def test_the_defaults() -> None:
         radio_watts: {}
         meter: {}
         nodes_csv: null
+        include_files: null
     """)
 
 

@@ -14,7 +14,7 @@ from hierfl import loader
 from hierfl.api.topology import Topology
 from hierfl.config import load_config
 from hierfl.config.paths import make_path_relative
-from hierfl.config.user_modules import collect_user_code
+from hierfl.config.project_files import list_project_files
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.inventory import InventoryHost
@@ -130,7 +130,7 @@ def test_deployed_files_do_not_depend_on_the_current_folder(
     for folder, file in ((Path.cwd(), away), (away.parent, Path("topology.yaml"))):
         monkeypatch.chdir(folder)
         config = resolve_config(load_config(file, plain))
-        code = collect_user_code(config)
+        code = list_project_files(config)
         assert {*code.read_files()} == {"task_away.py", "beside_away.py"}
         found.append(
             [(entry.path, entry.format_state()) for entry in DesiredHostState(config, host).entries]

@@ -6,7 +6,7 @@ import pytest
 
 from hierfl.config import load_config, read_config
 from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.user_modules import collect_user_code
+from hierfl.config.project_files import list_project_files
 from hierfl.deploy.flower import up
 from hierfl.errors import ConfigError
 
@@ -52,14 +52,14 @@ def test_a_misspelt_node_is_named(node_config):
 
 def test_keys_runs_and_data_in_the_app_s_folder_are_not_code(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    kept = {"pyproject.toml", "t.yaml", "data/words.txt", "a/net.py"}
+    kept = {"pyproject.toml", "data/words.txt", "a/net.py"}
     private = {"certs/ca.key", "certs/a.key", "data/a/x", "env/pyvenv.cfg", "runs/1/config.yaml"}
     for file in map(Path, kept | private):
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch()
     values = "{own: 'data/{name}', words: data/words.txt, name: '{name}'}"
     Path("t.yaml").write_text(f"{TREE}app: {{path: ., node_config: {values}}}")
-    files = collect_user_code(load_config(Path("t.yaml"))).read_files()
+    files = list_project_files(load_config(Path("t.yaml"))).read_files()
     assert files.keys() == {f"{tmp_path.name}/{name}" for name in kept}
 
 

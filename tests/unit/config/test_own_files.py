@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from hierfl.config import Config, load_config
+from hierfl.config.project_files import MAX_CODE_BYTES, list_project_files
 from hierfl.config.read import read_config
-from hierfl.config.user_modules import MAX_CODE_BYTES, collect_user_code
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.host_facts import HostFacts
@@ -47,7 +47,7 @@ def config_of(*sets: str) -> Config:
 
 def test_a_topology_without_code_brings_nothing(folder: Path) -> None:
     put(folder, {"task.py": "", "mlp.py": ""})
-    assert not collect_user_code(config_of("model=mlp")).read_files()
+    assert not list_project_files(config_of("model=mlp")).read_files()
 
 
 def test_a_module_is_bundled_with_its_local_imports(folder: Path) -> None:
@@ -65,7 +65,7 @@ def test_a_module_is_bundled_with_its_local_imports(folder: Path) -> None:
             "stranger.py": "",
         },
     )
-    code = collect_user_code(config_of("task=task:Mine"))
+    code = list_project_files(config_of("task=task:Mine"))
     assert [str(source) for source in code.sources] == ["helpers.py", "late", "task.py"]
     assert [*code.read_files()] == [
         "helpers.py",
@@ -80,7 +80,7 @@ def test_every_key_that_names_code_counts(folder: Path) -> None:
     put(folder, {f"{name}.py": "" for name in "abcde"})
     hops = "downlink.codec=d:X", "uplink.codec=e:X"
     named = "model={'a:x': {width: 3}}", "data.dataset=b:x", "algorithm.name=c:X"
-    code = collect_user_code(config_of(*named, *hops))
+    code = list_project_files(config_of(*named, *hops))
     assert set(code.read_files()) == {f"{name}.py" for name in "abcde"}
 
 
@@ -94,7 +94,7 @@ def test_a_folder_that_is_no_package_comes_in_parts(folder: Path) -> None:
             "pkg/far.py": "",
         },
     )
-    code = collect_user_code(config_of("model=pkg.nets:build"))
+    code = list_project_files(config_of("model=pkg.nets:build"))
     assert set(code.read_files()) == {"pkg/nets.py", "pkg/sub/layers.py", "pkg/near.py"}
 
 
@@ -112,13 +112,13 @@ def test_a_src_project_is_bundled_with_its_package_and_requirements(
         },
     )
     monkeypatch.setattr(sys, "path", [str(folder / "app/src"), *sys.path])
-    code = collect_user_code(config_of("task=my_app_13.task:Mine"))
+    code = list_project_files(config_of("task=my_app_13.task:Mine"))
     assert set(code.read_files()) == {"my_app_13/__init__.py", "my_app_13/task.py"}
     assert code.requirements == ("pandas>=2",)
 
 
 def test_installed_packages_are_not_bundled(folder: Path) -> None:
-    assert collect_user_code(config_of("model=torchvision.models:alexnet")).sources == ()
+    assert list_project_files(config_of("model=torchvision.models:alexnet")).sources == ()
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def test_mistakes_name_the_file(
 ) -> None:
     put(folder, files)
     with pytest.raises(ConfigError) as caught:
-        collect_user_code(config_of(f"task={reference}")).read_files()
+        list_project_files(config_of(f"task={reference}")).read_files()
     assert said in str(caught.value) + str(caught.value.hint)
 
 
@@ -245,11 +245,11 @@ def test_a_flower_app_travels_whole_and_is_found_there(folder: Path) -> None:
     put(app, {"data.csv": "1", "__pycache__/parts.pyc": ""})
     put(folder, {"tree.yaml": f"app: my app\n{EDGES.replace('=', ': ', 1)}\n"})
     with pytest.raises(ConfigError, match="its name may only have letters"):
-        collect_user_code(load_config(Path("tree.yaml"))).read_files()
+        list_project_files(load_config(Path("tree.yaml"))).read_files()
     app.rename(folder / "app")
     put(folder, {"tree.yaml": f"app: app\n{EDGES.replace('=', ': ', 1)}\n"})
     config = load_config(Path("tree.yaml"))
-    code = collect_user_code(config)
+    code = list_project_files(config)
     assert {*code.read_files()} == {"app/pyproject.toml", "app/parts.py", "app/data.csv"}
     assert code.requirements == ("flwr",)
     host = InventoryHost(name="pi", nodes=("e", "d", "f"), user="hierfl")
