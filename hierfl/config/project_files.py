@@ -27,6 +27,7 @@ from hierfl.config.data_owners import DataOwners, find_data_owners
 from hierfl.config.file_notice import describe_files, find_git_ignored
 from hierfl.config.private_files import is_leftover, is_private_file, is_private_folder
 from hierfl.config.schema import Config
+from hierfl.config.tree import CLOUD
 from hierfl.config.user_modules import (
     find_import_root,
     find_module_source,
