@@ -33,5 +33,6 @@ def write_hierfl_app(home: Path) -> Path:
     # The tables are copied as text, because parsing them would lose their comments.
     sections = re.split(r"^(?=\[)", hierfl_pyproject, flags=re.MULTILINE)
     text = PYPROJECT_HEADER + "".join(one for one in sections if one.startswith("[tool.flwr."))
+    text = re.sub(r"(?m)^fab-exclude = .*\n", "", text)  # a user's copy may need other files
     (folder / "pyproject.toml").write_text(text, encoding="utf-8")
     return folder
