@@ -42,6 +42,8 @@ class RunFiles:
     CHECKPOINTS = (
         "checkpoints"  # the state folder of the cloud, and of nodes that a launcher starts
     )
+    APP_JOURNAL = f"{CHECKPOINTS}/replies"  # what the cloud of a Flower app needs to resume
+    APP_TRAFFIC = f"{APP_JOURNAL}/traffic.json"
     STEPS = "steps"  # the step records of a run in one process
     LOGS = "logs"
     HOSTS = "hosts.json"  # this and the next two are of runs with `--hosts`
