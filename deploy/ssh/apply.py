@@ -288,13 +288,11 @@ def _restart_changed_units(
     ]
     if outdated and desired.app_folders:
         _create_app_folders(remote, desired)
+    host = desired.host
     for unit in outdated:
-        remote.run_as_root(
-            "systemctl daemon-reload\n"
-            f"systemctl enable --quiet {unit.service}\n"
-            f"systemctl restart {unit.service}\n"
-            f"echo {fingerprints[unit]} > {desired.host.paths.started_units_folder}/{unit.name}"
-        )
+        record = f"{host.paths.started_units_folder}/{unit.name}"
+        arguments = (unit.service, host.user, host.interpreter, fingerprints[unit], record)
+        remote.run_as_root(build_script_call("restart_unit.sh", *arguments))
         report(
             f"{unit.name} {'restarted' if unit.name in current.unit_fingerprints else 'started'}"
         )

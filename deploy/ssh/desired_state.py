@@ -158,7 +158,6 @@ class DesiredHostState:
             files |= encoder.contents if self.encoder else {}
         elif self.encoder is not None:
             self.kept_folders = (f"{PurePosixPath(paths.code, self.encoder)}/",)
-        python = host.python or f"{paths.venv}/bin/python"
         if config.start_from is not None and _should_copy_model(config, host):
             files[INITIAL_MODEL_FILE] = config.start_from.read_bytes()
             if (description := find_model_description(config.start_from)) is not None:
@@ -184,7 +183,7 @@ class DesiredHostState:
             HostFileEntry(paths.state, 0o750, host.user, None),
         ]
         for role in dict.fromkeys(unit.role for unit in self.units):
-            text = render_unit_file(role, config, host, python)
+            text = render_unit_file(role, config, host, host.interpreter)
             self.entries.append(
                 HostFileEntry(get_unit_file_path(role), 0o644, "root", text.encode())
             )

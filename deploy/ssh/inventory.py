@@ -154,6 +154,11 @@ class InventoryHost(ConfigSection):
             raise make_validation_error("belongs to the host of the cloud")
         return page
 
+    @property
+    def interpreter(self) -> str:
+        """The Python that runs the nodes."""
+        return self.python or f"{self.paths.venv}/bin/python"
+
 
 class HostInventory(ConfigSection):
     """All machines.

@@ -198,8 +198,9 @@ class RemoteShell:
             RunFailed: if the script fails.
         """
         # The script may be too long for an argument, so it is sent on standard input before `data`.
-        # sudo drops SSH_CONNECTION from the environment.
-        body = f"set -e\nSSH_CONNECTION=$1\n{script}\n".encode(errors="surrogateescape")
+        # sudo drops SSH_CONNECTION from the environment, and its umask may hide files from nodes.
+        script = f"set -e\numask 022\nSSH_CONNECTION=$1\n{script}\n"
+        body = script.encode(errors="surrogateescape")
         quoted = shlex.quote(f'eval "$(head -c {len(body)})"') + ' sh "$SSH_CONNECTION"'
         # The first line of the input is the password, which sudo reads only if it wants one.
         with_password = f"exec sudo -S -p '' sh -c {quoted}"

@@ -25,9 +25,11 @@ LOG_TAIL_LINES = 20
 def _start_or_stop_units(
     verb: str, remote: RemoteShell, desired: DesiredHostState, report: LineReporter
 ) -> None:
-    """Start the units that are not running, or stop all; they start again at the next boot."""
+    """Start the units that are not running, or stop all; a boot keeps them that way."""
     if desired.units:
-        remote.run_as_root(f"systemctl {verb} {' '.join(unit.service for unit in desired.units)}")
+        services = " ".join(unit.service for unit in desired.units)
+        at_boot = "enable" if verb == "start" else "disable"
+        remote.run_as_root(f"systemctl {at_boot} --quiet {services}\nsystemctl {verb} {services}")
     report_unit_status(remote, desired, report)
 
 

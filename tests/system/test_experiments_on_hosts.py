@@ -345,3 +345,35 @@ def test_a_built_in_data_set_reaches_hosts_without_internet(lab, tmp_path) -> No
     done = lab.hierfl("run", "tree.yaml", *HOSTS, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("copying data: 4 files") == 3
+
+
+def test_a_sweep_survives_reboots_that_erase_data_beside_a_stopped_deployment(lab, tmp_path):
+    hub, far, weak = lab.machines.values()
+    sets = [f"cloud.address={hub.address}:4900", f"edges.0.address={hub.address}:4901"]
+    options = [f"--set={text}" for text in (*sets, "security.insecure=true")]
+    write_topology(tmp_path / "garden.yaml", model="mlp", data=TINY_DATA, algorithm={"rounds": 999})
+    deploy = ["deploy", "garden.yaml", *HOSTS, *options]
+    for action in ("--apply", "stop"):
+        lab.hierfl(*deploy, action, cwd=tmp_path).check_returncode()
+    far.run("systemctl", "enable", "hierfl-device@slow-link")  # as if it was stopped by hand
+    weak.run(
+        "mount", "--mkdir", "-t", "tmpfs", "tmpfs", "/var/lib/hierfl-trials"
+    ).check_returncode()
+
+    write_own_project(lab, algorithm={"rounds": 1, "edge_steps": 4})
+    sweep = ["sweep", "tree.yaml", "--grid", "seed=1", *HOSTS, "--out", "night"]
+    with lab.start_hierfl(*sweep, cwd=tmp_path) as process:
+        for machine in lab.machines.values():
+            machine.wait("test", "-e", "/run/hierfl-claim.started")
+        for machine in (far, weak):
+            machine.switch_off()
+        for machine in (far, weak):
+            machine.switch_on()
+        output = process.stdout.read()
+    print(output)
+    assert process.returncode == 0 and summary(tmp_path / "night/seed=1")["steps"] == 4
+    assert [output.count(f"{name}: copying data") for name in NODES] == [1, 1, 2]
+    assert re.findall(r"(\w+)'s boot started garden", output) == ["far"]
+    lab.hierfl(*deploy, "--apply", cwd=tmp_path).check_returncode()
+    assert weak.show("hierfl-device@slow-cpu", "ActiveState") == "active"
+    assert weak.show("hierfl-device@slow-cpu", "UnitFileState") == "enabled"

@@ -278,6 +278,26 @@ def test_a_package_changes_and_crashes(lab: Lab, tmp_path: Path, wheel: Path) ->
     assert started["kitchen"][0] == "hierfl-edge@east      active (running)"
 
 
+@pytest.mark.skipif(shutil.which("sudo") is None, reason="there is no sudo")
+@pytest.mark.timeout(900)
+def test_a_strict_umask_of_sudo_leaves_a_usable_installation(lab, tmp_path, wheel) -> None:
+    federation = Federation(lab, tmp_path, CHAIN, python=PYTHON)
+    hub, kitchen, _ = lab.machines.values()
+    kitchen.add_user("pi")
+    (kitchen.root / "etc/sudoers.d/strict").write_text("Defaults umask=0027\n")
+    kitchen.run("sh", "-c", "umask 027; python3 -m venv /opt/hierfl").check_returncode()
+    federation.hosts["kitchen"] |= {"ssh": f"pi@{kitchen.address}", "python": None}
+    federation.write()
+    package = "--wheel", str(wheel), "--constraints", str(pin_installed_torch(tmp_path))
+    hub.run("chmod", "750", "/opt/image")
+    failed = federation.deploy("--apply", *package)
+    assert f"the user hierfl cannot run {PYTHON}" in failed.stderr
+    assert "1 of 3 hosts failed: hub" in failed.stderr
+    hub.run("chmod", "755", "/opt/image")
+    federation.apply(*package)
+    assert trained(hub)
+
+
 PAGE = (ROOT / "docs/tutorial-sensors.md").read_text()
 
 

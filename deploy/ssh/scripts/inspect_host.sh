@@ -50,4 +50,6 @@ for file in "$config"/started/*; do
       echo "ended $(systemctl show --value --property=ExecMainStatus "$unit.service") $unit"
       ;;
   esac
+  # A boot forgets the exit status of a node that `hierfl deploy stop` has stopped.
+  if [ "$(systemctl is-enabled "$unit.service")" = disabled ]; then echo "ended disabled $unit"; fi
 done

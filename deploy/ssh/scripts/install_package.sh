@@ -24,6 +24,11 @@ install_all() {
   fi
   pip_install --quiet --force-reinstall --no-deps "$wheel"
   rm -rf "$PIP_CACHE_DIR"
+  # pip keeps what was installed under a strict umask. A pip.conf, with its passwords, stays closed.
+  chmod go+rx "$venv"
+  for part in "$venv/bin" "$venv"/lib* "$venv/pyvenv.cfg"; do
+    [ ! -e "$part" ] || chmod -R go+rX "$part"
+  done
   sync -f "$venv"
   echo "$fingerprint" > "$venv/installed"
 }

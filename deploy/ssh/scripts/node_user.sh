@@ -18,3 +18,14 @@ prepare_user() {
   create_user "$1" "$2"
   if lacks_firmware_group "$1"; then usermod --append --groups video "$1"; fi
 }
+
+# explain_failed_start USER PYTHON: fails with the cause, which systemd tells only its journal.
+explain_failed_start() {
+  if runuser -u "$1" -- "$2" -c '' >/dev/null; then
+    journalctl --unit 'hierfl-*' --lines 5 --no-pager --output cat >&2 || true
+    echo "systemd cannot start a node; see journalctl on this host" >&2
+  else
+    echo "the user $1 cannot run $2: let it read that file and enter the folders above it" >&2
+  fi
+  exit 1
+}

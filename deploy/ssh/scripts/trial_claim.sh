@@ -8,7 +8,9 @@ summary=$2
 lease_s=$3
 python=$4     # an interpreter whose version of hierfl is asked for, or empty
 unit_files=$5 # those of a deployment, separated by spaces
-shift 5
+last_boot=$6  # the line `boot` of this command's last claim, or empty
+last_enabled=$7 # the same for the lines `enabled`, separated by spaces
+shift 7
 
 if is_shutting_down; then
   echo "it is shutting down" >&2
@@ -22,6 +24,19 @@ if systemctl show --property=ExecStart "$units-$owner-cloud.service" | grep -qF 
   echo state running
 fi
 if [ -f "$summary" ]; then echo state finished; fi
+
+# A container has the boot ID of its host.
+boot=$(cat /proc/sys/kernel/random/boot_id)-$(cut -d ' ' -f 22 /proc/1/stat)
+echo "boot $boot"
+# The deployment was not running at the last claim, and only the boot has started it.
+if [ "$boot" != "$last_boot" ]; then
+  for unit in $last_enabled; do
+    if systemctl stop "$unit"; then echo "stopped $unit"; fi
+  done
+fi
+unit_file=${unit_files%% *}
+find "${unit_file%/*}/multi-user.target.wants" -regextype posix-extended \
+  -regex '.*/hierfl-(cloud|edge@.*|device@.*)\.service' -printf 'enabled %f\n' 2>/dev/null || true
 
 for file in $unit_files; do
   [ -f "$file" ] || continue
@@ -38,6 +53,7 @@ lock
 if is_claimed_by_other && { has_nodes "$holder" || is_holder_alive "$lease_s"; }; then
   exit_as_busy
 fi
+if [ "$boot" != "$last_boot" ] || [ "${holder-}" != "$owner" ]; then echo new_claim; fi
 write_claim
 unlock
 remove_attempts_except "$@"

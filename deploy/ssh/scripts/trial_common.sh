@@ -17,7 +17,6 @@ trials=${7:?} # has a folder OWNER-ATTEMPT for each attempt at a trial
 shift 7
 units=${runtime##*/}
 cd /
-umask 022
 
 lock() {
   exec 9>"$claim.lock"

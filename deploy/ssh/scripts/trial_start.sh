@@ -11,7 +11,8 @@ state=$4
 own_folders=$5    # the attempt's writable folders, separated by spaces
 shared_folders=$6 # the same for those that outlast the attempt
 stale_files=$7    # code that is not needed any more, a file on each line
-shift 7
+python=$8
+shift 8
 
 require_claim
 if grep -qsx "$token" "$claim.started"; then exit 0; fi
@@ -30,6 +31,6 @@ tar -xpf - -C /
 install -d -m 700 "$folder/logs"
 for path in $own_folders; do install -d -m 700 -o "$user" "$path"; done
 
-for command; do eval "$command"; done
+for command; do eval "$command" || explain_failed_start "$user" "$python"; done
 touch "$folder/started"
 echo "$token" > "$claim.started"

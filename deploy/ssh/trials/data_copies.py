@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import hashlib
 import tarfile
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 
 from hierfl.config import Config
-from hierfl.deploy.ssh.desired_state import locate_data_root
+from hierfl.deploy.ssh.desired_state import FOLDER_HASH, locate_data_root
 from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.deploy.ssh.trials.data_snapshot import DataEntry, record_data_entry
 from hierfl.deploy.ssh.trials.data_sources import (
     DataSources,
     has_builtin_data,
@@ -47,16 +50,23 @@ class TrialData:
         self._private = private
         self._report = report
         self._warn = warn
-        self._has_dataset: dict[tuple[str, str | None, Path | None], bool] = {}
-        self._copied: dict[tuple[str, str], frozenset[Path]] = {}  # by host and folder
-        self._hashes: dict[Path, str] = {}
+        # By host, and then by data set and by folder.
+        self._has_dataset = defaultdict[str, dict[tuple[str | None, Path | None], bool]](dict)
+        self._copied = defaultdict[str, dict[str, frozenset[Path]]](dict)
+        self._entries: dict[Path, list[DataEntry]] = {}  # by a path of `DataSources`
+        self._record_entry = cache(record_data_entry)
+
+    def forget_host(self, host: InventoryHost) -> None:
+        """Forget which data a host has."""
+        self._has_dataset.pop(host.name, None)
+        self._copied.pop(host.name, None)
 
     def inspect_host(self, config: Config, machine: TrialMachine) -> None:
         """Find out whether a host has a trial's built-in data set where its nodes look for it."""
         host = machine.host
         source = dataset_sources.DATASET_SOURCES.get(config.data.dataset.name or "")
-        key = (host.name, config.data.dataset.name, config.data.root)
-        if not (source and has_builtin_data(config)) or key in self._has_dataset:
+        key = (config.data.dataset.name, config.data.root)
+        if not (source and has_builtin_data(config)) or key in self._has_dataset[host.name]:
             return
         root = locate_data_root(config, host)
         usual = [Path(host.paths.data), Path(host.paths.cache, "hierfl/data")]
@@ -64,7 +74,9 @@ class TrialData:
         for parent in [root] if root else [*usual, dataset_sources.SYSTEM_DATASETS_FOLDER]:
             folders += [parent / source.name, source.get_torchvision_folder(parent)]
         files = dataset_sources.IDX_STEMS if source.is_idx else _CIFAR_FILES
-        self._has_dataset[key] = machine.has_files(files, [one.as_posix() for one in folders])
+        self._has_dataset[host.name][key] = machine.has_files(
+            files, [one.as_posix() for one in folders]
+        )
 
     def select_sources(self, config: Config, host: InventoryHost) -> DataSources | None:
         """Return what a host gets for a trial, if anything; a built-in data set is downloaded.
@@ -72,6 +84,17 @@ class TrialData:
         Raises:
             HierflError: if the data are missing, or `copy_data` does not suit them.
         """
+        sources = self._find_sources(config, host)
+        if sources is None:
+            return None
+        try:
+            for path in sorted(sources.paths - self._entries.keys()):
+                self._entries[path] = [*map(self._record_entry, sources.walk(path, self._warn))]
+        except OSError as error:
+            raise_read_error(error)
+        return sources
+
+    def _find_sources(self, config: Config, host: InventoryHost) -> DataSources | None:
         units = list_host_units(config, host)
         nodes = [node for unit in units if unit.role != "edge" for node in unit.identities]
         name = config.data.dataset.name or ""
@@ -83,7 +106,7 @@ class TrialData:
             private = [*self._private, *filter(None, [config.security.certs])]
             return select_data_sources(config, nodes, private, self._warn)
         source = dataset_sources.DATASET_SOURCES.get(name)
-        if source is None or self._has_dataset[host.name, name, config.data.root]:
+        if source is None or self._has_dataset[host.name][name, config.data.root]:
             return None
         folder = dataset_sources.find_dataset_folder(source, config.data.root)
         if folder is None:
@@ -95,60 +118,59 @@ class TrialData:
 
     def is_copied(self, host: InventoryHost, sources: DataSources) -> bool:
         """Return whether this command has brought these data to a host."""
-        copied = self._copied.get((host.name, _locate_copy(host, sources)))
+        copied = self._copied[host.name].get(_locate_copy(host, sources))
         return copied is not None and sources.paths <= copied
 
     def copy_to_host(self, machine: TrialMachine, sources: DataSources) -> None:
-        """Make a host's copy equal to the data here, by sending the files that differ.
+        """Make a host's copy equal to the data as this command first found them.
 
-        What this command has copied before stays as it is, so that all trials have the same data.
+        Only what differs is sent, and the data of the command's earlier trials stay.
 
         Raises:
-            HierflError: if a file cannot be read here or written there.
+            HierflError: if a file has changed, or cannot be read here or written there.
         """
         host = machine.host
         folder = _locate_copy(host, sources)
-        earlier = self._copied.get((host.name, folder), frozenset())
-        files = DataSources(sources.base, sources.root, sources.paths - earlier).list_files()
+        paths = sources.paths.union(self._copied[host.name].get(folder, ()))
+        entries = {
+            entry.path.relative_to(sources.base).as_posix(): entry
+            for path in sorted(paths)
+            for entry in self._entries[path]
+        }
+        are_folders = {name: entry.is_folder for name, entry in entries.items()}
+        for path in paths:
+            are_folders |= {up.as_posix(): True for up in path.relative_to(sources.base).parents}
         present = machine.hash_files(folder)
         stale = [
-            name
-            for name in present.keys() - files.keys()
-            if earlier.isdisjoint([sources.base / name, *(sources.base / name).parents])
+            name for name in present if are_folders.get(name) != (present[name] == FOLDER_HASH)
         ]
         if stale:
             machine.write_data(folder, bytes(tarfile.RECORDSIZE), stale)
+        changed = {
+            name: entry for name, entry in entries.items() if present.get(name) != entry.digest
+        }
         try:
-            changed = {
-                name: file
-                for name, file in sorted(files.items())
-                if name not in present or present[name] != self._hash_file(file)
-            }
-            self._send_files(machine, folder, changed)
+            self._send_entries(machine, folder, changed)
         except OSError as error:
             raise_read_error(error)
-        self._copied[host.name, folder] = earlier | sources.paths
+        self._copied[host.name][folder] = paths
 
-    def _send_files(self, machine: TrialMachine, folder: str, files: Mapping[str, Path]) -> None:
-        left_files = len(files)
-        left_bytes = sum(file.stat().st_size for file in files.values())
+    def _send_entries(
+        self, machine: TrialMachine, folder: str, entries: Mapping[str, DataEntry]
+    ) -> None:
+        left_files = sum(not entry.is_folder for entry in entries.values())
+        left_bytes = sum(entry.size for entry in entries.values())
         with TemporaryDirectory() as temporary:
             archive = Path(temporary, "data.tar")
-            for batch in _iter_batches(files):
+            for batch in _iter_batches(entries):
                 left = f"{format_count(left_files, 'file')}, {format_bytes(left_bytes)}"
                 self._report(f"{machine.host.name}: copying data: {left} to go")
-                with tarfile.open(archive, "w", format=tarfile.GNU_FORMAT, dereference=True) as tar:
+                with tarfile.open(archive, "w", format=tarfile.GNU_FORMAT) as tar:
                     for name in batch:
-                        tar.add(files[name], name, filter=_give_to_root)
-                    left_bytes -= sum(member.size for member in tar.getmembers())
-                left_files -= len(batch)
+                        entries[name].add_to_archive(tar, name)
+                        left_files -= not entries[name].is_folder
+                        left_bytes -= entries[name].size
                 machine.write_data(folder, archive)
-
-    def _hash_file(self, file: Path) -> str:
-        if file not in self._hashes:
-            with file.open("rb") as content:
-                self._hashes[file] = hashlib.file_digest(content, "sha256").hexdigest()
-        return self._hashes[file]
 
 
 def point_to_copy(host: InventoryHost, sources: DataSources | None) -> InventoryHost:
@@ -165,23 +187,16 @@ def _locate_copy(host: InventoryHost, sources: DataSources) -> str:
     return f"{host.paths.state}{FOLDER_SUFFIX}/copied-data/{name}"
 
 
-def _iter_batches(files: Mapping[str, Path]) -> Iterator[list[str]]:
-    """Yield the names of the files of each archive."""
+def _iter_batches(entries: Mapping[str, DataEntry]) -> Iterator[list[str]]:
+    """Yield the names of the entries of each archive."""
     batch = []
     size = 0
-    for name, file in files.items():
+    for name, entry in entries.items():
         batch.append(name)
-        size += file.stat().st_size + tarfile.BLOCKSIZE
+        size += entry.size + tarfile.BLOCKSIZE
         if size >= ARCHIVE_BYTES:
             yield batch
             batch = []
             size = 0
     if batch:
         yield batch
-
-
-def _give_to_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    member.mode = 0o644
-    member.uname = "root"
-    member.gname = "root"
-    return member

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import NoReturn
 
@@ -28,23 +29,47 @@ class DataSources:
         base: the folder that a folder on the host stands for.
         root: `data.root` relative to `base`, with its placeholders.
         paths: the files and folders below `base` that are copied.
+        foreign: what the host must not get: a description by resolved path.
     """
 
     base: Path
     root: str
     paths: frozenset[Path]
+    foreign: Mapping[Path, str] = field(default_factory=dict)
 
-    def list_files(self) -> dict[str, Path]:
-        """Return all files by their paths relative to `base`; links are followed.
+    def walk(self, path: Path, warn: Callable[[str], None]) -> Iterator[Path]:
+        """Yield a path and all below it, following links; an empty folder may be a class.
 
         Raises:
-            DataError: if a folder cannot be read.
+            ConfigError: if a link leads to something foreign, or in a circle.
+            OSError: if a folder cannot be read.
         """
-        files = [*self.paths]
-        for path in filter(Path.is_dir, self.paths):
-            for place, _, names in os.walk(path, onerror=raise_read_error, followlinks=True):
-                files += [Path(place, name) for name in names]
-        return {file.relative_to(self.base).as_posix(): file for file in files if file.is_file()}
+        if not (path.is_file() or path.is_dir()):
+            warn(f"copy_data leaves out {path}, which leads to no file or folder")
+            return
+        if path.is_symlink():
+            self._check_link(path, warn)
+        yield path
+        if path.is_dir():
+            for child in sorted(path.iterdir()):
+                yield from self.walk(child, warn)
+
+    def find_foreign(self, path: Path) -> str | None:
+        """Return the description of something foreign that a path is or contains."""
+        return self._foreign_by_folder.get(path.resolve())
+
+    @cached_property
+    def _foreign_by_folder(self) -> dict[Path, str]:
+        return {up: what for path, what in self.foreign.items() for up in (path, *path.parents)}
+
+    def _check_link(self, link: Path, warn: Callable[[str], None]) -> None:
+        target = link.resolve()
+        if what := self.find_foreign(target):
+            raise ConfigError("copy_data", f"the link {link} leads to {what}", "Remove the link.")
+        if target.is_dir() and target in map(Path.resolve, link.parents):
+            raise ConfigError("copy_data", f"the link {link} leads in a circle", "Remove the link.")
+        if what := next(filter(None, map(self.foreign.get, target.parents)), None):
+            warn(f"copy_data follows links in {link.parent} to a part of {what}")
 
 
 def raise_read_error(error: OSError) -> NoReturn:
@@ -70,7 +95,7 @@ def select_data_sources(
         config: the configuration.
         nodes: the devices of one host, and the cloud if it runs there.
         private: files and folders that must not leave this machine.
-        warn: gets a sentence for each path of a Flower app that is not copied.
+        warn: gets a sentence for each path of a Flower app that is not copied, or is shared.
 
     Raises:
         ConfigError: if data are missing, or cannot be copied without those of other nodes.
@@ -91,29 +116,35 @@ def select_data_sources(
         paths = {node: [Path(os.path.abspath(config.data_root(node) or ""))] for node in readers}
         if config.data.is_own and not paths[CLOUD][0].exists():  # it needs no test data
             paths[CLOUD] = []
-        is_common = "{name}" not in root and "{edge}" not in root
-        if config.data.is_own and is_common and not nodes.issuperset(config.tree.devices):
-            problem = "all devices have the same data.root, so a host would get the others' data"
-            raise ConfigError("copy_data", problem, "Give each a folder, as in data/{name}.")
     own = {path: node for node in sorted(nodes) for path in paths[node]}
-    foreign = {path.resolve(): f"the data of {node}" for node in readers for path in paths[node]}
-    for path in own:
-        foreign.pop(path.resolve(), None)
-    foreign |= {path.resolve(): str(path) for path in private}
-    _check_paths(own, foreign)
-    return DataSources(base, root, frozenset(own))
-
-
-def _check_paths(own: Mapping[Path, str], foreign: Mapping[Path, str]) -> None:
-    """Raise ConfigError if a node's path (path -> node) is missing or contains a foreign one."""
-    contents = {folder: what for path, what in foreign.items() for folder in (path, *path.parents)}
+    # Of the nodes that share a path, a device is named rather than the cloud.
+    others = {path.resolve(): node for node in readers if node not in nodes for path in paths[node]}
     for path, node in own.items():
-        if not path.exists():
-            hint = "If the data are on its host already, remove that host's copy_data."
-            raise ConfigError("copy_data", f"{path}, the data of {node}, does not exist", hint)
-        if what := contents.get(path.resolve()):
-            hint = "Give these data a folder of their own, or remove that host's copy_data."
-            raise ConfigError("copy_data", f"{path}, the data of {node}, also has {what}", hint)
+        other = others.pop(path.resolve(), CLOUD)
+        if other == CLOUD:
+            continue
+        shared = f"{node} shares {path} with {other}, which is not on its host"
+        if config.data.is_own:
+            problem = f"{shared}, so that host would get the others' data"
+            raise ConfigError("copy_data", problem, "Give each device a folder, as in data/{name}.")
+        if config.app is not None and path.is_dir():
+            warn(f"{shared}; copy_data sends the whole folder")
+    foreign = {path: f"the data of {node}" for path, node in others.items()}
+    foreign |= {path.resolve(): str(path) for path in private}
+    sources = DataSources(base, root, frozenset(own), foreign)
+    for path, node in own.items():
+        _check_own_path(sources, path, node)
+    return sources
+
+
+def _check_own_path(sources: DataSources, path: Path, node: str) -> None:
+    """Raise ConfigError if a node's path is missing or contains a foreign one."""
+    if not path.exists():
+        hint = "If the data are on its host already, remove that host's copy_data."
+        raise ConfigError("copy_data", f"{path}, the data of {node}, does not exist", hint)
+    if what := sources.find_foreign(path):
+        hint = "Give these data a folder of their own, or remove that host's copy_data."
+        raise ConfigError("copy_data", f"{path}, the data of {node}, also has {what}", hint)
 
 
 def _list_app_paths(texts: Mapping[str, str]) -> list[Path]:

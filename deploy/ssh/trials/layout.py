@@ -180,7 +180,7 @@ def get_ledger_folder(config: Config, host: InventoryHost) -> str:
 
 def build_node_command(host: InventoryHost, unit: SystemdUnit, folder: TrialFolder) -> list[str]:
     """Return the command of a node's process."""
-    python = host.python or f"{host.paths.venv}/bin/python"
+    python = host.interpreter
     options = ["--name", unit.node, "--state", f"{folder.run}/{RunFiles.CHECKPOINTS}"]
     if unit.role == CLOUD:
         options = ["--out", folder.run, *(["--page", host.page] if host.page else [])]

@@ -53,6 +53,8 @@ models of `adapt`. Checkpoints are large, and the secrets of noise must not leav
 RESTART_FAULT = "restart"
 DISK_FAULT = "disk"
 
+CLAIM_LOST_MESSAGE = "has restarted, or another command has taken it"
+
 
 class ClaimLost(RunFailed):
     """A machine has restarted since it was claimed, or another command has taken it."""
@@ -84,6 +86,10 @@ class MachineFacts:
         hierfl_version: the version in the host's `python`, if it was asked for.
         code_hashes: the SHA-256 of each file of the user's code, by path.
         systemd_version: None if it is unknown.
+        boot: a text that changes with each boot.
+        is_new_claim: whether a boot or another command may have changed the machine's files.
+        enabled_units: the units of a deployment that a boot starts.
+        stopped_units: those that a boot has started since the last claim, and this one has stopped.
     """
 
     address: str
@@ -94,6 +100,10 @@ class MachineFacts:
     hierfl_version: str
     code_hashes: dict[str, str]
     systemd_version: int | None
+    boot: str
+    is_new_claim: bool
+    enabled_units: tuple[str, ...]
+    stopped_units: tuple[str, ...]
 
 
 class TrialMachine:
@@ -118,19 +128,28 @@ class TrialMachine:
         return TrialFolder(f"{self._trials_folder}/{self._owner.name}-{attempt}", name)
 
     def claim(
-        self, folder: TrialFolder, kept: Collection[str], checks_python: bool
+        self, folder: TrialFolder, kept: Collection[str], last: MachineFacts | None
     ) -> MachineFacts:
         """Reserve the machine unless it is in use, and return its state.
 
         Args:
             folder: that of the attempt whose states are asked for.
             kept: the attempts whose folders stay; this command's other folders are removed.
-            checks_python: whether to ask for the version of hierfl in the host's `python`.
+            last: the answer to this command's last successful claim. Without one, the host's
+                `python` is asked for its version of hierfl.
         """
-        python = self.host.python if checks_python else None
+        python = None if last else self.host.python
         summary = f"{folder.run}/{RunFiles.SUMMARY}"
         lines = self._run_step(
-            "claim", folder.path, summary, CLAIM_S, python or "", _join_unit_files(), *kept
+            "claim",
+            folder.path,
+            summary,
+            CLAIM_S,
+            python or "",
+            _join_unit_files(),
+            last.boot if last else "",
+            " ".join(last.enabled_units) if last else "",
+            *kept,
         )
         systemd = re.match("[0-9]+", "".join(lines["systemd"]))
         deployed = next(iter(lines["deployed"]), "")
@@ -144,6 +163,10 @@ class TrialMachine:
             "".join(lines["python"]),
             {path: digest for digest, _, path in hashes},
             int(systemd[0]) if systemd else None,
+            "".join(lines["boot"]),
+            bool(lines["new_claim"]),
+            tuple(lines["enabled"]),
+            tuple(lines["stopped"]),
         )
 
     def has_files(self, names: Sequence[str], folders: Sequence[str]) -> bool:
@@ -152,14 +175,14 @@ class TrialMachine:
         return bool(self.remote.run_as_root(script, on_retry=lambda _: None))
 
     def hash_files(self, folder: str) -> dict[str, str]:
-        """Return the SHA-256 of each file in a folder, by its relative path."""
+        """Return the SHA-256 of each file in a folder, or `FOLDER_HASH`, by relative path."""
         output = BytesIO()
         self._receive_output(build_script_call("hash_files.sh", folder), output)
         entries = (os.fsdecode(one).partition("  ./") for one in output.getvalue().split(b"\0"))
         return {path: digest for digest, _, path in entries if path}
 
     def write_data(self, folder: str, archive: bytes | Path, stale: Sequence[str] = ()) -> None:
-        """Remove the `stale` files from a folder of copied data, and unpack a tar archive there."""
+        """Remove the `stale` paths from a folder of copied data, and unpack a tar archive there."""
         host = self.host
         self._run_step("write_data", folder, host.user, host.paths.state, *stale, data=archive)
 
@@ -167,9 +190,8 @@ class TrialMachine:
         self, action: str, token: str, addresses: Sequence[str]
     ) -> defaultdict[str, list[str]]:
         """Run probe_ports.py; return its lines by their first word."""
-        python = self.host.python or f"{self.host.paths.venv}/bin/python"
         program = read_script("probe_ports.py")
-        return self._run_step("probe", python, program, action, token, *addresses)
+        return self._run_step("probe", self.host.interpreter, program, action, token, *addresses)
 
     def start(
         self,
@@ -223,6 +245,7 @@ class TrialMachine:
             " ".join(writable),
             " ".join(shared),
             "\n".join(sorted(stale)),
+            host.interpreter,
             *starts,
             data=pack_tar_archive(changed),
         )
@@ -287,7 +310,7 @@ class TrialMachine:
         script = self._build_step(step, *arguments)
         lines = group_lines(self.remote.run_as_root(script, data, on_retry=lambda _: None))
         if lines["unclaimed"]:
-            raise ClaimLost("has restarted, or another command has taken it")
+            raise ClaimLost(CLAIM_LOST_MESSAGE)
         return lines
 
     def _receive_output(self, script: str, file: IO[bytes]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from hierfl.config import Config
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.installation import install_package
-from hierfl.deploy.ssh.inventory import HostInventory
+from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost
 from hierfl.deploy.ssh.trials.data_copies import TrialData, point_to_copy
 from hierfl.deploy.ssh.trials.data_sources import DataSources
 from hierfl.deploy.ssh.trials.host_pool import HostPool
@@ -45,6 +45,10 @@ class HostPreparation:
         self._report = report
         self._sources: dict[str, DataSources] = {}
         self._checked_routes = set[tuple[str, str, str]]()
+
+    def forget_host(self, host: InventoryHost) -> None:
+        """Let the next trial look anew at the data of a host, which may have lost them."""
+        self._data.forget_host(host)
 
     def plan_data(self, config: Config, inventory: HostInventory) -> HostInventory:
         """Choose the data that `supply_hosts` copies; return the hosts as they read the copies."""

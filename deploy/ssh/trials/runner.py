@@ -30,6 +30,7 @@ from hierfl.deploy.ssh.trials.archives import (
 from hierfl.deploy.ssh.trials.data_copies import TrialData
 from hierfl.deploy.ssh.trials.host_pool import HostPool, print_warning, require_all
 from hierfl.deploy.ssh.trials.machine import (
+    CLAIM_LOST_MESSAGE,
     DISK_FAULT,
     RESTART_FAULT,
     ClaimLost,
@@ -144,7 +145,7 @@ class HostRunner:
         self._inventory: HostInventory | None = None
         self._packages = TrialPackages()
         self._used_hosts = dict[str, InventoryHost]()
-        self._checked_hosts = set[str]()
+        self._last_claims = dict[str, MachineFacts]()
         self._kept_attempts = set[str]()
         self._has_nodes = False
         self._warn_once = cache(print_warning)
@@ -320,16 +321,24 @@ class HostRunner:
 
     def _claim_hosts(self, trial: _Trial) -> dict[str, MachineFacts | HierflError]:
         """Claim a trial's hosts, and name any deployment the first time."""
+        preparation = self._preparation
 
         def claim(machine: TrialMachine) -> MachineFacts:
             host = machine.host
-            is_new = host.name not in self._checked_hosts
-            facts = machine.claim(trial.locate_folder(machine), self._kept_attempts, is_new)
+            last = self._last_claims.get(host.name)
+            facts = machine.claim(trial.locate_folder(machine), self._kept_attempts, last)
             if facts.refusal is None or facts.states:
                 self._used_hosts[host.name] = host
-            if is_new and facts.refusal is None:
-                self._check_host(host, facts)
-                self._checked_hosts.add(host.name)
+            if facts.stopped_units:
+                print_warning(
+                    f"{host.name}'s boot started {facts.deployed}, which is stopped again"
+                )
+            if facts.is_new_claim:
+                preparation.forget_host(host)
+            if facts.refusal is None:
+                if last is None:
+                    self._check_host(host, facts)
+                self._last_claims[host.name] = facts
             return facts
 
         # Of two commands that begin together, the one that gets the first host gets all.
@@ -373,6 +382,8 @@ class HostRunner:
             fleet.add_encoder_files()
         if preparation.supply_hosts(fleet, facts):
             facts = _require_claims(self._claim_hosts(trial))  # claims may have expired meanwhile
+            if lost := [name for name, answer in facts.items() if answer.is_new_claim]:
+                raise ClaimLost(f"{lost[0]}: {CLAIM_LOST_MESSAGE}")
         # Before config.yaml is written, so that the folder still takes a corrected address.
         preparation.check_routes(config, inventory, trial.record.machines)
         if resumes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -37,7 +38,14 @@ def read_on_host(node: str) -> dict[str, str]:
 
 def list_selected(*sets: str) -> list[str]:
     config = load_config(None, ["edges=[{name: a, devices: 2}]", *sets])
-    return sorted(select_data_sources(config, ["a-0"], [Path("hosts.yaml")], print).list_files())
+    sources = select_data_sources(config, ["a-0"], [Path("hosts.yaml")], print)
+    found = [path for top in sources.paths for path in sources.walk(top, print) if path.is_file()]
+    return [path.relative_to(sources.base).as_posix() for path in found]
+
+
+def ask_for_copies() -> None:
+    hosts = Path("hosts.yaml")
+    hosts.write_text(hosts.read_text().replace("  nodes:", "  copy_data: true\n  nodes:"))
 
 
 @needs_root
@@ -53,10 +61,9 @@ def test_only_what_differs_is_copied_and_the_hosts_own_files_stay(hierfl, monkey
     odd = "-März 'x' $y \\ *\n.csv"
     write_files(f"data/a-0/{odd}", f"data/a-0/old/{odd}", "data/a-0/new.csv", "data/a-1/b.csv")
     write_files("lab/state/data/a-0/own.csv")
-    hosts = Path("hosts.yaml")
-    hosts.write_text(hosts.read_text().replace("  nodes:", "  copy_data: true\n  nodes:"))
+    ask_for_copies()
     assert "copying data: 4 files" in run_with(hierfl, OWN, "one")
-    Path(f"data/a-0/old/{odd}").unlink()
+    shutil.rmtree("data/a-0/old")
     Path("data/a-0/new.csv").write_text("changed")
     assert run_with(hierfl, OWN, "two").startswith("hub: copying data: 1 file,")
     assert read_on_host("a-0") == {odd: odd, "new.csv": "changed"}
@@ -93,6 +100,7 @@ def test_a_host_gets_what_its_nodes_read(keys, files) -> None:
     ("sets", "error"),
     [
         ([OWN, "data.root=data"], "would get the others' data"),
+        ([OWN, "data.root=data/{edge}"], "a-0 shares .* with a-1"),
         ([OWN, "data.root=none/{name}"], "the data of a-0, does not exist"),
         (["data={root: ., dataset: {csv: {}}}"], r"also has hosts\.yaml"),
         (["data={dataset: {csv: {}}}"], r"needs data\.root"),
@@ -103,3 +111,55 @@ def test_a_folder_with_more_than_the_nodes_data_is_refused(sets, error) -> None:
     write_files("data/a-0/0.csv", "data/a-1/1.csv")
     with pytest.raises(ConfigError, match=error):
         list_selected(*sets)
+
+
+@pytest.mark.parametrize(
+    ("target", "error"),
+    [("../a-1", "the data of a-1"), ("../../hosts.yaml", r"hosts\.yaml"), (".", "in a circle")],
+)
+def test_a_link_to_more_than_the_nodes_data_is_refused(target, error) -> None:
+    write_files("data/a-0/0.csv", "data/a-1/1.csv")
+    Path("data/a-0/link").symlink_to(target)
+    with pytest.raises(ConfigError, match=error):
+        list_selected(OWN)
+
+
+def test_a_broken_link_and_an_apps_shared_folder_are_named(capsys) -> None:
+    write_files("data/a/0.csv")
+    Path("data/a/1.csv").symlink_to("unmounted")
+    assert list_selected("app={path: app, node_config: {x: 'data/{edge}'}}") == ["data/a/0.csv"]
+    shared, broken = capsys.readouterr().out.splitlines()
+    assert "with a-1" in shared and "1.csv, which leads to no file" in broken
+
+
+@needs_root
+def test_a_copy_has_the_same_folders_even_if_they_are_empty(hierfl) -> None:
+    def list_tree(top: Path) -> dict[Path, bool]:
+        return {path.relative_to(top): path.is_dir() for path in top.rglob("*")}
+
+    ask_for_copies()
+    for out, file, empty in (("one", "cat", "dog/young"), ("two", "dog", "cat")):
+        write_files(f"data/a-0/{file}")
+        for folder in (f"a-0/{empty}", f"a-0/{out}", "a-1"):
+            Path("data", folder).mkdir(parents=True)
+        run_with(hierfl, OWN, out)
+        (copy,) = Path("lab/state-trials/copied-data").iterdir()
+        assert list_tree(copy) == list_tree(Path("data"))
+        shutil.rmtree("data")
+
+
+@needs_root
+@pytest.mark.some(1)
+@pytest.mark.parametrize("edit", ["echo more >>", "echo other rows >", ": >"])
+def test_erased_data_are_copied_again_as_the_first_trial_had_them(hierfl, edit) -> None:
+    write_files("data/a-0/0.csv", "data/a-1/1.csv")
+    ask_for_copies()
+    Path("lab/at-login").write_text(
+        "if [ -e out/seed=1/summary.json ]; then rm -r lab/at-login lab/run/* lab/state-trials\n"
+        f"touch data/a-0/later.csv; {edit} data/a-0/0.csv; fi"
+    )
+    done = hierfl(*SWEEP, *HOSTS, "--set", OWN)
+    if edit.endswith(">>"):
+        assert done.code == 0 and read_on_host("a-0") == {"0.csv": "0.csv"}
+    else:
+        assert done.code == 1 and "0.csv has changed during this command" in done.err
