@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
@@ -70,7 +71,13 @@ class EdgeTierSettings:
         project = read_pyproject(folder)
         clientapp = CLIENT_APP_REFERENCE if cluster.is_region else self.clientapp
         components = {"serverapp": SERVER_APP_REFERENCE, "clientapp": clientapp}
-        project["tool"]["flwr"]["app"]["components"] = components
+        app = project["tool"]["flwr"]["app"]
+        app["components"] = components
+        # The copy has only the chosen files, and Flower refuses a pattern that matches none.
+        app.pop("fab-exclude", None)
+        if "fab-include" in app:
+            files = sorted(file.relative_to(folder) for file in folder.rglob("*") if file.is_file())
+            app["fab-include"] = [f"/{glob.escape(file.as_posix())}" for file in files]
         project["tool"]["hierfl"]["edge"] = asdict(cluster)
         (folder / "pyproject.toml").write_text(tomli_w.dumps(project), encoding="utf-8")
 
