@@ -58,7 +58,7 @@ Keys are optional unless a table says *required*, and `null` unsets a value that
 ROOT_SECTION_TITLE = "General"
 
 TOPICS = {
-    ROOT_SECTION_TITLE: "name seed folder",
+    ROOT_SECTION_TITLE: "name seed folder include_files",
     "Nodes and machines": "edges cloud security proxy runtime device hosts machines",
     "Model and data": "task model loss data evaluate personal adapt app",
     "Training": "algorithm weights downlink uplink overlap privacy report_loss",

@@ -21,6 +21,9 @@ algorithm: {name: ef-lion, lr: 0.004, edge_steps: 10, rounds: 20}
 # The result is the model of the round that was best on the held-out samples.
 evaluate: {keep_best: true, prefer_best: true}
 
+# Nodes and exported models get your code, and only the other files named here, such as a vocabulary.
+include_files: []
+
 edges:
 - name: edge-1
   devices: [device-1, device-2]
