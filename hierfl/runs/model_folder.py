@@ -18,6 +18,7 @@ from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
 from hierfl.config.formats import make_model_header
 from hierfl.config.project_files import list_project_files
+from hierfl.config.secrets import hide_credentials
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
@@ -77,10 +78,12 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
     settings["data"] = {key: settings["data"][key] for key in sorted(_STORED_DATA_KEYS)}
     if loss := config.loss.model_dump(mode="json", exclude_defaults=True):
         settings["loss"] = loss
+    if config.include_files:  # for an export of this folder
+        settings["include_files"] = config.include_files
     stored_facts.pop("input_kind", None)  # beside the facts, where earlier releases ignore it
     tree = {
         **make_model_header(RECENT_PAST_KEY in (run_info.get("anomaly_scorer") or ())),
-        **settings,
+        **hide_credentials(settings),
         "input_kind": facts.input_kind,
         "learnt_from": stored_facts,
         # A device's own folder overrides these with `run_info`.

@@ -65,7 +65,7 @@ def parse_model_json(file: Path) -> tuple[Config, Facts]:
         tree = convert_model_header(json.loads(file.read_bytes()))
         config = make_config(
             _PLACEHOLDER_TOPOLOGY
-            | ({"loss": tree["loss"]} if "loss" in tree else {})
+            | {key: tree[key] for key in ("loss", "include_files") if key in tree}
             | {k: tree[k] for k in STORED_CONFIG_KEYS | make_format_header().keys()},
             str(file),
         )
