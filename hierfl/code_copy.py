@@ -34,12 +34,13 @@ class CodeCopy(MetaPathFinder):
         self._contents: dict[str, bytes] = {}
         self.results: dict[str, Any] = {}  # of `compute_once`
 
-    def read(self, file: Path) -> bytes:
-        """Return a file's content, which is read from the disk only the first time."""
+    def read(self, file: Path, *, keep: bool = True) -> bytes:
+        """Return a file's content from the copy, or else from the disk; `keep` then copies it."""
         path = os.path.realpath(file)
-        if path not in self._contents:
-            self._contents[path] = file.read_bytes()
-        return self._contents[path]
+        if path in self._contents:
+            return self._contents[path]
+        content = file.read_bytes()
+        return self._contents.setdefault(path, content) if keep else content
 
     def serialize(self) -> bytes:
         """Return the content of a file for `load`."""
@@ -113,14 +114,16 @@ def activate_code_copy() -> CodeCopy | None:
     return copy
 
 
-def read_user_file(file: Path) -> bytes:
+def read_user_file(file: Path, *, keep: bool = True) -> bytes:
     """Return a file of the user's code, from the command's copy if there is one.
+
+    Without `keep`, a file that the copy lacks is not added to it.
 
     Raises:
         OSError: if the file cannot be read.
     """
     copy = activate_code_copy()
-    return copy.read(file) if copy else file.read_bytes()
+    return copy.read(file, keep=keep) if copy else file.read_bytes()
 
 
 def compute_once(key: str, compute: Callable[[], _Result]) -> _Result:

@@ -398,6 +398,7 @@ hierfl.config.own_code:named_files hierfl.config.user_modules:list_user_source_f
 hierfl.config.own_code:own_code hierfl.config.user_modules:collect_user_code
 hierfl.config.own_code:references hierfl.config.user_modules:iter_module_references
 hierfl.config.own_code:root_of hierfl.config.user_modules:find_import_root
+hierfl.config.user_modules:hash_user_sources hierfl.runs.code_record:hash_user_sources
 hierfl.config.own_code:source_of hierfl.config.user_modules:find_module_source
 hierfl.config.quantities:LEAST_RATE hierfl.config.quantities:MIN_RATE_BITS_PER_S
 hierfl.config.quantities:Speed hierfl.config.quantities:GradientSpeed

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import glob
 import os
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -43,26 +43,52 @@ def find_data_owners(config: Config, code: Collection[Path] = ()) -> dict[Path, 
     nodes_by_root = defaultdict[Path, set[str]](set)
     for node in (CLOUD, *config.tree.devices):
         nodes_by_root[config.data_root(node) or config.folder or Path()].add(node)
-    owners = {}
+    nodes_by_path = defaultdict[Path, set[str]](set)
+    is_common = len(nodes_by_root) == 1
     for written, nodes in nodes_by_root.items():
-        root = written.resolve()
-        is_mixed = config.data.root is None or any(path.is_relative_to(root) for path in code)
-        for path in _iter_reader_paths(config, root) if is_mixed else [root]:
-            others = owners[path].nodes if path in owners else frozenset[str]()
-            owners[path] = DataOwners(others | nodes)
-    return owners
+        is_named_after_node = CLOUD not in nodes or CLOUD in written.parts
+        copies = _iter_copies(written, code) if is_named_after_node else ()
+        for root in {written.resolve(), *copies}:
+            is_mixed = config.data.root is None or _has_code(root, code)
+            for path in _iter_reader_paths(config, root, code) if is_mixed else [root]:
+                nodes_by_path[path] |= nodes
+    # A reader then finds each machine's own files under one path, so those here are not for others.
+    is_local = is_common and config.data.is_own and config.data.dataset.name is None
+    return {
+        path: DataOwners(frozenset(nodes), not is_local) for path, nodes in nodes_by_path.items()
+    }
 
 
-def _iter_reader_paths(config: Config, root: Path) -> Iterator[Path]:
+def _has_code(folder: Path, code: Collection[Path]) -> bool:
+    return any(path.is_relative_to(folder) for path in code)
+
+
+def _iter_copies(root: Path, code: Collection[Path]) -> Iterator[Path]:
+    """Yield the places of a node's data in packages that were copied, as into a model folder."""
+    for package in code:
+        for index, part in enumerate(root.parts[:-1]):
+            if part == package.name:
+                yield package.joinpath(*root.parts[index + 1 :])
+
+
+def _iter_reader_paths(config: Config, root: Path, code: Collection[Path]) -> Iterator[Path]:
     """Yield the files and folders below `root` that the keys of a reader name."""
     if config.data.dataset.name is not None:
         return
     settings = dict(config.data.dataset.reader[1])
-    for value in (settings.get(key) for key in ("files", "folder", "test")):
-        for pattern in value if isinstance(value, list | tuple) else [value]:
-            if isinstance(pattern, str):
-                names = glob.glob(pattern, root_dir=root, recursive=True)
-                yield from ((root / name).resolve() for name in names)
+    for pattern in (settings.get("files") or settings.get("folder") or ".", settings.get("test")):
+        if not isinstance(pattern, str):
+            continue
+        if (folder := (root / pattern).resolve()).is_dir():
+            paths = [*folder.glob("*/")] if _has_code(folder, code) else [folder]
+        else:
+            # Readers also take FEB.CSV, and rotated logs such as feb.csv.1.
+            stem, suffix = os.path.splitext(pattern)
+            paths = []
+            for ending in (suffix, suffix.upper(), f"{suffix}[.-]*"):
+                with suppress(ValueError, NotImplementedError):  # the reader reports the pattern
+                    paths += root.glob(stem + ending)
+        yield from (path.resolve() for path in paths if not _has_code(path, code))
 
 
 def _find_app_data_owners(config: Config, app: Path) -> dict[Path, DataOwners]:

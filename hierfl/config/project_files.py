@@ -48,6 +48,7 @@ _HIERFL_REQUIREMENT_PATTERN = re.compile(
 )
 
 _CODE_SUFFIXES = (".py", ".so", ".pyd")
+_VERSION_SUFFIXES = (".py", ".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
 _HIDDEN_SECRET_PATTERN = re.compile(r"\.(env(\..*)?|git|ssh|netrc|hierfl)")
 
 
@@ -160,9 +161,7 @@ def list_project_files(config: Config, private: Iterable[Path | None] = ()) -> U
         return UserCodeBundle(Path.cwd())
 
     def list_files() -> UserCodeBundle:
-        named = [folder / (find_module_source(folder, module) or "") for module in modules]
-        owners = find_data_owners(config, [path.resolve() for path in named])
-        lister = _ProjectLister(folder, config.include_files, owners, config.security.certs)
+        lister = _make_lister(config, folder, modules)
         return lister.list_app() if config.app else lister.list_modules(modules)
 
     data = config.app.node_config if config.app else (config.data.root, config.data.dataset)
@@ -175,6 +174,27 @@ def list_project_files(config: Config, private: Iterable[Path | None] = ()) -> U
         if _is_code(path) or staying.isdisjoint(_list_enclosing((bundle.root / path).resolve()))
     )
     return replace(bundle, paths=tuple(paths))
+
+
+def list_version_files(config: Config, folder: Path, modules: Collection[str]) -> list[str]:
+    """Return the Python files and files of settings that belong to some modules of a folder.
+
+    A run on this machine can read them whatever `include_files` says, and despite a syntax error.
+
+    Raises:
+        ConfigError: if a file cannot be read, or a pattern is not valid.
+    """
+    bundle = _make_lister(config, folder, modules, _VERSION_SUFFIXES).list_modules(modules)
+    return [*bundle.paths, *bundle.left_out]
+
+
+def list_user_source_files(config: Config) -> set[Path]:
+    """Return the Python files of `list_project_files`; none if a module is missing or faulty."""
+    try:
+        code = list_project_files(config)
+    except ConfigError:
+        return set()
+    return {code.root / path for path in code.paths if path.endswith(".py")}
 
 
 def list_app_files(folder: Path) -> UserCodeBundle:
@@ -230,16 +250,15 @@ def list_data_files(
             return
         is_hidden = bool(above) and entry.name.startswith(".")
         found = _find_owners(real, owners) if not above or entry.is_symlink() else owners.get(real)
+        is_foreign = found is not None and found.nodes.isdisjoint(nodes)
+        # With data/{edge}, the cloud's data are data/, into which a device's own link may lead.
+        if found and found.nodes == {CLOUD} and real not in owners:
+            is_foreign = False
         if (
             (real in staying and not (holds_project and not above))
             or (is_hidden and (holds_project or _HIDDEN_SECRET_PATTERN.fullmatch(entry.name)))
             or (holds_project and is_leftover(entry.name))
-            # A node's link into the cloud's folder, such as data/ for data/{edge}, is its own.
-            or (
-                found
-                and found.nodes.isdisjoint(nodes)
-                and (real in owners or found.nodes != {CLOUD})
-            )
+            or is_foreign
             or (not is_folder and is_private_file(real))
         ):
             withheld.append(entry)
@@ -263,7 +282,10 @@ def list_data_files(
 
 
 class _ProjectLister:
-    """Sorts the files below one folder into those for all, those for some nodes, and the rest."""
+    """Sorts the files below one folder into those for all, those for some nodes, and the rest.
+
+    With `suffixes`, no other file is looked at, and syntax errors are left to the import.
+    """
 
     def __init__(
         self,
@@ -271,16 +293,14 @@ class _ProjectLister:
         patterns: Collection[str] | None,
         owners: Mapping[Path, DataOwners],
         certs: Path | None,
+        suffixes: tuple[str, ...] = (),
     ) -> None:
+        self._suffixes = suffixes
         self._folder = folder
         self._patterns = patterns
         self._owners = owners
         self._certs = certs.resolve() if certs else None
         self._is_included = self._compile("include_files", patterns or ())
-        # As in a shell, `*` does not stand for a hidden name.
-        dotted = [text for text in patterns or () if re.search(r"(^|/)\.[^/]", text)]
-        self._is_named_hidden = self._compile("include_files", dotted)
-        self._enters_hidden = bool(dotted)
 
     def list_app(self) -> UserCodeBundle:
         """List the folder as a Flower app."""
@@ -290,7 +310,7 @@ class _ProjectLister:
         is_excluded = self._compile("fab-exclude", table.get("fab-exclude", ()))
         files = [
             file
-            for file in self._iter_files(self._folder)
+            for file in self._iter_files(self._folder, table.get("fab-include", ()))
             if file == project_file
             or ((is_bundled(file) or self._is_included(file)) and not is_excluded(file))
         ]
@@ -307,7 +327,8 @@ class _ProjectLister:
         waiting = [*modules]
         while waiting:
             source = find_module_source(self._folder, waiting.pop())
-            if source is None or source in files_by_source:
+            # hierfl may lie in the folder, as in its repository, but nodes have their own.
+            if source is None or source == Path("hierfl") or source in files_by_source:
                 continue
             path = self._folder / source
             files_by_source[source] = [*self._iter_files(path)] if path.is_dir() else [path]
@@ -326,6 +347,8 @@ class _ProjectLister:
             package = file.relative_to(self._folder).parts[:-1]
             return [*iter_imported_modules(_read_file(file), package)]
         except SyntaxError as error:
+            if self._suffixes:
+                return []
             raise ConfigError(
                 f"{file}:{error.lineno}", f"has a syntax error: {error.msg}"
             ) from None
@@ -355,8 +378,12 @@ class _ProjectLister:
                 left_out.append(path)
         return replace(bundle, paths=tuple(paths), node_data=node_data, left_out=tuple(left_out))
 
-    def _iter_files(self, start: Path) -> Iterator[Path]:
+    def _iter_files(self, start: Path, more_patterns: Iterable[str] = ()) -> Iterator[Path]:
         """Yield the files below a folder, without private folders, backups and hidden files."""
+        # As in a shell, only a pattern with the dot names a hidden file; `*` does not.
+        patterns = [*(self._patterns or ()), *more_patterns]
+        dotted = [text for text in patterns if re.search(r"(^|/)\.[^/]", text)]
+        is_named_hidden = self._compile("include_files", dotted)
         for place, folders, names in os.walk(start):
             folder = Path(place)
             has_only_certs = folder.resolve() == self._certs and not any(folder.rglob("*.py"))
@@ -366,11 +393,14 @@ class _ProjectLister:
             folders[:] = [
                 name
                 for name in folders
-                if not is_leftover(name) and (self._enters_hidden or not name.startswith("."))
+                if not is_leftover(name) and (dotted or not name.startswith("."))
             ]
-            for file in (folder / name for name in names if not is_leftover(name)):
+            for name in names:
+                if is_leftover(name) or not name.endswith(self._suffixes or ""):
+                    continue
+                file = folder / name
                 is_hidden = any(part.startswith(".") for part in file.relative_to(start).parts)
-                if file.is_file() and (not is_hidden or self._is_named_hidden(file)):
+                if file.is_file() and (not is_hidden or is_named_hidden(file)):
                     yield file
 
     def _compile(self, key: str, patterns: Iterable[str]) -> Callable[[Path], bool]:
@@ -380,6 +410,14 @@ class _ProjectLister:
         except (TypeError, ValueError, re.error) as error:
             raise ConfigError(key, f"should be patterns as in .gitignore: {error}") from None
         return lambda file: spec.match_file(file.relative_to(self._folder))
+
+
+def _make_lister(
+    config: Config, folder: Path, modules: Iterable[str], suffixes: tuple[str, ...] = ()
+) -> _ProjectLister:
+    sources = filter(None, (find_module_source(folder, module) for module in modules))
+    owners = find_data_owners(config, [(folder / source).resolve() for source in sources])
+    return _ProjectLister(folder, config.include_files, owners, config.security.certs, suffixes)
 
 
 def _is_code(path: str) -> bool:

@@ -193,51 +193,17 @@ def _add_file_hashes(root: Path, module: str, files: dict[str, str]) -> set[str]
                 continue
             try:
                 text = read_user_file(file)
-                files[path.as_posix()] = _hash_source(text)
+                files[path.as_posix()] = hash_source(text)
                 waiting += iter_imported_modules(text, path.parent.parts)
             except (OSError, SyntaxError, ValueError):  # importing the module reports the details
                 continue
     return external_packages
 
 
-def _hash_source(text: bytes) -> str:
+def hash_source(text: bytes) -> str:
     """Hash a file, without the differences that editors and Git introduce between platforms."""
     text = text.removeprefix(_UTF8_BOM).replace(b"\r\n", b"\n").rstrip()
     return hashlib.sha256(text).hexdigest()[:HASH_HEX_DIGITS]
-
-
-def hash_user_sources(config: Config) -> dict[str, str]:
-    """Return the hash of each file of the user's code that a run can use, by relative path.
-
-    These are the modules that the topology or an app's pyproject.toml names, that file, what the
-    modules import from their folder, and all other modules of their packages, which may be imported
-    by a computed name. Missing and unreadable files are left out, since the run reports them.
-    """
-    hashes: dict[str, str] = {}
-    names = [module for module, _ in iter_module_references(config) if module != "__main__"]
-    modules: list[tuple[Path, str]] = []
-    for module in names:
-        with suppress(ModuleNotFoundError):
-            if root := find_import_root(module):
-                modules.append((root, module))
-    if config.app is not None:
-        app = config.app.path.expanduser().resolve()
-        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-            project = read_user_file(app / "pyproject.toml")
-            hashes["pyproject.toml"] = _hash_source(project)
-            components = tomllib.loads(project.decode())["tool"]["flwr"]["app"]["components"]
-            references = [*components.values(), config.app.edge_strategy, *names]
-            modules += [(app, one.partition(":")[0]) for one in references if one]
-    for root in dict.fromkeys(root for root, _ in modules):
-        imported = fingerprint_modules(pair for pair in modules if pair[0] == root).code
-        hashes |= imported
-        packages = [(root / path).parent for path in imported if path.endswith("/__init__.py")]
-        for file in {file for package in packages for file in package.rglob("*.py")}:
-            path = file.relative_to(root).as_posix()
-            if "/." not in path:  # editors keep their copies in hidden files and folders
-                with suppress(OSError):
-                    hashes[path] = _hash_source(read_user_file(file))
-    return dict(sorted(hashes.items()))
 
 
 def _get_package_version(name: str) -> str:

@@ -6,17 +6,24 @@ import os
 import secrets
 import sys
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hierfl.code_copy import CODE_COPY_VARIABLE, freeze_user_code
 from hierfl.config import Config
-from hierfl.config.user_modules import hash_user_sources, list_user_source_files
+from hierfl.config.project_files import list_project_files, list_user_source_files
+from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.process import slurm
 from hierfl.process.replace_file import replace_file
-from hierfl.runs.code_record import describe_code_change, format_file_names, read_code_record
+from hierfl.quoting import escape_unprintable
+from hierfl.runs.code_record import (
+    describe_code_change,
+    format_file_names,
+    hash_user_sources,
+    read_code_record,
+)
 from hierfl.runs.folder import report_write_errors
 
 
@@ -49,6 +56,34 @@ def share_code_copy(pending: Mapping[Path, Config]) -> Iterator[dict[str, str]]:
             if not may_be_requeued:
                 with suppress(OSError):
                     file.unlink()
+
+
+@contextmanager
+def warn_of_saved_files(configs: Iterable[Config]) -> Iterator[None]:
+    """After the block, name the project's files that are not code and were saved during it.
+
+    On this machine the user's code opens them itself, so no copy can stand in for them.
+    """
+    files = {}
+    for config in configs:
+        with suppress(ConfigError):  # the trial reports what matters of it
+            code = list_project_files(config)
+            files |= {path: code.root / path for path in (*code.other_paths, *code.left_out)}
+    times = {path: _read_save_time(file) for path, file in files.items()}
+    yield
+    if saved := [path for path, file in files.items() if _read_save_time(file) != times[path]]:
+        print(
+            f"warning: {escape_unprintable(format_file_names(saved))} changed during these runs; "
+            "if your code reads such a file, repeat them with another --out",
+            file=sys.stderr,
+        )
+
+
+def _read_save_time(file: Path) -> int | None:
+    try:
+        return file.stat().st_mtime_ns
+    except OSError:
+        return None
 
 
 def warn_of_changed_code(finished: Mapping[Path, Config]) -> None:

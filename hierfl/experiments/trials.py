@@ -32,7 +32,7 @@ from hierfl.config.read import read_raw_config
 from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.deploy.ssh.trials.runner import HostRunner, TrialFailed
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
-from hierfl.experiments.trial_code import share_code_copy, warn_of_changed_code
+from hierfl.experiments.trial_code import share_code_copy, warn_of_changed_code, warn_of_saved_files
 from hierfl.file_names import RunFiles
 from hierfl.planning.plan import check_runtime, resolve_config
 from hierfl.process import slurm
@@ -299,7 +299,8 @@ def run_trials(
     """
     done = [trial for trial in trials if trial.is_done]
     pending = {trial.folder: trial.config for trial in trials if not trial.is_done}
-    with share_code_copy(pending) as environment:
+    local = pending.values() if hosts is None else ()  # hosts get a copy of all files
+    with share_code_copy(pending) as environment, warn_of_saved_files(local):
         warn_of_changed_code({trial.folder: trial.config for trial in done})
         finished = _iter_finished_trials(trials, jobs, processes, hosts, environment)
         yield from _add_progress(finished, len(done), len(trials))

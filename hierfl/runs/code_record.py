@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import hashlib
 import json
+import tomllib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from hierfl.code_copy import read_user_file
 from hierfl.config import Config
 from hierfl.config.digest import HASH_HEX_DIGITS
-from hierfl.config.user_modules import hash_user_sources
+from hierfl.config.project_files import list_version_files
+from hierfl.config.user_modules import (
+    find_import_root,
+    fingerprint_modules,
+    hash_source,
+    iter_module_references,
+)
+from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import replace_file
 
@@ -49,6 +59,40 @@ class CodeRecord:
 def _get_module_path(file: str) -> str:
     """Return the same path for a module and for the package that it has become."""
     return file.replace("/__init__.py", ".py")
+
+
+def hash_user_sources(config: Config) -> dict[str, str]:
+    """Return the hash of each file of the user's code that a run can use, by relative path.
+
+    These are the modules that the topology or an app's pyproject.toml names, that file, what the
+    modules import from their folder, and all other modules and files of settings in their packages.
+    Missing and unreadable files are left out, since the run reports them.
+    """
+    hashes: dict[str, str] = {}
+    names = [module for module, _ in iter_module_references(config) if module != "__main__"]
+    modules: list[tuple[Path, str]] = []
+    for module in names:
+        with suppress(ModuleNotFoundError):
+            if root := find_import_root(module):
+                modules.append((root, module))
+    if config.app is not None:
+        app = config.app.path.expanduser().resolve()
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+            project = read_user_file(app / "pyproject.toml")
+            hashes["pyproject.toml"] = hash_source(project)
+            components = tomllib.loads(project.decode())["tool"]["flwr"]["app"]["components"]
+            references = [*components.values(), config.app.edge_strategy, *names]
+            modules += [(app, text.partition(":")[0]) for text in references if text]
+    for root in dict.fromkeys(root for root, _ in modules):
+        own = [module for folder, module in modules if folder == root]
+        hashes |= fingerprint_modules((root, module) for module in own).code
+        with suppress(ConfigError):
+            for path in list_version_files(config, root, own):
+                # Code opens its settings on the disk, unless they were copied for other machines.
+                with suppress(OSError):
+                    content = read_user_file(root / path, keep=path.endswith(".py"))
+                    hashes[path] = hash_source(content)
+    return dict(sorted(hashes.items()))
 
 
 def read_code_record(folder: Path) -> CodeRecord | None:

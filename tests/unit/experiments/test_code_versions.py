@@ -12,14 +12,14 @@ import pytest
 
 from hierfl.code_copy import freeze_user_code
 from hierfl.config import load_config
-from hierfl.config.user_modules import collect_user_code, hash_user_sources
+from hierfl.config.project_files import list_project_files
 from hierfl.experiments.code_versions import exclude_other_code
 from hierfl.experiments.table import ExperimentTable, build_sweep_table
-from hierfl.experiments.trial_code import share_code_copy
+from hierfl.experiments.trial_code import share_code_copy, warn_of_saved_files
 from hierfl.experiments.trials import ExperimentTrial, make_trial, run_trials
 from hierfl.loader import import_object
 from hierfl.process.manager import ProcessManager
-from hierfl.runs.code_record import describe_code_change, record_code
+from hierfl.runs.code_record import describe_code_change, hash_user_sources, record_code
 from hierfl.runs.folder import claim_run_folder
 from tests.unit.report.test_figures import write_run
 
@@ -71,6 +71,43 @@ def test_seeds_with_different_code_are_named_and_not_averaged() -> None:
     table = build_table(first, store_run(2))
     assert table.json_content[0]["accuracy"] == {"mean": None, "std": None, "of_seeds": [None, 0.5]}
     assert "differs from that of 0.1-2 (edited_width.py)" in table.failed["0.1-1"]
+
+
+def write_settings(text: str) -> None:
+    Path("edited_width").mkdir(exist_ok=True)
+    Path("edited_width/__init__.py").write_text("WIDTH = 4")
+    Path("edited_width/sizes.json").write_text(text)
+
+
+def test_seeds_with_different_settings_are_not_averaged(capsys: pytest.CaptureFixture[str]) -> None:
+    write_settings("32")
+    os.utime("edited_width/sizes.json", (1, 1))
+    with freeze_user_code(), warn_of_saved_files([plan_trial(1).config]):
+        first = store_run(1)
+        write_settings("1")
+        assert "(edited_width/sizes.json)" in build_table(first, store_run(2)).failed["0.1-1"]
+    assert "edited_width/sizes.json changed during" in capsys.readouterr().err
+
+
+def test_a_record_without_settings_matches_unchanged_code() -> None:
+    write_settings("32")
+    first = store_run(1)
+    record = json.loads((first.folder / "code.json").read_text())
+    del record["files"]["edited_width/sizes.json"]  # as 0.7.0 wrote it
+    (first.folder / "code.json").write_text(json.dumps(record))
+    assert build_table(first, store_run(2)).records[0]["accuracy"] == 0.375
+
+
+def test_the_copy_for_hosts_and_its_record_are_of_one_moment() -> None:
+    write_settings("32")
+    config = plan_trial(1).config
+    with freeze_user_code():
+        files, hashes = list_project_files(config).read_files(), hash_user_sources(config)
+        write_settings("1")
+        Path("edited_width/new notes.txt").touch()
+        assert hash_user_sources(config) == hashes
+        Path("edited_width/sizes.json").unlink()
+        assert list_project_files(config).read_files() == files
 
 
 def test_rows_with_different_code_are_named() -> None:
@@ -130,7 +167,7 @@ def test_a_requeued_job_keeps_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     set_width(2)
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     with share_code_copy({trial.folder: trial.config}):
-        assert collect_user_code(trial.config).read_files()["edited_width.py"] == b"WIDTH = 4\n"
+        assert list_project_files(trial.config).read_files()["edited_width.py"] == b"WIDTH = 4\n"
     assert not [*Path("out").iterdir()]
 
 
