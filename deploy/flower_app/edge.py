@@ -35,6 +35,7 @@ from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.frames import REVISION_RELAYS_MESSAGES
 from hierfl.link.loop import LinkLoop
 from hierfl.loader import add_search_folder
+from hierfl.membership.child import LinkNews
 from hierfl.membership.policy import count_needed_children
 from hierfl.telemetry.progress import LinkTraffic, StepDone
 from hierfl.telemetry.tier_traffic import TierTraffic
@@ -159,6 +160,11 @@ class AppEdgeProcess(EdgeShell):
         if welcome.revision >= REVISION_RELAYS_MESSAGES:
             self._device_reporter.restart()
         self._open_grid(welcome)
+
+    def _handle_news(self, news: LinkNews) -> None:
+        super()._handle_news(news)
+        if news is LinkNews.WELCOMED:  # a cloud that has restarted counts from these numbers on
+            self._report_traffic()
 
     def _report_fault(self, line: str) -> None:
         log.warning("%s", line)

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ from hierfl.cloud.views.base import (
 from hierfl.config import CLOUD, Tree
 from hierfl.deploy.flower_app.attendance import ExchangeAttendance, RoundAttendance
 from hierfl.deploy.flower_app.sizes import count_array_elements
+from hierfl.deploy.flower_app.traffic_totals import CountsByKind, StoredTrafficTotals
 from hierfl.file_names import RunFiles
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
@@ -80,6 +81,16 @@ class LinkCounters:
             self.faults + other.faults,
         )
 
+    def count_by_kind(self) -> CountsByKind:
+        """Return the counters by link or fault, under the keys of summary.json and `frames`."""
+        return {
+            "bytes": self.traffic.count_by_link("payload"),
+            "float32": self.float32.count_by_link("payload"),
+            "messages": self.traffic.count_by_link("messages"),
+            "frames": self.traffic.count_by_link("frames"),
+            "faults": asdict(self.faults),
+        }
+
     @classmethod
     def from_report(cls, report: LinkTraffic) -> LinkCounters:
         """Return the counters in a traffic report of an edge or a region."""
@@ -109,6 +120,7 @@ class AppRoundTracker(View):
         network: counts the IP bytes; None: they are unknown.
         collect_node_costs: returns the CPU, memory and energy for the line of a round.
         nodes: writes nodes.csv; None: the run has no such file.
+        count_own_faults: returns the faults on the cloud's links.
 
     Attributes:
         last_metrics: the last round's metrics; None before the first one.
@@ -131,20 +143,23 @@ class AppRoundTracker(View):
         network: NetworkAccount | None = None,
         collect_node_costs: Callable[[], Mapping[str, Any]] = dict,
         nodes: NodeRecorder | None = None,
+        count_own_faults: Callable[[], FaultCounts] = FaultCounts,
     ) -> None:
         self._file = MetricsFile(folder / RunFiles.METRICS)
         self._file.resume(sys.maxsize)
         self.network = network
         self._collect_node_costs = collect_node_costs
         self._nodes = nodes
+        self._count_own_faults = count_own_faults
+        self._earlier_line: Mapping[str, Any] = get_line_columns(self._file.last_line)
+        self._totals = StoredTrafficTotals(folder / RunFiles.APP_TRAFFIC, self._earlier_line)
         if network is not None:
-            network.resume_from(self._file.last_line)
+            network.resume_from(self._totals.earlier)
         self._edge_rounds = edge_rounds
         self._ledger = ledger
         self._float32_ledger = float32_ledger
         self._tree = tree
         self._view = view
-        self._earlier_line: Mapping[str, Any] = get_line_columns(self._file.last_line)
         self._lock = threading.Lock()
         self._started_at = 0.0
         self._round_number = 0
@@ -155,6 +170,7 @@ class AppRoundTracker(View):
         self._voters: dict[str, int] = {}
         self._counters_by_node: dict[str, LinkCounters] = {}
         self._counters_before_restarts = LinkCounters()  # of edge processes that have ended
+        self._counters_before_resume = LinkCounters()  # which the earlier totals include
         self._server_metrics: dict[str, float] = {}
         self.last_metrics: RoundMetrics | None = None
         self.weight_key = DEFAULT_WEIGHT_KEY
@@ -186,6 +202,9 @@ class AppRoundTracker(View):
             case EdgeProgress(node, LinkTraffic() as report):
                 before = self._counters_by_node.get(node, LinkCounters())
                 links = LinkCounters.from_report(report)
+                if self._totals.earlier and node not in self._counters_by_node:
+                    # A node reports when it connects: 0, unless it has outlived the earlier cloud.
+                    self._counters_before_resume += links
                 # Counters only grow, so a smaller total means that the node has restarted.
                 if sum(links.traffic.to_list()) < sum(before.traffic.to_list()):
                     self._counters_before_restarts += before
@@ -235,7 +254,11 @@ class AppRoundTracker(View):
     def observe_attendance(
         self, message: Message, attendance: ExchangeAttendance, answered: Collection[str]
     ) -> None:
-        """Add an exchange to the current round if it trains; see `FlowerAppGrid.on_attendance`."""
+        """Record the end of an exchange; see `FlowerAppGrid.on_attendance`."""
+        if self._ledger.total("down").frames:  # a replay sends nothing
+            with self._lock:
+                network = {"network_bytes": self.count_network_bytes() or {}}
+                self._totals.save(self.count_totals() | network)
         if _get_message_category(message) == "train":
             with self._lock:
                 below = (name for child in answered for name in self._tree.names_below(child))
@@ -351,47 +374,43 @@ class AppRoundTracker(View):
         """Return the IP bytes on the links of each tier so far; None if they are unknown."""
         if self.network is None:
             return None
-        frames = self._sum_traffic().count_by_link("frames")
-        return self.network.count_bytes(self.count_payload_bytes(), frames)
+        totals = self.count_totals()
+        return self.network.count_bytes(totals["bytes"], totals["frames"])
 
     def count_payload_bytes(self) -> dict[str, int]:
         """Return the payload on the links of each tier so far, in bytes."""
-        return self._sum_link_bytes("bytes", self._ledger, self._sum_counters_below().traffic)
+        return self.count_totals()["bytes"]
 
     def count_float32_bytes(self) -> dict[str, int]:
         """Return the payload bytes on the links of each tier if all numbers had been float32."""
-        return self._sum_link_bytes(
-            "float32", self._float32_ledger, self._sum_counters_below().float32
-        )
-
-    def _sum_link_bytes(self, key: str, own: TrafficLedger, below: TierTraffic) -> dict[str, int]:
-        """Return the payload bytes per link of the cloud and the edges together.
-
-        For links about which no edge has reported since a restart, the value under `key` in the
-        last earlier line of metrics.jsonl is used.
-        """
-        at_cloud = TierTraffic.from_ledger(own, self._tree).count_by_link("payload")
-        at_edges = below.count_by_link("payload")
-        earlier = self._earlier_line.get(key, {})
-        return {
-            link: at_cloud.get(link, 0) + (at_edges.get(link, 0) or earlier.get(link, 0))
-            for link in {**at_cloud, **at_edges, **earlier}
-        }
+        return self.count_totals()["float32"]
 
     def count_message_bytes(self) -> dict[str, int]:
-        """Return all bytes on the links of each tier since the nodes' processes started."""
-        return self._sum_traffic().count_by_link("messages")
+        """Return all bytes on the links of each tier so far."""
+        return self.count_totals()["messages"]
 
-    def _sum_traffic(self) -> TierTraffic:
-        own = TierTraffic.from_ledger(self._ledger, self._tree)
-        return own + self._sum_counters_below().traffic
+    def count_totals(self) -> CountsByKind:
+        """Return the whole run's `LinkCounters.count_by_kind`, and `cloud_frames` up and down."""
+        own = LinkCounters(
+            TierTraffic.from_ledger(self._ledger, self._tree),
+            TierTraffic.from_ledger(self._float32_ledger, self._tree),
+            self._count_own_faults(),
+        )
+        totals = (own + self._sum_counters_below()).count_by_kind()
+        for kind, counts in self._counters_before_resume.count_by_kind().items():
+            totals[kind] = {
+                name: max(count - counts.get(name, 0), 0) for name, count in totals[kind].items()
+            }
+        at_cloud = self._ledger.traffic()
+        totals["cloud_frames"] = {"up": at_cloud.up.frames, "down": at_cloud.down.frames}
+        return {kind: self._totals.add_earlier(kind, counts) for kind, counts in totals.items()}
 
     def count_faults_below(self) -> FaultCounts:
         """Return the sum of the fault counts that edges and regions have reported."""
         return self._sum_counters_below().faults
 
     def _sum_counters_below(self) -> LinkCounters:
-        return sum(self._counters_by_node.values(), self._counters_before_restarts)
+        return sum([*self._counters_by_node.values()], self._counters_before_restarts)
 
     def _count_voters_below(self, node: str) -> int:
         """Return how many devices took part in the last step of a child of the cloud."""

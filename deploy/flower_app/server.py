@@ -8,7 +8,6 @@ import sys
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import asdict
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -180,7 +179,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
                 journal.seed_global_rngs()  # a resumed run has drawn from other nodes until here
                 seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
         notice.announce()  # if the journal had all replies
-        summary = _build_summary(state.config, grid, rounds, seconds, state.joined_nodes)
+        summary = _build_summary(state.config, rounds, seconds, state.joined_nodes)
         write_summary(out, add_app_aliases(summary.to_json()))
         state.handle(RunFinished(summary))
         traffic_text = _format_message_totals(grid.ledger.traffic(), seconds)
@@ -209,7 +208,7 @@ def _adopt_compressors(
 
 def _open_journal(out: Path) -> ReplyJournal:
     release = read_stored_config(out).get("release", "0.1.0")
-    return ReplyJournal(out / RunFiles.CHECKPOINTS / "replies", str(release))
+    return ReplyJournal(out / RunFiles.APP_JOURNAL, str(release))
 
 
 def _load_server_app(flower_app: FlowerApp, journal: ReplyJournal) -> ServerApp:
@@ -247,6 +246,7 @@ def _track_rounds(
         NetworkAccount(config, grid.meter),
         lambda: state.costs.pop_line_fields(state.seconds),
         nodes,
+        grid.faults,
     )
     grid.round_tracker = rounds
     grid.on_attendance = rounds.observe_attendance
@@ -396,10 +396,10 @@ class NodeProblemPrinter(View):
 
 
 def _build_summary(
-    config: Config, grid: FlowerAppGrid, rounds: AppRoundTracker, seconds: float, joined: set[str]
+    config: Config, rounds: AppRoundTracker, seconds: float, joined: set[str]
 ) -> Summary:
     """Build a run's summary from `make_display_config`'s topology and the ServerApp's seconds."""
-    traffic = grid.ledger.traffic()
+    totals = rounds.count_totals()
     last = rounds.last_metrics
     tree = config.tree
     finished = last.round if last else 0
@@ -424,10 +424,10 @@ def _build_summary(
         bytes=rounds.count_payload_bytes(),
         float32=rounds.count_float32_bytes(),
         messages=rounds.count_message_bytes(),
-        faults=asdict(grid.faults() + rounds.count_faults_below()),
+        faults=totals["faults"],
         failures=rounds.failures or None,
-        messages_up=traffic.up.frames,
-        messages_down=traffic.down.frames,
+        messages_up=totals["cloud_frames"]["up"],
+        messages_down=totals["cloud_frames"]["down"],
         network_bytes=rounds.count_network_bytes(),
         network_estimated=(rounds.network and rounds.network.is_estimate) or None,
         connected_devices=count_connected_devices(devices, joined, rounds.missed_rounds, finished),

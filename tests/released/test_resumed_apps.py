@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -148,6 +149,21 @@ def test_a_restarted_cloud_goes_on_with_nodes_that_have_kept_their_arrays(hierfl
     assert done.returncode == 0 and "the run continues" in done.stdout, done.stdout
     trained = Path("trained").read_text().split()
     assert [trained.count(number) for number in "12346"] == [4] * 5
+
+
+@pytest.mark.slow(cases=None)
+@pytest.mark.parametrize("restart", ["never", "always"])
+def test_the_bytes_of_a_run_do_not_depend_on_a_restart_of_its_cloud(hierfl, restart):
+    write_topology("relay")
+    hierfl("now", f"run tree.yaml --out run --set restart={restart}")
+    if restart == "never":
+        hierfl("now", RESUME)
+    trained = len(Path("trained").read_text().split())  # round 5 may have been repeated
+    hierfl("now", "run tree.yaml --out whole")
+    resumed, whole = (json.loads(Path(out, "summary.json").read_text()) for out in (RUN, "whole"))
+    for kind in ("bytes", "float32", "messages"):
+        for link, count in whole[kind].items():
+            assert 0.99 * count <= resumed[kind][link] <= 1.01 * count * trained / 24, (kind, link)
 
 
 def test_compressed_replies_of_a_release_that_do_not_fit_are_kept_for_it(hierfl):

@@ -21,8 +21,10 @@ from hierfl.cloud.views.base import (
     View,
 )
 from hierfl.config import Tree, make_config
+from hierfl.deploy.flower_app.attendance import ExchangeAttendance
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
+from hierfl.file_names import RunFiles
 from hierfl.flower.wire import LACKS_MODEL_ERROR_CODE
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
@@ -174,6 +176,40 @@ def test_an_edges_counters_survive_its_restart(tmp_path: Path) -> None:
     )
     assert rounds.count_float32_bytes()["device_up"] == 4_000
     assert rounds.count_faults_below().restarts == 1
+
+
+@pytest.mark.parametrize("has_totals", [True, False], ids=["stored totals", "only lines"])
+def test_traffic_is_counted_once_through_restarts_of_the_cloud(
+    tmp_path: Path, has_totals: bool
+) -> None:
+    """Each of three clouds trains one round. The edge `a` restarts with them, and `b` lives on."""
+    (tmp_path / RunFiles.APP_JOURNAL).mkdir(parents=True)
+
+    def report(edge: str, replies: int, size: int) -> None:
+        links = TwoWayTraffic.from_list([replies, replies * size, replies * size, 0, 0, 0])
+        counts = tuple(TierTraffic(devices=links).to_list())
+        faults = tuple(FaultCounts(late=replies).to_list())
+        rounds.handle(EdgeProgress(edge, LinkTraffic(counts, counts, faults)))
+
+    for finished in range(3):
+        ledger = TrafficLedger()
+        rounds = AppRoundTracker(tmp_path, 1, ledger, ledger, TWO, Seen())
+        report("a", 0, 100)
+        report("b", finished, 10)
+        for number in range(1, finished + 2):
+            exchange(rounds, "train", number)
+        ledger.add("a", "down", payload=1, message=1)
+        report("a", 1, 100)
+        report("b", finished + 1, 10)
+        if has_totals:
+            rounds.observe_attendance(Message(RecordDict(), 1, "train"), ExchangeAttendance(), "ab")
+        rounds.close()
+    assert [line["bytes"]["device_up"] for line in lines(tmp_path)] == [110, 220, 330]
+    totals = rounds.count_totals()
+    assert (totals["float32"]["device_up"], totals["bytes"]["edge_down"]) == (330, 3)
+    if has_totals:
+        assert totals["messages"]["device_up"] == 330
+        assert (totals["faults"]["late"], totals["cloud_frames"]["down"]) == (6, 3)
 
 
 def test_nodes_that_fail_are_named(tmp_path: Path) -> None:

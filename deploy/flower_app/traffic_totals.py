@@ -1,0 +1,51 @@
+"""Keeps the bytes, messages and faults of a Flower app's run through restarts of its cloud."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from pydantic import NonNegativeInt, TypeAdapter
+
+from hierfl.process.replace_file import replace_file
+from hierfl.runs.strict_json import get_network_bytes
+
+CountsByKind = dict[str, dict[str, NonNegativeInt]]
+"""A kind of count, such as `bytes` -> a link or a fault -> its count."""
+
+
+class StoredTrafficTotals:
+    """What the earlier processes of a cloud have counted, up to their last complete exchange.
+
+    Args:
+        file: where the totals are stored.
+        line: the last line of metrics.jsonl. It has the bytes of all finished rounds if the file is
+            lost in a power cut, or if a release before 0.8.0 has begun the run.
+
+    Attributes:
+        earlier: the totals; without counts in a new run.
+    """
+
+    def __init__(self, file: Path, line: Mapping[str, Any]) -> None:
+        self._file = file
+        self.earlier: CountsByKind = {}
+        with suppress(OSError, ValueError):
+            self.earlier = TypeAdapter(CountsByKind).validate_json(file.read_bytes())
+        in_line = {kind: line.get(kind, {}) for kind in ("bytes", "float32")}
+        for kind, counts in (in_line | {"network_bytes": get_network_bytes(line)}).items():
+            for link, count in counts.items():
+                totals = self.earlier.setdefault(kind, {})
+                totals[link] = max(count, totals.get(link, 0))
+
+    def add_earlier(self, kind: str, counts: Mapping[str, int]) -> dict[str, int]:
+        """Return the whole run's counts of a kind, given those of this process."""
+        earlier = self.earlier.get(kind, {})
+        return {name: counts.get(name, 0) + earlier.get(name, 0) for name in {**counts, **earlier}}
+
+    def save(self, totals: CountsByKind) -> None:
+        """Store the whole run's counts for the next process."""
+        with suppress(OSError):  # the journal, which is on the same disk, reports its faults
+            replace_file(self._file, json.dumps(totals).encode(), durable=False)
