@@ -184,16 +184,26 @@ def _order_nodes(nodes: Collection[NodeTimes]) -> list[tuple[NodeTimes, int]]:
     for node in nodes:
         children[node.parent if node.parent in inner_names else None].append(node)
 
-    def order_branches(parent: str | None, depth: int) -> tuple[float, list[tuple[NodeTimes, int]]]:
-        """Return the busy time on the slowest path below a parent, and the nodes below it."""
-        branches = []
-        for node in children.pop(parent, []):
-            below_s, below = (0.0, []) if node.is_device else order_branches(node.name, depth + 1)
-            branches.append((node.busy_s + below_s, [(node, min(depth, MAX_INDENT)), *below]))
-        branches.sort(key=lambda branch: -branch[0])
-        return branches[0][0] if branches else 0.0, [one for _, lanes in branches for one in lanes]
+    # Without recursion, since a file can have more tiers than Python has frames.
+    roots = children.pop(None, [])
+    top_down = [*roots]
+    below: dict[NodeTimes, list[NodeTimes]] = {}
+    for node in top_down:
+        below[node] = [] if node.is_device else children.pop(node.name, [])
+        top_down += below[node]
+    path_s: dict[NodeTimes, float] = {}  # the busy time on the slowest path from a node down
+    for node in reversed(top_down):
+        path_s[node] = node.busy_s + max((path_s[child] for child in below[node]), default=0.0)
 
-    _, ordered = order_branches(None, 0)
+    def stack_branches(branches: list[NodeTimes], depth: int) -> list[tuple[NodeTimes, int]]:
+        return [(node, depth) for node in sorted(reversed(branches), key=path_s.__getitem__)]
+
+    ordered = []
+    waiting = stack_branches(roots, 0)
+    while waiting:
+        node, depth = waiting.pop()
+        ordered.append((node, min(depth, MAX_INDENT)))
+        waiting += stack_branches(below[node], depth + 1)
     return ordered + [(node, 0) for rest in children.values() for node in rest]  # of a cycle
 
 

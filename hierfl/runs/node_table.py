@@ -209,7 +209,16 @@ def _parse_file(file: Path) -> NodeTable:
 
 def _make_row(values: Mapping[str, Any]) -> NodeRow:
     """Return the row for a line's known values; raise ValueError if one is impossible."""
+    from hierfl.tables.cells import is_missing
+
     role = values["role"].lower()
+    # Other programs write NA or null into empty cells, but a node's parent may have such a name.
+    optional = ("throttled", "estimated", *(["parent"] if role == "cloud" else []))
+    values = {
+        name: value
+        for name, value in values.items()
+        if not (name in optional and is_missing(value))
+    }
     estimated = tuple(values.get("estimated", "").lower().split())
     is_valid = {
         "round": values["round"].is_integer(),

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN
-from hierfl.tables.cells import is_missing, parse_number
+from hierfl.tables.cells import parse_number
 from hierfl.tables.csv_file import CsvFile
 from hierfl.tables.dialect import (
     AmbiguousDecimalError,
@@ -29,7 +29,7 @@ class KnownColumnsReader:
         path: the file.
         names: the columns to read, as far as the file has them.
         numeric: those of them that have numbers.
-        required: those without which the file is of no use; their texts never count as missing.
+        required: those without which the file is of no use.
 
     Attributes:
         absent: the columns that the file lacks.
@@ -65,7 +65,9 @@ class KnownColumnsReader:
             yield from islice(lines, file.dialect.header_lines, None)
 
     def parse_line(self, line: str) -> dict[str, str | float] | None:
-        """Return a line's values by column, without missing values; None if it has no cells.
+        """Return a line's values by column; None if it has no cells.
+
+        Empty cells and missing numbers are left out. A text such as NA stays, as it may be a name.
 
         Raises:
             ValueError: with the reason, if the line is no row of the table.
@@ -90,7 +92,7 @@ class KnownColumnsReader:
                     raise ValueError(f"{name} is not a number: {cell[:30]!r}")
                 if not math.isnan(number):
                     values[name] = number
-            elif name in self._required or not is_missing(cell):
+            else:
                 values[name] = cell
         if empty := [name for name in self._required if name not in values]:
             raise ValueError(f"{empty[0]} is empty")

@@ -13,7 +13,8 @@ import pytest
 
 from hierfl.config import Config, make_config
 from hierfl.report.page import render_report
-from hierfl.report.timeline import MAX_BARS
+from hierfl.report.round_times import group_rounds
+from hierfl.report.timeline import MAX_BARS, render_timeline
 from hierfl.runs.node_table import NodeRow, format_node_rows
 from hierfl.runs.results import Metrics, RunResult
 from tests.unit.conftest import Run
@@ -256,3 +257,9 @@ def test_the_command_refuses_another_table(hierfl: Run) -> None:
     done = hierfl("report", "table.csv")
     assert done.code == 2 and "table.csv has no times of nodes" in done.err
     assert not Path("report.html").exists()
+
+
+def test_more_tiers_than_python_has_frames_are_drawn() -> None:
+    rows = [NodeRow(1, f"e{n + 1}", "edge", compute_s=1.0, parent=f"e{n}") for n in range(2000)]
+    html = render_timeline(group_rounds(rows))
+    assert html.index(">e1<") < html.index(">e2<") < html.index(">e100<")

@@ -53,6 +53,13 @@ def test_a_file_that_pandas_has_saved_has_the_same_rows(file, options):
     assert (list(table), table.left_out) == (ROWS, "")
 
 
+@pytest.mark.parametrize("name", ["na", "NA", "nan", "null", "None", "007", "1e3", "true"])
+def test_any_name_is_read_as_a_name(file, name):
+    rows = [NodeRow(1, name, "edge", parent="cloud"), NodeRow(1, "pi", "device", parent=name)]
+    file.write_bytes(format_node_rows(rows, with_header=True))
+    assert list(read_node_table(file)) == rows
+
+
 def test_a_whole_last_row_needs_no_line_break(file):
     file.write_text(file.read_text().rstrip())
     assert list(read_node_table(file)) == ROWS
