@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import combinations_with_replacement
 from pathlib import Path
 
+from hierfl.config.stored_reading import read_stored_config
 from hierfl.experiments.trials import ExperimentTrial
 from hierfl.file_names import RunFiles
 from hierfl.runs.code_record import CodeRecord, format_file_names, read_code_record
@@ -33,7 +34,25 @@ def exclude_other_code(trials: Sequence[ExperimentTrial]) -> list[ExperimentTria
 
 
 def describe_code_versions(trials: Sequence[ExperimentTrial]) -> list[str]:
-    """Return notes that name the runs of each version of the code, if there are several."""
+    """Return notes on the runs of each version of hierfl or the code, if there are several."""
+    return [*_describe_releases(trials), *_describe_user_code(trials)]
+
+
+def _describe_releases(trials: Sequence[ExperimentTrial]) -> list[str]:
+    runs: dict[str, list[str]] = {}
+    for trial in trials:
+        if trial.read_summary() and (stored := read_stored_config(trial.folder)):
+            runs.setdefault(str(stored.get("release", "0.1.0")), []).append(trial.folder.name)
+    if len(runs) < 2:
+        return []
+    return [
+        "The runs are from several releases of hierfl, whose bytes and results can differ; "
+        "remove a run's folder to repeat it.",
+        *(f"hierfl {release}: {', '.join(names)}." for release, names in runs.items()),
+    ]
+
+
+def _describe_user_code(trials: Sequence[ExperimentTrial]) -> list[str]:
     records = _read_records(trials)
     runs: dict[str, list[Path]] = {}
     for folder, record in records.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -118,6 +119,14 @@ def test_rows_with_different_code_are_named() -> None:
     assert "The code has changed during this experiment: edited_width.py." in table.notes
     assert f"Code {digest}: 0.1-1." in table.notes
     assert not table.failed
+
+
+def test_runs_of_different_releases_are_named() -> None:
+    trials = [store_run(1), store_run(1, lr="0.2")]
+    assert "releases" not in " ".join(build_table(*trials).notes)
+    file = trials[0].folder / "config.yaml"
+    file.write_text(re.sub("(?m)^release: .*", "release: 0.6.0", file.read_text()))
+    assert "hierfl 0.6.0: 0.1-1." in build_table(*trials).notes
 
 
 def test_a_run_without_a_record_counts() -> None:
