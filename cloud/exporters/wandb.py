@@ -83,7 +83,15 @@ class WandBExporter(View):
             reinit="create_new",  # a notebook may have an active run of its own
             dir=self._folder,
             config=flatten_public_config(self._config),
-            settings=wandb.Settings(console="off", silent=True, init_timeout=INIT_TIMEOUT_S),
+            settings=wandb.Settings(
+                console="off",
+                silent=True,
+                init_timeout=INIT_TIMEOUT_S,
+                # The command line, Git's remote and the diff of a topology can all have secrets.
+                x_disable_meta=True,
+                disable_git=True,
+                save_code=False,
+            ),
             **options,
         )
 

@@ -369,6 +369,22 @@ def test_wandb_keeps_a_run_offline(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         assert name.encode() in data, name
 
 
+def test_wandb_gets_no_secret_of_the_command_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wandb = pytest.importorskip("wandb")
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setattr("sys.argv", ["hierfl", "run", "--set", "notify=send --token t0ken-71"])
+    view = exported(asking("wandb=garden"), tmp_path, pytest.fail)
+    for event in (TrainingStarted(FORECAST), evaluated(1), finished()):
+        view.handle(event)
+    join(view)
+    wandb.teardown()
+    files = [file for file in tmp_path.glob("wandb/offline-run-*/**/*") if file.is_file()]
+    assert files and not [file for file in files if b"t0ken-71" in file.read_bytes()]
+
+
 def test_wandb_without_a_key_asks_nothing_and_says_how_to_upload(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
