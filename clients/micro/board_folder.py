@@ -12,7 +12,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from hierfl.clients.micro.c_folder import SketchContent, read_c_board_name, write_c_library
+from hierfl.clients.micro.c_folder import (
+    ROWS_HEADER,
+    SETTINGS_HEADER,
+    SketchContent,
+    read_c_board_name,
+    write_c_library,
+)
 from hierfl.clients.micro.client_modules import import_client_module, write_client
 from hierfl.clients.micro.given_rows import needs_conversion, write_given_rows
 from hierfl.clients.micro.listener import compute_silence_limit_s
@@ -23,6 +29,7 @@ from hierfl.config.validators import make_unknown_node_error
 from hierfl.errors import ConfigError, DataError
 from hierfl.file_names import NodeFiles
 from hierfl.loader import imported_modules
+from hierfl.process.gitignore import write_gitignore
 from hierfl.process.replace_file import replace_file
 from hierfl.tls.identity import NodeIdentity
 from hierfl.tls.policy import load_identity
@@ -142,6 +149,15 @@ def write_board_folder(
     try:
         _check_owner(folder, name)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        private = (
+            "settings.json",
+            "key.*",
+            "data/",
+            "build/",
+            SETTINGS_HEADER.name,
+            ROWS_HEADER.name,
+        )
+        write_gitignore(folder, private)
         if options.is_local and not needs_conversion(config, name):
             settings["data"] = str((config.data_root(name) or Path()).absolute())
         else:

@@ -23,6 +23,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import split_address
 from hierfl.config.types import NAME_PATTERN
 from hierfl.errors import ConfigError
+from hierfl.process.gitignore import write_gitignore
 from hierfl.process.replace_file import replace_file
 from hierfl.tls.identity import CA_FILE_STEM, is_issued_by
 from hierfl.tls.policy import find_revocation_file_in
@@ -73,8 +74,8 @@ def make_certificates(
 
     Files: ca.crt, ca.key, and NAME.crt and NAME.key for each node. For edges and devices the key is
     also written in OpenSSH's format, which Flower's SuperNodes require: NAME.ssh and NAME.pub.
-    Private keys are readable only by their owner. A renewed certificate is for the same key as the
-    old one; the key file need not be in the folder.
+    Private keys are readable only by their owner, and a .gitignore names them. A renewed
+    certificate is for the same key as the old one; the key file need not be in the folder.
 
     Args:
         config: the configuration, for names and addresses.
@@ -103,6 +104,7 @@ def make_certificates(
     end = start + timedelta(days=days)
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_gitignore(folder, ["*.key", "*.ssh"])
         issuer = _CertificateIssuer(folder, config.name, start, end)
         for name in rekey:
             issuer.revoke_certificate(name, find_revocation_file_in(config, folder))
