@@ -25,6 +25,7 @@ _OWN_FOLDERS = (
     layout.CERTS_PATH,
     layout.CODE_PATH,
     layout.PACKAGES_PATH,
+    layout.SETTINGS_PATH,
     layout.WORK_PATH,
 )
 """The folders of a container that no mount may hide."""

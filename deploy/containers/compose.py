@@ -101,7 +101,8 @@ def render_compose_file(
     remarks = [*_iter_remarks(project)]
     if config.app is not None:
         remarks += _iter_app_remarks(project, services[CLOUD]["container_name"], internet)
-    for line in (*remarks, *_iter_missing_certificates(project)):
+    file_notes = [*project.files.code.describe_other_files(), *project.files.iter_remarks()]
+    for line in (*file_notes, *remarks, *_iter_missing_certificates(project)):
         report(line)
     header = [
         f"Made by: hierfl compose {format_bash_command(arguments)}",
@@ -183,6 +184,7 @@ def _iter_volume_names(project: ComposeProject) -> Iterator[str]:
     yield from (f"{name}-state" for name in project.roles)
     if project.config.app is not None:
         yield from (f"{name}-{kind}" for name in project.roles for kind in ("work", "home"))
+    yield from (f"{name}-settings" for name in project.with_own_settings)
     if project.creates_certs:
         yield from (f"{name}-certs" for name in project.roles)
         yield layout.AUTHORITY_VOLUME

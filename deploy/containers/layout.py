@@ -6,6 +6,10 @@ TOPOLOGY_PATH = "/topology.yaml"
 CODE_PATH = "/code"
 DATA_PATH = "/data"
 
+SETTINGS_PATH = "/settings"
+"""The folder of a container's own topology. In the setup container: one for each container."""
+SETTINGS_FILE_NAME = "topology.yaml"
+
 WORK_PATH = "/work"
 """The working folder of a Flower app: a volume of each node."""
 

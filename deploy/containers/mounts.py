@@ -11,11 +11,6 @@ from hierfl.errors import ConfigError
 from hierfl.quoting import escape_compose_value
 
 
-def format_read_only_mount(config: Config, source: Path, target: str) -> str:
-    """Return the `volumes` entry that mounts a path of the topology read-only in a container."""
-    return f"{format_topology_path(config, source)}:{escape_compose_value(target)}:ro"
-
-
 def format_topology_path(config: Config, path: Path) -> str:
     """Format a path relative to the compose file, unless the topology gives it as absolute."""
     written = make_path_relative(config, path)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from ipaddress import ip_address
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from hierfl.config import CLOUD, Link
@@ -19,7 +19,7 @@ from hierfl.config.paths import find_model_description
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.compose_yaml import FlowStyleList
-from hierfl.deploy.containers.mounts import format_mount_source, format_read_only_mount
+from hierfl.deploy.containers.mounts import format_mount_source, format_topology_path
 from hierfl.deploy.containers.packages import IMPORT_FOLDER_NAME
 from hierfl.deploy.containers.project import ComposeProject
 from hierfl.deploy.containers.start import NODE_HOME
@@ -57,7 +57,10 @@ class _NodeServiceBuilder:
         self._role = project.roles[name]
         self._nodes = list_process_nodes(project.config, name)
         self._settings: dict[str, str] = {}
-        self._mounts = [f"{format_mount_source(project.topology)}:{layout.TOPOLOGY_PATH}:ro"]
+        self._mounts: list[str] = []
+        self._topology_path = layout.TOPOLOGY_PATH
+        self._overrides = project.overrides
+        self._code_parts = project.files.list_code_parts(self._nodes)
         self._environment: dict[str, str] = {}
         self._start_options: list[str] = []
         self._capabilities: list[str] = []
@@ -66,6 +69,7 @@ class _NodeServiceBuilder:
     def build(self) -> dict[str, Any]:
         """Return the service."""
         networks = self._project.list_parents(self._name)
+        self._add_topology()
         self._set_addresses(networks)
         self._add_gateway()
         self._add_certificates()
@@ -90,7 +94,7 @@ class _NodeServiceBuilder:
             service["environment"] = self._environment
         if self._config.app is not None:
             service["working_dir"] = layout.WORK_PATH
-        elif self._project.requirements.code.sources:
+        elif self._code_parts:
             service["working_dir"] = layout.CODE_PATH
         if self._start_options:
             starter = ["hierfl", "container", "start", *self._start_options, "--"]
@@ -100,15 +104,23 @@ class _NodeServiceBuilder:
         return service
 
     def _build_command(self) -> FlowStyleList:
-        command = FlowStyleList([self._role, layout.TOPOLOGY_PATH, "--name", self._name])
+        command = FlowStyleList([self._role, self._topology_path, "--name", self._name])
         if self._role == "cloud":
             command += ["--out", f"/state/{self._config.name}"]
         else:
             command += ["--state", "/state"]
         settings = (f"{key}={value}" for key, value in self._settings.items())
-        for text in (*self._project.overrides, *settings):
+        for text in (*self._overrides, *settings):
             command += ["--set", escape_compose_value(text)]
         return command
+
+    def _add_topology(self) -> None:
+        if self._name in self._project.with_own_settings:
+            self._mounts.append(f"{self._name}-settings:{layout.SETTINGS_PATH}:ro")
+            self._topology_path = f"{layout.SETTINGS_PATH}/{layout.SETTINGS_FILE_NAME}"
+            self._overrides = ()  # the setup has applied them
+        else:
+            self._add_mount(format_mount_source(self._project.topology), layout.TOPOLOGY_PATH)
 
     def _set_addresses(self, parents: list[str]) -> None:
         tree = self._config.tree
@@ -184,27 +196,24 @@ class _NodeServiceBuilder:
             self._mount(description, layout.INITIAL_DESCRIPTION_PATH)
 
     def _add_data(self) -> None:
-        found = {name: self._project.find_data_source(name) for name in self._nodes}
-        sources = {name: source for name, source in found.items() if source is not None}
-        if len({*sources.values()}) == 1:
-            self._settings["data.root"] = layout.DATA_PATH
-            self._mounts.append(f"{sources[self._nodes[0]]}:{layout.DATA_PATH}:ro")
-        elif sources:
-            self._settings["data.root"] = f"{layout.DATA_PATH}/{{name}}"
-            for name, source in sources.items():
-                self._mounts.append(f"{source}:{layout.DATA_PATH}/{name}:ro")
+        found = {name: self._project.list_data_mounts(name) for name in self._nodes}
+        if not any(found.values()):
+            return
+        first = found[self._nodes[0]]
+        is_shared = all(mounts == first for mounts in found.values())
+        self._settings["data.root"] = layout.DATA_PATH + ("" if is_shared else "/{name}")
+        for folder, mounts in ({"": first} if is_shared else found).items():
+            for part, source in mounts.items():
+                self._add_mount(source, PurePosixPath(layout.DATA_PATH, folder, *part.parts))
 
     def _add_code(self) -> None:
-        code = self._project.requirements.code
-        if code.sources:
+        if self._code_parts:
             self._settings["folder"] = layout.CODE_PATH
         if self._config.app is not None:
-            app_path = f"{layout.CODE_PATH}/{code.sources[0].parts[0]}"
+            app_path = f"{layout.CODE_PATH}/{self._project.files.code.app_name}"
             self._settings["app.path"] = format_inline_value(app_path)
-        for source in code.sources:
-            target = f"{layout.CODE_PATH}/{escape_compose_value(source.as_posix())}"
-            path = Path(os.path.relpath(code.root / source))
-            self._mounts.append(f"{format_mount_source(path)}:{target}:ro")
+        for target, source in self._place_code(layout.CODE_PATH).items():
+            self._add_mount(format_mount_source(source), target)
         if self._project.has_packages:
             self._mounts.append(f"{layout.PACKAGES_VOLUME}:{layout.PACKAGES_PATH}:ro")
             self._environment["PYTHONPATH"] = f"{layout.PACKAGES_PATH}/{IMPORT_FOLDER_NAME}"
@@ -215,14 +224,22 @@ class _NodeServiceBuilder:
         self._mounts.append(f"{self._name}-work:{layout.WORK_PATH}")
         self._mounts.append(f"{self._name}-home:{NODE_HOME}")  # libraries keep downloads there
         # Relative paths lead to the app's files and to the data, as they do on the host.
-        code = self._project.requirements.code
-        sources = {
-            f"{layout.WORK_PATH}/{source.as_posix()}": Path(os.path.relpath(code.root / source))
-            for source in code.sources
-        }
-        sources |= self._project.app_data.by_node.get(self._name, {})
+        sources = self._place_code(layout.WORK_PATH)
+        for place, path in self._project.app_data.by_node.get(self._name, {}).items():
+            for part in self._project.files.list_data_parts(path, self._nodes):
+                sources[PurePosixPath(place, *part.parts)] = path / part
         for target, source in sources.items():
-            self._mounts.append(f"{format_mount_source(source)}:{escape_compose_value(target)}:ro")
+            # A folder brings its contents, except what a link leads to.
+            if sources.keys().isdisjoint(target.parents) or source.is_symlink():
+                self._add_mount(format_mount_source(source), target)
+
+    def _place_code(self, folder: str) -> dict[PurePosixPath, Path]:
+        """Return path in the container -> path on the host, for the code below a folder."""
+        root = self._project.files.code.root
+        return {
+            PurePosixPath(folder, *part.parts): Path(os.path.relpath(root / part))
+            for part in self._code_parts
+        }
 
     def _add_encoder(self) -> None:
         if self._role == "edge":
@@ -250,8 +267,11 @@ class _NodeServiceBuilder:
         uplink = ALL_INTERFACES if is_device else self._config.tree.parent_of(self._name)
         self._environment[UPLINK_VARIABLE] = uplink
 
+    def _add_mount(self, formatted_source: str, target: str | PurePosixPath) -> None:
+        self._mounts.append(f"{formatted_source}:{escape_compose_value(str(target))}:ro")
+
     def _mount(self, source: Path, target: str) -> None:
-        self._mounts.append(format_read_only_mount(self._config, source, target))
+        self._add_mount(format_topology_path(self._config, source), target)
 
 
 def _format_published_port(key: str, address: str) -> str:

@@ -17,7 +17,9 @@ from hierfl.config.reach import EdgeReach
 from hierfl.config.requirements import TopologyRequirements, find_requirements
 from hierfl.deploy.containers.app_data import AppDataMounts
 from hierfl.deploy.containers.mounts import format_mount_source, format_topology_path
+from hierfl.deploy.containers.own_settings import select_container_settings
 from hierfl.deploy.containers.packages import IMAGE_EXTRAS
+from hierfl.deploy.containers.user_files import MountedUserFiles
 from hierfl.learning.models.network_files import find_local_network
 from hierfl.learning.runtime.dataset_sources import DATASET_SOURCES
 
@@ -104,6 +106,21 @@ class ComposeProject:
         nodes = list_process_nodes(self.config, container)
         return [self.config.links.of(role, node) for node in nodes]
 
+    @cached_property
+    def files(self) -> MountedUserFiles:
+        """The user's code and data."""
+        return MountedUserFiles(self.config, self.topology)
+
+    @cached_property
+    def with_own_settings(self) -> list[str]:
+        """The containers that must not see the whole topology, and get theirs from the setup."""
+        whole = self.config.model_dump()
+        return [
+            name
+            for name in self.roles
+            if name != CLOUD and select_container_settings(self.config, name).model_dump() != whole
+        ]
+
     # -- certificates ----------------------------------------------------------------------------
 
     @cached_property
@@ -124,7 +141,7 @@ class ComposeProject:
     @cached_property
     def requirements(self) -> TopologyRequirements:
         """The extras, modules and encoder of all nodes together."""
-        return find_requirements(self.config)
+        return find_requirements(self.config, code=self.files.code)
 
     @property
     def required_packages(self) -> list[str]:
@@ -184,6 +201,16 @@ class ComposeProject:
         if re.search(r"[${}]", default):  # a variable's default has no escapes in all engines
             return default
         return f"${{HIERFL_DATA:-{default}}}"
+
+    def list_data_mounts(self, node: str) -> dict[Path, str]:
+        """Return the sources of a node's mounts of data, by their paths below its `data.root`."""
+        source = self.find_data_source(node)
+        if source is None:
+            return {}
+        folder = self.config.data_root(node) or _get_host_data_folder()
+        if folder is None or (parts := self.files.list_data_parts(folder, [node])) == [Path()]:
+            return {Path(): source}
+        return {part: format_topology_path(self.config, folder / part) for part in parts}
 
     @cached_property
     def has_data_volume(self) -> bool:

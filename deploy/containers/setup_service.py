@@ -31,8 +31,13 @@ def build_setup_service(project: ComposeProject) -> dict[str, Any] | None:
     network = {"networks": FlowStyleList([DOWNLOAD_NETWORK])} if options else None
     if project.creates_certs:
         options += ["--certs-for", layout.TOPOLOGY_PATH]
+    if names := project.with_own_settings:
+        options += ["--settings-for", layout.TOPOLOGY_PATH]
+        mounts += [f"{name}-settings:{layout.SETTINGS_PATH}/{name}" for name in names]
+    if layout.TOPOLOGY_PATH in options:
         options += [word for text in project.overrides for word in ("--set", text)]
         mounts.append(f"{format_mount_source(project.topology)}:{layout.TOPOLOGY_PATH}:ro")
+    if project.creates_certs:
         mounts.append(f"{layout.AUTHORITY_VOLUME}:{layout.AUTHORITY_PATH}")
         mounts += [f"{name}-certs:{layout.CERTS_PATH}/{name}" for name in project.roles]
     if not options:

@@ -75,6 +75,9 @@ def setup(
     certs_for: Annotated[
         Path | None, typer.Option(help="The topology whose nodes get certificates.")
     ] = None,
+    settings_for: Annotated[
+        Path | None, typer.Option(help="The topology of which containers get their own parts.")
+    ] = None,
     sets: OverridesOption = [],  # noqa: B006
     install: Annotated[
         list[str], typer.Option(help="A requirement for pip. May be repeated.")
@@ -89,11 +92,11 @@ def setup(
 
     Example: hierfl container setup --certs-for /topology.yaml --dataset mnist
     """
+    from hierfl.config import load_config
     from hierfl.deploy.containers import layout, packages
 
     _require_container()
     if certs_for is not None:
-        from hierfl.config import load_config
         from hierfl.deploy.containers.certificates import distribute_certificates
         from hierfl.units import join_names
 
@@ -101,6 +104,10 @@ def setup(
         authority = Path(layout.AUTHORITY_PATH)
         names = distribute_certificates(config, authority, Path(layout.CERTS_PATH))
         print(f"certificates for {join_names(names)} are in their volumes", flush=True)
+    if settings_for is not None:
+        from hierfl.deploy.containers.own_settings import distribute_settings
+
+        distribute_settings(load_config(settings_for, sets), Path(layout.SETTINGS_PATH))
     if install or try_to_install:
         packages.install_packages(Path(layout.PACKAGES_PATH), install, try_to_install)
     if dataset is not None:
