@@ -6,8 +6,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from hierfl.process.replace_file import replace_file
+
 
 def write_gitignore(folder: Path, patterns: Iterable[str]) -> None:
     """Give a folder a .gitignore with these patterns, unless it has one or is read-only."""
-    with suppress(OSError), (folder / ".gitignore").open("x", encoding="utf-8") as file:
-        print("# Written by hierfl: these files are private.", *patterns, sep="\n", file=file)
+    file = folder / ".gitignore"
+    lines = ["# Written by hierfl: these files are private.", *patterns, ""]
+    with suppress(OSError):
+        if not file.exists():
+            replace_file(file, "\n".join(lines).encode(), mode=0o644)

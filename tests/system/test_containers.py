@@ -368,6 +368,41 @@ def test_from_files_to_predictions_as_a_user_that_the_image_does_not_know(engine
     assert re.findall("cold|warm", type_as_user("predict pi-1.model new.csv")) == ["cold", "warm"]
 
 
+@with_engines(DOCKER, PODMAN)
+def test_a_container_reads_no_secret_of_a_project_that_is_its_data(project, tmp_path):
+    """The keys are made after the compose file."""
+    files = {
+        "study/__init__.py": OWN_MODEL.replace("import humanize\n", "").replace(
+            "humanize.apnumber", ""
+        ),
+        "study/.env": "MARK-in-package",
+        ".env": "TOKEN=MARK-in-project",
+        "hosts.yaml": "hosts: [{name: MARK-host, nodes: [cloud]}]",
+        "rows.txt": "MARK-data",
+        "topology.yaml": TINY_TOPOLOGY.replace("linear", "study:build").replace(
+            "digits", "digits, root: ."
+        )
+        + "notify: echo MARK-notify\nsecurity: {certs: certs}\n",
+    }
+    (project.folder / "study").mkdir()
+    for name, text in files.items():
+        (project.folder / name).write_text(text)
+    project.type(COMPOSE_IN_IMAGE, lambda text: text.replace("--page 127.0.0.1:8080 --stay", ""))
+    project.type("hierfl certs topology.yaml --out certs")
+    with project.remove_afterwards():
+        project.type("docker compose up -d")
+        project.wait_for_log("a", "waiting for east")
+        search = "grep -rlsE 'MARK-|PRIVATE KEY' /certs /code /data /settings /topology.yaml | sort"
+        assert project.execute("a", "sh", "-c", search).split() == [
+            "/certs/a.key",
+            "/data/rows.txt",
+        ]
+        project.execute("b", "touch", "/state/go")
+        project.wait_for_exit("cloud", "east", "a", "b")
+        direct = run_directly(project.folder / "topology.yaml", tmp_path / "direct")
+        assert f"model {direct}" in project.read_log("cloud")
+
+
 def measure_download_bits_per_s(project, service):
     """Return the rate at which a container gets the cloud's page. Load can only lower it."""
     code = """

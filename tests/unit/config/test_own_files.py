@@ -232,7 +232,9 @@ def test_containers_get_the_code_and_each_its_own_data(folder: Path) -> None:
     services = yaml.safe_load(text)["services"]
     assert "--install=pandas" in services.pop("setup")["command"]
     for service in services.values():
-        assert {"./task.py:/code/task.py:ro", "./pkg:/code/pkg:ro"} < set(service["volumes"])
+        assert {"./task.py:/code/task.py:ro", "./pkg/__init__.py:/code/pkg/__init__.py:ro"} < set(
+            service["volumes"]
+        )
         assert service["working_dir"] == "/code"
     for name, service in services.items():
         mounts = [text for text in service["volumes"] if ":/data:" in text]
@@ -264,5 +266,5 @@ def test_a_flower_app_travels_whole_and_is_found_there(folder: Path) -> None:
     services.pop("setup", None)
     for service in services.values():
         assert "app.path=/code/app" in service["command"]
-        assert "./app:/code/app:ro" in service["volumes"]
+        assert "./app/data.csv:/code/app/data.csv:ro" in service["volumes"]
         assert not any("/data" in each for each in service["volumes"])

@@ -57,7 +57,7 @@ def test_the_files_that_are_created(tmp_path: Path) -> None:
     assert {one.valid_until for one in made[1:]} == {NOW + timedelta(days=NODE_VALIDITY_DAYS)}
     files = {f"{name}.{kind}" for name in ["ca", *NODES] for kind in ("crt", "key")}
     files |= {f"{name}.{kind}" for name in NODES if name != "cloud" for kind in ("ssh", "pub")}
-    assert set(contents(tmp_path / "a" / "b")) == files
+    assert set(contents(tmp_path / "a" / "b")) == {*files, ".gitignore"}
 
 
 def test_keys_are_for_their_owner_alone(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_renewed_certificates_are_for_the_same_keys(folder: Path) -> None:
         assert load(folder, name).public_key() == keys[name]
         assert load(folder, name).not_valid_after_utc == later + timedelta(days=90)
         assert after[f"{name}.crt"] != before[f"{name}.crt"]
-    assert {n for n in before if before[n] == after.get(n)} == {
+    assert {n for n in before if before[n] == after.get(n)} - {".gitignore"} == {
         "ca.crt",
         "ca.key",
         *(f"{name}.key" for name in NODES if name != "east"),
