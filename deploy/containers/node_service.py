@@ -197,10 +197,11 @@ class _NodeServiceBuilder:
 
     def _add_data(self) -> None:
         found = {name: self._project.list_data_mounts(name) for name in self._nodes}
-        if not any(found.values()):
+        if not any(map(self._project.find_data_source, self._nodes)):
             return
         first = found[self._nodes[0]]
-        is_shared = all(mounts == first for mounts in found.values())
+        # Without mounts the root must not exist, or the cloud would look for test data in it.
+        is_shared = bool(first) and all(mounts == first for mounts in found.values())
         self._settings["data.root"] = layout.DATA_PATH + ("" if is_shared else "/{name}")
         for folder, mounts in ({"": first} if is_shared else found).items():
             for part, source in mounts.items():

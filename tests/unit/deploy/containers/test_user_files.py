@@ -81,6 +81,15 @@ def test_a_node_finds_only_its_own_data_in_the_code():
     assert list_visible(services["cloud"], "/code/orchard") == {"__init__.py"}
 
 
+def test_the_cloud_has_no_data_if_its_folder_has_only_those_of_edges():
+    touch("data/east/rows.csv")
+    data = {"root": "data/{edge}", "dataset": {"csv": {}}, "partition": {"kind": "own"}}
+    services = render_services(data=data)
+    assert list_visible(services["a"], "/data") == {"rows.csv"}
+    assert not list_visible(services["cloud"], "/data")
+    assert "data.root=/data/{name}" in services["cloud"]["command"]
+
+
 def test_many_files_among_the_code_are_one_mount():
     touch("orchard/__init__.py", *(f"orchard/icons/{number}.png" for number in range(101)))
     mount = "./orchard/icons:/code/orchard/icons:ro"
