@@ -27,7 +27,7 @@ from hierfl.learning.inference.alarm_calibration import ScoreFunction
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.models.embeddings import embed_samples
 from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.learning.runtime.user_code import guard_user_code
+from hierfl.learning.runtime.user_code import guard_user_code, has_user_model_or_task
 from hierfl.learning.training.node_data import (
     NodeData,
     convert_to_samples,
@@ -157,7 +157,9 @@ class TorchPredictor(BasePredictor):
             end = min(start + PREDICTION_BATCH_SIZE, len(samples))
             with (
                 torch.inference_mode(),
-                seeded_rng(0, user_code=samples.runs_user_code),
+                seeded_rng(
+                    0, user_code=samples.runs_user_code or has_user_model_or_task(self._task)
+                ),
                 guard_user_code("scores"),
             ):
                 batch_scores = self._score_batch(samples.get_batch(slice(start, end)), end - start)

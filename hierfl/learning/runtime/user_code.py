@@ -10,6 +10,7 @@ from contextlib import contextmanager, nullcontext
 from difflib import get_close_matches
 from typing import Any
 
+from hierfl.config.types import get_spec_name
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.runtime.first_call import first_call_lock
 from hierfl.learning.runtime.torch_settings import declare_torchvision_operators
@@ -32,6 +33,14 @@ class UserCodeError(HierflError):
     """The user's code (a model, data set or loss, for example) has raised an exception."""
 
     exit_code = 2
+
+
+def has_user_model_or_task(task: object) -> bool:
+    """Return whether a `Task`, or the model of its configuration, is the user's code."""
+    config = getattr(task, "config", None)
+    if config is None or not type(task).__module__.startswith("hierfl."):
+        return True
+    return is_user_reference(config.task) or is_user_reference(get_spec_name(config.model))
 
 
 def is_user_reference(name: str) -> bool:

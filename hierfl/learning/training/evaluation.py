@@ -95,7 +95,7 @@ def compute_metric_sums(
         ConfigError: if the task's metrics are invalid.
     """
     total: dict[str, torch.Tensor] = {}
-    with _enter_evaluation(model, samples):
+    with _enter_evaluation(model):
         for batch in _iter_scored_batches(task, samples, batch_size):
             with counter.watch_batch(model.module, batch) if counter else nullcontext():
                 batch_sums = _compute_batch_sums(task, model, move_batch(batch, model.device))
@@ -111,7 +111,7 @@ def iter_sample_metrics(
     task: Task, model: FlatModel, samples: SampleSet
 ) -> Iterator[dict[str, float]]:
     """Yield the scalar metrics of each sample, which the model sees apart from all others."""
-    with _enter_evaluation(model, samples):
+    with _enter_evaluation(model):
         for batch in _iter_scored_batches(task, samples, 1):
             sums = _compute_batch_sums(task, model, move_batch(batch, model.device))
             values = {name: _to_float64_sum(name, value) for name, value in sums.items()}
@@ -119,13 +119,13 @@ def iter_sample_metrics(
 
 
 @contextmanager
-def _enter_evaluation(model: FlatModel, samples: SampleSet) -> Iterator[None]:
+def _enter_evaluation(model: FlatModel) -> Iterator[None]:
     model.enter()
     with (
         use_eval_mode(model.module),
         torch.no_grad(),  # a tensor that the module keeps may be used in training
         # A fixed seed makes the metrics repeatable even if the samples or the model are random.
-        seeded_rng(0, user_code=samples.runs_user_code),
+        seeded_rng(0, user_code=True),
         seeded_gpu_rng(0, model.device),
         guard_user_code("the metrics"),
     ):
@@ -269,7 +269,7 @@ def compute_anomaly_threshold(
     with (
         use_eval_mode(model.module),
         torch.no_grad(),
-        seeded_rng(0, user_code=False),
+        seeded_rng(0, user_code=True),
         guard_user_code("scores"),
     ):
         batches = (

@@ -215,7 +215,7 @@ class PrivateTrainer(DeviceTrainer):
         dtype = get_widest_float_dtype(device)
         total = torch.zeros(self.model.layout.d, dtype=dtype, device=device)
         with (
-            seeded_rng(seed, user_code=self.samples.runs_user_code),
+            seeded_rng(seed, user_code=self.runs_user_code),
             seeded_gpu_rng(seed, device),
             guard_user_code("the gradient"),
         ):
@@ -266,7 +266,7 @@ class PrivateTrainer(DeviceTrainer):
         super().check_gradient(name)
         module = self.model.module
         saved_buffers = {key: buffer.clone() for key, buffer in module.named_buffers()}
-        with seeded_rng(0, user_code=self.samples.runs_user_code), torch.no_grad():
+        with seeded_rng(0, user_code=self.runs_user_code), torch.no_grad():
             self.task.loss(
                 module, move_batch(self.samples.get_batch(torch.arange(1)), self.model.device)
             )

@@ -26,7 +26,11 @@ from hierfl.learning.models.builder import (
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import capture_rng_state, seeded_rng
-from hierfl.learning.runtime.user_code import guard_user_code, locate_user_error
+from hierfl.learning.runtime.user_code import (
+    guard_user_code,
+    has_user_model_or_task,
+    locate_user_error,
+)
 from hierfl.learning.training.evaluation import (
     check_metrics,
     choose_evaluation_batch_size,
@@ -115,6 +119,11 @@ class DeviceTrainer:
         self._prefetched: DrawnMinibatch | None = None
 
     @property
+    def runs_user_code(self) -> bool:
+        """Whether a step may draw from NumPy or `random`, which are slow to seed."""
+        return self.samples.runs_user_code or has_user_model_or_task(self.task)
+
+    @property
     def examples(self) -> int:
         """The number of training samples."""
         return len(self.samples)
@@ -145,7 +154,7 @@ class DeviceTrainer:
             read_batch = partial(self._read_batch, chosen)
         device = self.model.device
         with (
-            seeded_rng(seed, user_code=self.samples.runs_user_code),
+            seeded_rng(seed, user_code=self.runs_user_code),
             guard_user_code("the gradient"),
         ):
             batch = move_batch(read_batch(), device)
@@ -258,7 +267,7 @@ class DeviceTrainer:
         marks = self.model.marks()
         batch: Batch = None
         try:
-            with seeded_rng(0, user_code=self.samples.runs_user_code):
+            with seeded_rng(0, user_code=self.runs_user_code):
                 batch = move_batch(
                     self.samples.get_batch(torch.arange(self.batch_size)), self.model.device
                 )
