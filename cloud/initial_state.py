@@ -16,6 +16,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.kept_settings import list_kept_settings
+from hierfl.datastats.class_order import describe_class_order, settle_classes
 from hierfl.datastats.data_warnings import (
     DATA_MARK_KEY_BYTES,
     collect_data_warnings,
@@ -255,10 +256,13 @@ def prepare_initial_state(
             facts_by_node = facts_by_edge | ({CLOUD: cloud_data.facts} if cloud_data.facts else {})
             for remark in describe_mismatched_nodes(config, facts_by_node):
                 observers.report_waiting(f"warning: {remark}")
-            return remove_merged_rounding_variance(config, merge_facts(facts_by_node))
+            merged = settle_classes(config, merge_facts(facts_by_node))
+            return remove_merged_rounding_variance(config, merged)
 
         initial = CloudInitialState.from_run_folder(config, out, enrol)
         for names in group_similar_names(map(str, initial.task.facts.labels)):
             observers.report_waiting(f"warning: {format_spelling_warning(names)}")
+        if order := describe_class_order(initial.task.facts):
+            observers.report_waiting(f"warning: {order}")
         publish_facts(enrolment, initial.task.facts)
     return initial, enrolment, attendance

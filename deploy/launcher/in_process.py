@@ -30,6 +30,7 @@ from hierfl.cloud.views.base import EdgeProgress, View
 from hierfl.config import CLOUD, Config
 from hierfl.config.reach import EdgeReach
 from hierfl.config.user_modules import iter_module_references
+from hierfl.datastats.class_order import describe_class_order
 from hierfl.datastats.facts import Facts
 from hierfl.deploy.launcher.simulation import FederationSimulation, SimulatedGrid
 from hierfl.deploy.launcher.workers import WorkerEventRelay, fork_workers
@@ -194,6 +195,8 @@ def run_with_loaded_data(
     start = prepare_initial_model(config, data, facts, config.data.is_own)
     model = start.model
     facts = start.facts
+    if order := describe_class_order(facts):
+        log.warning("%s", order)
     test = prepare_evaluation_samples(config, data, facts)
     plan = make_plan(config, model.layout, model.buffer_layout.d)
     names = [name for name in config.tree.devices if name in data_by_node]

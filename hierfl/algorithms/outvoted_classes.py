@@ -12,7 +12,7 @@ from hierfl.algorithms import load_algorithm_class
 from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.algorithms.mean_vote import MeanVoteAlgorithm
 from hierfl.config import Config
-from hierfl.datastats.facts import Facts
+from hierfl.datastats.facts import Facts, name_classes
 from hierfl.datastats.name_matching import normalize_class_name
 from hierfl.units import join_names
 
@@ -46,6 +46,9 @@ def describe_outvoted_children(config: Config, children: Mapping[str, Facts]) ->
     the
     classes count equally if children of different sizes have equal weights.
     """
+    named = {name: name_classes(facts) for name, facts in children.items()}
+    if all(facts.class_names for facts in named.values()):
+        children = named
     classes = {name: list_training_classes(facts) for name, facts in children.items()}
     warnings = describe_outvoted_classes(config, classes)
     sizes = [facts.examples for facts in children.values()]

@@ -51,6 +51,7 @@ class EnvironmentFingerprint:
         data: the splits of a data set that all nodes load: `training` and `evaluation`.
         packages: the versions of installed packages.
         tolerant: at the cloud, whether nodes with a different fingerprint may take part.
+        partition: a hash of the result of `data.partition.function`; "": there is none.
     """
 
     code: Mapping[str, str] = field(default_factory=dict)
@@ -58,6 +59,7 @@ class EnvironmentFingerprint:
     data: Mapping[str, OnErrorOmit[SplitInfo]] = field(default_factory=dict)
     packages: Mapping[str, str] = field(default_factory=dict)
     tolerant: bool = False
+    partition: str = ""
 
     def with_model_options(self, options: Mapping[str, str]) -> EnvironmentFingerprint:
         """Return a copy to which the options of a model are added."""
@@ -118,6 +120,8 @@ class EnvironmentFingerprint:
                     f"{name} has loaded other samples for {split} than the cloud, or in another "
                     "order, of a data set that all nodes share"
                 )
+        if self.partition and other.partition and self.partition != other.partition:
+            return f"{_PARTITION_KEY} gives another result at {name} than at the cloud"
         return ""
 
     def format_missing_settings(self, other: EnvironmentFingerprint) -> str:
@@ -137,6 +141,8 @@ class EnvironmentFingerprint:
         return f"{name} has {pairs}" if pairs else ""
 
 
+_PARTITION_KEY = "data.partition.function"
+
 _KEPT_SETTINGS_REASON = "because an earlier release began this run"
 
 _FINGERPRINT_ADAPTER = TypeAdapter(EnvironmentFingerprint)
@@ -146,11 +152,13 @@ def suggest_difference_fix(difference: str) -> str:
     """Return the remedy for a result of `EnvironmentFingerprint.describe_difference`."""
     if _KEPT_SETTINGS_REASON in difference:
         return "start it with these options, or add the keys to its topology"
+    if difference.startswith(_PARTITION_KEY):
+        return "let it depend only on its arguments, not on the time, hash() or the order of a set"
     if "data set" in difference:
         return (
             "copy the same files to all machines, and split them alike: with a fixed seed, or by "
             "data.validation; if their releases or their rounding differ, set data.split: shuffled "
-            "(stable suffices for 0.3.0)"
+            "(stable suffices for 0.3.0), and for 0.7.0 or earlier data.class_order: sorted"
         )
     return "copy the same files to all machines, or set allow_differences: true at the cloud"
 

@@ -71,8 +71,15 @@ RECENT_PAST_MODEL_FORMAT = 5
 APP_RUN_FORMAT = 6
 """The format of the run folder of a Flower app; its settings have format 4.
 
-Its journal has compressed replies decoded, which 0.5.0 would delete. Runs and models share one
-series of numbers, so the next `RUN_FORMAT_VERSION` is 7, with steps from 4 that change nothing.
+Its journal has compressed replies decoded, which 0.5.0 would delete.
+"""
+
+OWN_CODE_FORMAT = 7
+"""The format of runs with a user's loader or task, and of models whose classes are not sorted.
+
+Their settings have format 4. 0.7.0 would resume such a run with sorted classes. Runs and models
+share one series of numbers, so the next `RUN_FORMAT_VERSION` is 8, with steps from 4 that change
+nothing.
 """
 
 RawConfig = dict[str, Any]
@@ -163,6 +170,7 @@ INHERITED_READER_KEYS = (
     f"{_SOUND_KEY}.rules",
     f"{_CSV_KEY}.rules",
     "data.split",
+    "data.class_order",
 )
 """The keys that keep a former way to read or split data; null is the way of new runs."""
 
@@ -278,13 +286,13 @@ def upgrade_config(tree: Mapping[str, Any], source: str = "") -> RawConfig:
     )
     if type(stored_format) is not int or stored_format < 1:
         raise ConfigError("format", f"should be the number of a format, got {stored_format!r:.60}")
-    if stored_format == APP_RUN_FORMAT:
+    if stored_format in (APP_RUN_FORMAT, OWN_CODE_FORMAT):
         stored_format = 4
     if stored_format > RUN_FORMAT_VERSION:
         raise IncompatibleReleaseError(
             source,
             f"has format {stored_format} of hierfl {release}; this is hierfl {__version__}, "
-            f"which reads formats up to {max(RUN_FORMAT_VERSION, APP_RUN_FORMAT)}",
+            f"which reads formats up to {max(RUN_FORMAT_VERSION, OWN_CODE_FORMAT)}",
             f"Install hierfl {release}.",
         )
     if steps := UPGRADE_STEPS[stored_format - 1 :]:
@@ -296,7 +304,15 @@ def upgrade_config(tree: Mapping[str, Any], source: str = "") -> RawConfig:
             section, key = path.split(".")
             if isinstance(known := result.get(section), dict):  # Flower apps have no algorithm
                 result[section] = {key: value} | known
+        if may_have_own_loader(result) and isinstance(data := result.get("data"), dict):
+            result["data"] = {"class_order": "sorted"} | data
     return result
+
+
+def may_have_own_loader(tree: Mapping[str, Any]) -> bool:
+    """Return whether a raw configuration names a user's data function or task."""
+    names = (get_dotted_value(tree, key) for key in ("task", "data.dataset", "data.dataset.name"))
+    return any(isinstance(name, str) and ":" in name for name in names)
 
 
 def get_dotted_value(tree: Any, key: str) -> Any:
@@ -339,10 +355,11 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
         (csv, "rules", "0.3.0"),
         (get_dotted_value(tree, _SOUND_KEY) or {}, "rules", "0.3.0"),
         (data, "split", "shuffled"),
+        (data, "class_order", "sorted"),
     ):
         if settings.get(key) == former:
             del settings[key]
-        elif settings.get(key) in ("causal", "stable", "groups"):
+        elif settings.get(key) in ("causal", "stable", "groups", "loader"):
             settings[key] = None  # the same meaning, in the form that earlier releases ignore
     return make_format_header() | {"format": 2} | tree
 
@@ -396,6 +413,11 @@ def make_format_header() -> RawConfig:
     return {"format": RUN_FORMAT_VERSION, "release": __version__}
 
 
+def make_run_header(tree: Mapping[str, Any]) -> RawConfig:
+    """Return the first keys of a raw configuration, with the lowest format that is read rightly."""
+    return make_format_header() | ({"format": OWN_CODE_FORMAT} if may_have_own_loader(tree) else {})
+
+
 def make_app_run_header(stored: Mapping[str, Any]) -> RawConfig:
     """Return the first keys of a Flower app's `config.yaml`, given its present content, or {}.
 
@@ -406,11 +428,13 @@ def make_app_run_header(stored: Mapping[str, Any]) -> RawConfig:
     return make_format_header() | {"format": max(RUN_FORMAT_VERSION, APP_RUN_FORMAT)}
 
 
-def make_model_header(follows_recent_past: bool) -> RawConfig:
+def make_model_header(follows_recent_past: bool, has_unsorted_classes: bool = False) -> RawConfig:
     """Return the first keys of a `model.json`, with the lowest format that is read rightly."""
     header = make_format_header()
     if follows_recent_past:
         header["format"] = max(RUN_FORMAT_VERSION, RECENT_PAST_MODEL_FORMAT)
+    if has_unsorted_classes:
+        header["format"] = OWN_CODE_FORMAT
     return header
 
 

@@ -17,6 +17,7 @@ from hierfl.config.dotted_keys import find_key_section, is_key_unset, replace_co
 from hierfl.config.environment import UNSET_OPTION, EnvironmentFingerprint
 from hierfl.config.formats import (
     INHERITED_READER_KEYS,
+    OWN_CODE_FORMAT,
     RUN_FORMAT_VERSION,
     get_dotted_value,
     upgrade_config,
@@ -94,6 +95,7 @@ def list_unset_settings(config: Config, node: str | None = None) -> dict[str, st
         keys = [*_VOTING_KEYS, "algorithm.decay_rule", "algorithm.region_rule"]
     else:
         keys.remove("algorithm.region_rule")
+        keys.remove("data.class_order")  # where it matters, the models' fingerprints differ
         if not config.has_device_models:  # then a device continues no model of its own
             keys.remove("start_matching")
     if not _may_select_coordinates(config):
@@ -123,7 +125,7 @@ def adopt_reader_settings(config: Config, cloud_fingerprint: str) -> Config:
 def _read_earlier_values(folder: Path) -> Mapping[str, object]:
     """Return the values of a run of an earlier format; {} if the folder has no such run."""
     stored = read_stored_config(folder)
-    if stored.get("format") == RUN_FORMAT_VERSION:
+    if stored.get("format") in (RUN_FORMAT_VERSION, OWN_CODE_FORMAT):
         return {}
     try:
         stored = upgrade_config(stored)

@@ -23,7 +23,12 @@ from hierfl.config.boards import check_board_names, list_gateway_addresses
 from hierfl.config.conflicts import KEYS_REPLACED_BY_APP, check_key_conflicts
 from hierfl.config.data_section import Data
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.formats import convert_for_nodes, drop_unused_new_keys, make_format_header
+from hierfl.config.formats import (
+    convert_for_nodes,
+    drop_unused_new_keys,
+    make_format_header,
+    make_run_header,
+)
 from hierfl.config.former_keys import FormerConfigKeys, move_former_keys_last
 from hierfl.config.nodes import Cloud, Edge
 from hierfl.config.quantities import resolve_gradient_time_s
@@ -236,7 +241,8 @@ class Config(FormerConfigKeys):
         Args:
             header: the keys `format` and `release`; None: those of this release.
         """
-        return _dump_yaml((header or make_format_header()) | self._to_raw_config())
+        tree = self._to_raw_config()
+        return _dump_yaml((header or make_run_header(tree)) | tree)
 
     def to_public_yaml(self) -> str:
         """Return the YAML of `to_yaml` with `***` in place of secrets, for others to read."""

@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import Field, StrictInt
 
+from hierfl.datastats.class_numbering import ClassNumbering, find_common_order, merge_numberings
 from hierfl.datastats.name_matching import (
     ABSENT_COLUMN,
     CYCLE_PREFIX,
@@ -77,6 +78,8 @@ class FactsConflict(DataError):
                 "\nFor other names of the same columns in CSV files, set "
                 f"data.dataset.csv.columns: {{{name}: {{ITS_NAME: COMMON_NAME}}}}"
             )
+        if difference.startswith("classes have "):
+            hint += "\nIn a loader of your own, name the classes at all nodes: Data(labels=[...])."
         super().__init__(
             f"one model cannot learn from the data of {name} and {other}: {difference}", hint
         )
@@ -196,8 +199,8 @@ class Facts:
         columns: the names of the features, if they have names. A categorical column has been
             replaced by one-hot columns named COLUMN=WORD. COLUMN=<missing> is 1 where a number is
             missing.
-        labels: the classes among the targets, sorted: names or, if they have none, integers. Empty
-            if the targets are not classes.
+        labels: the names of the classes, in the order of the model's outputs; without names, the
+            sorted integers among the targets. Empty if the targets are not classes.
         highest: the largest value of integer inputs, such as tokens.
         target_shape: the shape of one target; None if samples have no target.
         inputs: the moments of the inputs' features; None if they are unknown.
@@ -211,6 +214,7 @@ class Facts:
         encoding: the encoder that has turned inputs into vectors; None: there is no encoder.
         profile: the columns' usual ranges and the time step; None for other data than readings,
             and up to release 0.3.0.
+        numbering: how the users' loaders number their classes; None: they do not tell.
     """
 
     examples: JsonCount
@@ -227,6 +231,7 @@ class Facts:
     input_kind: InputKind | None = None
     encoding: EncoderInfo | None = None
     profile: DataProfile | None = field(default=None, compare=False)
+    numbering: ClassNumbering | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
         """Infer `input_kind` if it is not given."""
@@ -260,6 +265,17 @@ class Facts:
         if self.labels and isinstance(self.labels[-1], int):
             return self.labels[-1] + 1
         return len(self.labels)
+
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        """`labels` if they are names; otherwise empty."""
+        return tuple(label for label in self.labels if isinstance(label, str))
+
+    @property
+    def has_dataset_numbers(self) -> bool:
+        """Whether `labels` are a data set's `classes`, which also fit data without names."""
+        numbering = self.numbering
+        return numbering is not None and numbering.is_inferred and numbering.names == self.labels
 
     @property
     def mean(self) -> Float64 | None:
@@ -325,9 +341,12 @@ class Facts:
             return f"the columns are {columns}"
         if text := _describe_time_unit_difference(one, other, here, there):
             return text
-        if not _are_labels_compatible(self.labels, other.labels):
-            names = f"{self.labels[0]!r} at {here} and {other.labels[0]!r} at {there}"
+        one, other = align_classes(one, other)
+        if not _are_labels_compatible(one.labels, other.labels):
+            names = f"{one.labels[0]!r} at {here} and {other.labels[0]!r} at {there}"
             return f"classes have names like {names}"
+        if _have_other_numbers(one, other) and not one.class_names:
+            return f"classes have other numbers at {here} than at {there}, and not all have names"
         return ""
 
     def arranged(self, columns: tuple[str, ...]) -> Facts:
@@ -343,7 +362,8 @@ class Facts:
 
     def unknown_labels(self, other: Facts) -> list[int | str]:
         """Return the classes that `other` has and this summary lacks, sorted as strings."""
-        known = {normalize_class_name(str(label)) for label in self.labels}
+        own, other = align_classes(self, other)
+        known = {normalize_class_name(str(label)) for label in own.labels}
         unknown = [label for label in other.labels if normalize_class_name(str(label)) not in known]
         return sorted(unknown, key=str)
 
@@ -359,6 +379,12 @@ class Facts:
             tree[key] = dict(vars(tree[key]))
             if not tree[key]["missing"]:
                 del tree[key]["missing"]
+        if numbering := tree.pop("numbering", None):
+            # Releases up to 0.7.0 refuse unknown keys of a summary, but ignore those of a profile.
+            tree["profile"] = {
+                **(vars(self.profile) if self.profile else {}),
+                "numbering": numbering,
+            }
         if not with_profile:
             tree.pop("profile", None)
         return json.dumps(tree, separators=(",", ":"), allow_nan=False, default=vars).encode()
@@ -374,6 +400,9 @@ class Facts:
             tree = json.loads(data)
             if not isinstance(tree, dict) or not tree.keys() <= cls.__dataclass_fields__.keys():
                 raise ValueError("unknown keys")
+            if isinstance(profile := tree.get("profile"), dict) and "numbering" in profile:
+                tree["numbering"] = profile.pop("numbering")
+                tree["profile"] = profile or None
             return _check_consistency(validate_json_value(cls, tree))
         except (ValueError, RecursionError) as error:
             raise PayloadError(f"the data summary is malformed: {str(error)[:200]}") from None
@@ -384,8 +413,14 @@ def _check_consistency(facts: Facts) -> Facts:
     labels = facts.labels
     columns = facts.columns
     encoding = facts.encoding
-    if len(labels) > MAX_LABELS or list(labels) != sorted(set[Any](labels)):
-        raise ValueError("too many labels, or unsorted labels")
+    names = facts.numbering.names if facts.numbering else ()
+    for classes in (labels, names):
+        if len(classes) > MAX_LABELS or len({*classes}) < len(classes):
+            raise ValueError("too many labels, or repeated labels")
+    if not facts.class_names and list(labels) != sorted(labels):
+        raise ValueError("unsorted labels")
+    if any(len(name) > MAX_NAME_CHARS for name in names):
+        raise ValueError("too long a name of a class")
     if len(facts.counts) not in (0, len(labels)):
         raise ValueError("counts that do not match the labels")
     for moments in filter(None, (facts.inputs, facts.targets)):
@@ -460,7 +495,7 @@ def merge_facts(facts: Mapping[str, Facts]) -> Facts:
         node_facts = facts[name]
         if difference := node_facts.difference(merged, name, first):
             raise FactsConflict(name, first, difference)
-        merged, node_facts = _align_columns(merged, node_facts)
+        merged, node_facts = align_classes(*_align_columns(merged, node_facts))
         labels = _merge_labels(merged.labels, node_facts.labels)
         merged = replace(
             merged,
@@ -470,6 +505,9 @@ def merge_facts(facts: Mapping[str, Facts]) -> Facts:
             categories=_merge_categories(merged.categories, node_facts.categories),
             encoding=_merge_optional(merged.encoding, node_facts.encoding, _merge_encodings),
             labels=labels,
+            numbering=merge_numberings(
+                merged.numbering, node_facts.numbering, by_name=bool(merged.class_names)
+            ),
             highest=_merge_optional(merged.highest, node_facts.highest, max),
             inputs=_merge_optional(merged.inputs, node_facts.inputs, FeatureMoments.__add__),
             targets=_merge_optional(merged.targets, node_facts.targets, FeatureMoments.__add__),
@@ -478,6 +516,37 @@ def merge_facts(facts: Mapping[str, Facts]) -> Facts:
             raise FactsConflict(name, first, f"there are more than {MAX_LABELS} classes in all")
     profiles = [facts[name].profile for name in sorted(facts) if facts[name].examples]
     return replace(merged, profile=merge_profiles(profiles))
+
+
+def name_classes(facts: Facts, numbering: ClassNumbering | None = None) -> Facts:
+    """Return a summary with names in place of class numbers, if all its nodes have names.
+
+    Args:
+        facts: the summary.
+        numbering: the names for a summary that has no numbering of its own.
+    """
+    numbering = facts.numbering or numbering
+    if facts.class_names or not numbering or not numbering.is_inferred or numbering.is_partial:
+        return facts
+    if facts.classes > len(numbering.names):
+        return facts
+    return replace(facts, labels=tuple(numbering.names[int(label)] for label in facts.labels))
+
+
+def align_classes(first: Facts, second: Facts) -> tuple[Facts, Facts]:
+    """Return two summaries with named classes, unless their numbers can be compared as they are."""
+    if not (first.class_names or second.class_names or _have_other_numbers(first, second)):
+        return first, second
+    return (
+        name_classes(first, second.numbering if second.has_dataset_numbers else None),
+        name_classes(second, first.numbering if first.has_dataset_numbers else None),
+    )
+
+
+def _have_other_numbers(first: Facts, second: Facts) -> bool:
+    if first.numbering is None or second.numbering is None:
+        return False
+    return not find_common_order(first.numbering.names, second.numbering.names)
 
 
 def _merge_optional(one: Any, other: Any, merge_both: Any) -> Any:

@@ -15,6 +15,7 @@ from statistics import median_low
 import numpy as np
 
 from hierfl.config import Config
+from hierfl.datastats.class_order import describe_own_class_order
 from hierfl.datastats.facts import OTHER_NODES_LABEL, Facts, FeatureMoments
 from hierfl.datastats.mismatches import (
     MAX_NAMED,
@@ -88,7 +89,8 @@ def describe_own_mismatch(config: Config, name: str, own: Facts, merged: Facts) 
         inputs = _subtract_moments(merged.inputs, own.inputs)
         targets = _subtract_moments(merged.targets, own.targets)
         merged = replace(merged, inputs=inputs, targets=targets)
-    return describe_mismatched_nodes(config, {OTHER_NODES_LABEL: merged, name: own})
+    mismatches = describe_mismatched_nodes(config, {OTHER_NODES_LABEL: merged, name: own})
+    return [*mismatches, *describe_own_class_order(name, own, merged)]
 
 
 def describe_summed_time_steps(edge: str, facts: Facts) -> list[str]:

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from hierfl.datastats.facts import Facts, FeatureMoments, merge_facts
+from hierfl.datastats.facts import Facts, FeatureMoments, align_classes, merge_facts
 from hierfl.datastats.name_matching import normalize_class_name
 from hierfl.datastats.profile import MAX_STEP_RATIO, DataProfile, count_time_steps
 from hierfl.numerics.wide_integers import (
@@ -49,7 +49,7 @@ def encode_statistics(facts: Facts, cluster_facts: Facts) -> LimbArray:
         cluster_facts: the merged `strip_statistics` of all devices of the cluster, which defines
             the order of columns and classes. Time steps are included if it has a profile.
     """
-    aligned = facts.arranged(cluster_facts.columns)
+    aligned, _ = align_classes(facts.arranged(cluster_facts.columns), cluster_facts)
     numbers = [facts.examples << FRACTION_BITS]
     for blank, own in (
         (cluster_facts.inputs, aligned.inputs),
@@ -60,7 +60,7 @@ def encode_statistics(facts: Facts, cluster_facts: Facts) -> LimbArray:
     if cluster_facts.counts:
         found = {
             normalize_class_name(str(label)): count
-            for label, count in zip(facts.labels, facts.counts, strict=False)
+            for label, count in zip(aligned.labels, facts.counts, strict=False)
         }
         numbers += [
             found.get(normalize_class_name(str(one)), 0) << FRACTION_BITS

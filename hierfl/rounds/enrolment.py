@@ -273,6 +273,8 @@ def publish_facts(enrolment: EnrolmentServer, merged: Facts) -> None:
 
 def encode_full_facts(facts: Facts) -> bytes:
     """Return a summary with its profile; b"" if it has none, or is too long to be sent twice."""
+    if facts.numbering is not None:  # unlike the profile, it decides what the model learns
+        return facts.to_bytes(with_profile=True)
     data = b"" if facts.profile is None else facts.to_bytes(with_profile=True)
     return data if len(data) <= MAX_CALL_BYTES // 16 else b""
 

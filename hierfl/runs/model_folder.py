@@ -16,7 +16,7 @@ from typing import Any
 
 from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
-from hierfl.config.formats import make_model_header
+from hierfl.config.formats import make_model_header, may_have_own_loader
 from hierfl.config.project_files import list_project_files
 from hierfl.config.secrets import hide_credentials
 from hierfl.datastats.facts import Facts
@@ -76,13 +76,18 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
             stored_facts[key] = {"mean": moments.mean, "deviation": moments.deviation().tolist()}
     settings = config.model_dump(mode="json", include=STORED_CONFIG_KEYS)
     settings["data"] = {key: settings["data"][key] for key in sorted(_STORED_DATA_KEYS)}
+    if may_have_own_loader(settings) and config.data.class_order != "sorted":
+        settings["data"]["class_order"] = None  # its absence means sorted
     if loss := config.loss.model_dump(mode="json", exclude_defaults=True):
         settings["loss"] = loss
     if config.include_files:  # for an export of this folder
         settings["include_files"] = config.include_files
     stored_facts.pop("input_kind", None)  # beside the facts, where earlier releases ignore it
     tree = {
-        **make_model_header(RECENT_PAST_KEY in (run_info.get("anomaly_scorer") or ())),
+        **make_model_header(
+            RECENT_PAST_KEY in (run_info.get("anomaly_scorer") or ()),
+            has_unsorted_classes=list(facts.labels) != sorted(facts.labels),
+        ),
         **hide_credentials(settings),
         "input_kind": facts.input_kind,
         "learnt_from": stored_facts,

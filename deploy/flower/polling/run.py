@@ -33,6 +33,7 @@ from hierfl.config.conflicts import check_conflicts
 from hierfl.config.digest import shared_config_values
 from hierfl.config.features import RunMode
 from hierfl.config.secrets import drop_cloud_secrets
+from hierfl.datastats.class_order import settle_classes
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.deploy.flower.cloud import open_run_folder, resolve_discovered_config
 from hierfl.deploy.flower.invitation import FlowerNode, JoinInvitation, get_state_folder
@@ -87,7 +88,7 @@ def run_polling_cloud(
         facts_by_node = edges.collect_facts(config_yaml)
         if cloud_data.facts:
             facts_by_node[CLOUD] = cloud_data.facts
-        return merge_facts(facts_by_node)
+        return settle_classes(config, merge_facts(facts_by_node))
 
     with open_run_folder(config, own) as (folder, state):
         initial = CloudInitialState.from_run_folder(

@@ -109,7 +109,8 @@ def count_samples_per_class(
         DataError: if the samples have no classes.
     """
     numbers = make_class_mapper(data.labels, labels)(torch.from_numpy(read_class_labels(samples)))
-    return tuple(torch.bincount(numbers[numbers >= 0], minlength=len(labels)).tolist())
+    counts = Counter(numbers.tolist())
+    return tuple(counts[label if isinstance(label, int) else i] for i, label in enumerate(labels))
 
 
 def make_class_mapper(names: Sequence[str] | None, labels: Sequence[int] | Sequence[str]) -> Any:
@@ -117,9 +118,9 @@ def make_class_mapper(names: Sequence[str] | None, labels: Sequence[int] | Seque
 
     Args:
         names: the names of the node's classes; empty: the numbers are the same at all nodes.
-        labels: the classes of all nodes.
+        labels: the classes of all nodes; if they are integers, the numbers stay, too.
     """
-    if not names:
+    if not names or not any(isinstance(label, str) for label in labels):
         return lambda targets: targets if targets.dtype == torch.int64 else targets.long()
     places = {normalize_class_name(str(name)): i for i, name in enumerate(labels)}
     table = torch.tensor([places.get(normalize_class_name(str(name)), -1) for name in names])

@@ -50,8 +50,8 @@ class Data:
         train: the training samples: a map-style Dataset or a DataLoader, which is read sample by
             sample, a list of samples, or tensors [n, ...] (one, a tuple or a dict).
         test: the samples for evaluation, in the same form; None: there are none.
-        labels: the names of this node's classes 0, 1, ...; with names, nodes can number their
-            classes differently. None: the numbers are the same at all nodes.
+        labels: the names of this node's classes 0, 1, ... The model has these numbers if all nodes
+            agree; otherwise classes are matched by name. None: the data set's `classes`, if any.
         columns: the names of the features.
         categories: the categories of each categorical column. In `columns`, such a column is
             replaced by one one-hot column per category, named `COLUMN=WORD`. Other nodes may have

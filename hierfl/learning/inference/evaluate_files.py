@@ -43,6 +43,7 @@ from hierfl.learning.training.node_data import (
     load_node_data,
     make_node,
     prepare_samples,
+    read_dataset_classes,
 )
 from hierfl.learning.training.setup import prepare_evaluation_samples
 from hierfl.learning.training.tasks import Task, choose_sample_form
@@ -120,7 +121,10 @@ def load_samples_from_path(
     with guard_user_code(run.config.task):
         data = run.task.load(make_node(config, CLOUD))
     if ":" in config.task or ":" in str(config.data.dataset):
-        data = convert_loader_results(data, choose_sample_form(run.task, targets))
+        converted = convert_loader_results(data, choose_sample_form(run.task, targets))
+        data, classes = read_dataset_classes(config, run.task, data, converted)
+        if classes.names and data.labels is None and run.facts.class_names:
+            data = replace(data, labels=classes.names)
     data = convert_to_samples(config, data, run.facts)
     samples = data.train if data.test is None else data.test
     if not len(samples):

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from hierfl.config import CLOUD, Config
+from hierfl.datastats.class_order import settle_classes
 from hierfl.datastats.data_notes import LOST_CLASS_PREFIX, condense_remarks
 from hierfl.datastats.data_warnings import MAX_DATA_WARNINGS
 from hierfl.datastats.facts import Facts, merge_facts
@@ -140,6 +141,7 @@ def _check_data_and_model(config: Config) -> DryRunResult:
         }
         device_facts = {name: require_facts(loaded) for name, loaded in node_data.items()}
         facts = merge_facts(device_facts | ({CLOUD: cloud.facts} if cloud.facts else {}))
+        facts = settle_classes(config, facts)
     else:
         all_samples = cloud.require_train_samples()
         splits = {

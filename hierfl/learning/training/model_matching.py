@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from hierfl.config import Config
+from hierfl.datastats.class_order import reorder_classes
 from hierfl.datastats.facts import Facts, FeatureMoments
 from hierfl.datastats.name_matching import (
     ABSENT_COLUMN,
@@ -108,10 +109,12 @@ def keep_absent_classes(former: Facts, facts: Facts) -> Facts:
     is_subset = facts.labels and not former.unknown_labels(facts) and facts.unknown_labels(former)
     if not is_subset or type(former.labels[0]) is not type(facts.labels[0]):
         return facts
-    names = [normalize_class_name(str(label)) for label in facts.labels]
-    count_by_name = dict(zip(names, facts.counts, strict=False))
-    counts = [count_by_name.get(normalize_class_name(str(label)), 0) for label in former.labels]
-    return replace(facts, labels=former.labels, counts=tuple(counts) if facts.counts else ())
+    return reorder_classes(facts, former.labels)
+
+
+def keep_class_order(former: Facts, facts: Facts) -> Facts:
+    """Return the data summary `facts` with the order of `former`, if both have the same classes."""
+    return reorder_classes(facts, former.labels) if {*former.labels} == {*facts.labels} else facts
 
 
 def resize_input_shape(former: Facts, facts: Facts) -> tuple[int, ...] | None:
@@ -230,6 +233,11 @@ def _match_classes(former: Facts, facts: Facts, match: ModelMatch) -> ValueMap |
     if former.labels == facts.labels:
         return None
     former_names, names = (_list_class_names(one) for one in (former, facts))
+    # A data set's `classes` are names for the numbers that the other side has.
+    if not former.class_names and facts.has_dataset_numbers:
+        names = [*map(str, range(facts.classes))]
+    elif not facts.class_names and former.has_dataset_numbers:
+        former_names = [*map(str, range(former.classes))]
     positions = {normalize_class_name(name): i for i, name in enumerate(former_names)}
     sources = [positions.get(normalize_class_name(name), ABSENT_COLUMN) for name in names]
     if added := _list_unmatched(names, sources):

@@ -15,6 +15,8 @@ import torch
 
 from hierfl.config import CLOUD, Config, Edge
 from hierfl.config.types import get_spec_name
+from hierfl.datastats.class_numbering import ClassNumbering
+from hierfl.datastats.class_order import settle_classes
 from hierfl.datastats.data_warnings import describe_duplicate_data
 from hierfl.datastats.facts import (
     Facts,
@@ -31,6 +33,7 @@ from hierfl.learning.data.constant_features import (
     remove_merged_rounding_variance,
     remove_rounding_variance,
 )
+from hierfl.learning.data.dataset_classes import add_numbering, match_dataset_classes
 from hierfl.learning.data.fingerprints import hash_samples
 from hierfl.learning.data.identities import Hashes, is_augmented
 from hierfl.learning.data.image_tensors import is_channels_last
@@ -253,9 +256,11 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         if not isinstance(data, Data):
             raise DataError(f"load must return hierfl.Data, not {type(data).__name__}")
         with guard_user_code(loader_name):
+            given = data
             if is_user_reference(loader_name):
                 form = choose_sample_form(task)
                 data = convert_loader_results(data, form, config.algorithm.batch_size)
+            data, classes = read_dataset_classes(config, task, given, data)
             folders = [
                 split for split in (data.train, data.test) if isinstance(split, ImageFolderDataset)
             ]
@@ -269,6 +274,8 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
             ]
             if any(left_out):
                 loaded = _build_node_data(config, task, node, data)
+            if _has_own_loader(config, task):
+                loaded = _keep_class_numbers(config, loaded, data.labels, classes)
             if is_user_reference(loader_name) and loaded.test and is_augmented(loaded.test):
                 remarks = (*loaded.data.remarks, AUGMENTED_WARNING)
                 loaded = replace(loaded, data=replace(loaded.data, remarks=remarks))
@@ -295,6 +302,30 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         raise DataError(f"{error_prefix}: {error.message}", error.hint) from error
     except OSError as error:  # of a reader; those of the user's code are UserCodeErrors
         raise DataError(f"{error_prefix}: {error}") from error
+
+
+def _has_own_loader(config: Config, task: Task) -> bool:
+    return type(task).load is not Task.load or is_user_reference(config.data.dataset.name or "")
+
+
+def read_dataset_classes(
+    config: Config, task: Task, given: Data, data: Data
+) -> tuple[Data, ClassNumbering]:
+    """Return `match_dataset_classes` if the run takes names from data sets."""
+    takes_names = task.targets in ("classes", "auto") and config.data.class_order != "sorted"
+    if takes_names and _has_own_loader(config, task):
+        return match_dataset_classes(given, data)
+    return data, ClassNumbering()
+
+
+def _keep_class_numbers(
+    config: Config, loaded: NodeData, labels: Sequence[str] | None, classes: ClassNumbering
+) -> NodeData:
+    """Return a node's data with the numbering of the user's loader; see `add_numbering`."""
+    facts = add_numbering(require_facts(loaded), labels, classes)
+    if facts.numbering is not None and facts.numbering.is_inferred:
+        loaded = replace(loaded, data=replace(loaded.data, labels=classes.names))
+    return replace(loaded, facts=facts if config.data.is_own else settle_classes(config, facts))
 
 
 def restrict_remarks(config: Config, name: str, remarks: tuple[str, ...]) -> tuple[str, ...]:
@@ -377,7 +408,7 @@ def _merge_node_facts(config: Config, node_data: Mapping[str, NodeData]) -> Fact
     }
     cloud = node_data[CLOUD].facts
     merged = merge_facts(by_edge | ({CLOUD: cloud} if cloud else {}))
-    return remove_merged_rounding_variance(config, merged)
+    return remove_merged_rounding_variance(config, settle_classes(config, merged))
 
 
 def collect_node_data_warnings(node_data: Mapping[str, NodeData]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -14,14 +15,17 @@ from torch import nn
 
 from hierfl.checkpoint.store import RECENT_CHECKPOINTS_KEPT
 from hierfl.config import CLOUD, Config
+from hierfl.config.digest import HASH_HEX_DIGITS, ConfigDigest
 from hierfl.config.environment import EnvironmentFingerprint, SplitInfo
 from hierfl.config.types import get_spec_name
 from hierfl.config.user_modules import fingerprint_user_code
+from hierfl.datastats.class_order import drop_last_empty_classes, settle_classes
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.fingerprints import summarize_split
 from hierfl.learning.data.noisy_facts import describe_unscaled_columns
 from hierfl.learning.data.partition import SampleIndices
+from hierfl.learning.data.partition_function import hash_shares
 from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.data.statistics import IGNORE_INDEX, make_class_mapper, read_class_labels
@@ -64,6 +68,9 @@ NUMERIC_PACKAGES = ("numpy", "torch")
 ENCODER_PACKAGES = ("sentence-transformers", "timm", "transformers")
 """Packages whose versions can change the embeddings of `data.encoder`."""
 
+CLASS_ORDER_KEY = "(the order of the classes, which data.class_order: sorted makes equal)"
+"""A key of a model's fingerprint. It holds the remedy, since parents of any release show it."""
+
 
 def load_task_and_facts(config: Config) -> tuple[Task, Facts]:
     """Return the task and a summary of its data (`Facts`), loading as little data as possible.
@@ -78,7 +85,8 @@ def load_task_and_facts(config: Config) -> tuple[Task, Facts]:
     if uses_builtin_dataset(config):
         return task, BUILTIN_DATASET_FACTS[str(config.data.dataset)]
     names = find_local_devices(config) if config.data.is_own else [CLOUD]
-    return task, merge_facts({name: require_facts(load_node_data(config, name)) for name in names})
+    facts = merge_facts({name: require_facts(load_node_data(config, name)) for name in names})
+    return task, settle_classes(config, facts)
 
 
 def build_flat_model(config: Config, task: Task, facts: Facts) -> FlatModel:
@@ -94,6 +102,16 @@ def build_flat_model(config: Config, task: Task, facts: Facts) -> FlatModel:
         DataError: if the task cannot learn from these data.
         UserCodeError: if the user's code fails.
     """
+    try:
+        return _build_for_facts(config, task, facts)
+    except ConfigError:
+        # A model for the digits 0 and 1 of MNIST has two outputs, though the data set names ten.
+        if (narrower := drop_last_empty_classes(facts)) == facts:
+            raise
+    return _build_for_facts(config, task, narrower)
+
+
+def _build_for_facts(config: Config, task: Task, facts: Facts) -> FlatModel:
     _check_targets(task, facts)
     describe_unscaled_columns(config, facts)  # for its error; the cloud shows the warning
     _check_variation(task, facts)
@@ -173,7 +191,16 @@ def compute_model_fingerprint(config: Config, model: FlatModel, facts: Facts) ->
     If each device has its own data, it depends on the facts about all data, too, because inputs are
     standardized with them.
     """
-    return model.fingerprint(facts.to_bytes() if config.data.is_own else b"")
+    if config.data.is_own:
+        return model.fingerprint(facts.to_bytes())
+    names = facts.class_names
+    if facts.numbering is None or facts.numbering.is_inferred or list(names) == sorted(names):
+        return model.fingerprint()
+    # Nodes that share a data set do not enrol, and releases up to 0.7.0 sort these classes.
+    tensors = ConfigDigest.from_text(model.fingerprint())
+    assert tensors is not None
+    order = hashlib.sha256(repr(names).encode()).hexdigest()[:HASH_HEX_DIGITS]
+    return ConfigDigest({**tensors.keys, CLASS_ORDER_KEY: order}).to_text()
 
 
 def build_environment_fingerprint(
@@ -196,6 +223,8 @@ def build_environment_fingerprint(
         return environment
     encoding = require_facts(data).encoding
     options = {} if encoding is None else {"data.encoder": encoding.weights}
+    if config.data.partition.kind == "function":
+        environment = replace(environment, partition=hash_shares(partition_node_data(config, data)))
     return replace(environment, options=options, data=summarize_splits(data))
 
 

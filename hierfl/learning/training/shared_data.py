@@ -70,6 +70,7 @@ def _report_other_samples(config: Config, name: str, loaded_by: str) -> None:
         raise DataError(
             problem,
             "If each device has its own samples, set data.partition: {kind: own}.\n"
+            "If only the order of their labels differs, set data.class_order: sorted.\n"
             "If devices change the common ones on purpose, set allow_differences: true.",
         )
     log.warning("%s", problem)

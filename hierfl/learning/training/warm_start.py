@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hierfl.config import Config
+from hierfl.datastats.class_numbering import find_common_order
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
@@ -22,6 +23,7 @@ from hierfl.learning.training.model_matching import (
     ModelMatch,
     adopt_scaling,
     keep_absent_classes,
+    keep_class_order,
     match_model,
     resize_input_shape,
 )
@@ -75,6 +77,8 @@ def use_former_scaling(config: Config, trainer: DeviceTrainer, folder: Path) -> 
 
 def _has_other_numbered_classes(former: Facts, facts: Facts) -> bool:
     are_numbered = all(one.labels and isinstance(one.labels[0], int) for one in (former, facts))
+    if former.numbering and facts.numbering and former.class_names and facts.class_names:
+        are_numbered = bool(find_common_order(former.class_names, facts.class_names))
     return are_numbered and former.labels != facts.labels
 
 
@@ -131,6 +135,8 @@ class WarmStart:
         stored = self._read_description(file, facts)
         if stored is not None and can_change_facts and self.config.repeat is not None:
             facts = keep_absent_classes(stored.facts, facts)
+        if stored is not None and can_change_facts and self.config.data.class_order is None:
+            facts = keep_class_order(stored.facts, facts)
         drift = 1.0 if stored is None else self._match(stored, facts).measure_drift()
         self._warn_of_drift(file, drift)
         if stored is not None and can_change_facts:
@@ -255,7 +261,7 @@ class WarmStart:
     ) -> InitialModel:
         if stored is None:
             facts = initial.facts
-            has_names = facts.columns or any(isinstance(label, str) for label in facts.labels)
+            has_names = facts.columns or (facts.class_names and not facts.has_dataset_numbers)
             if has_names and self.config.start_matching != "position":
                 log.warning(
                     "%s does not say which columns, classes and scaling it has learnt with, so its "

@@ -56,7 +56,7 @@ def test_the_defaults() -> None:
           partition: {kind: iid}
           validation: 0.0
           standardize: null
-          constant: null
+          constant: null, class_order: null
           transforms: []
           augment: []
           most_examples: null

@@ -1,0 +1,118 @@
+"""Output i of a saved model is the user's class i, or the run shows the order that it has."""
+
+import json
+from dataclasses import replace
+from itertools import permutations
+
+import pytest
+import torch
+
+import hierfl
+from hierfl.datastats.class_numbering import ClassNumbering
+from hierfl.datastats.facts import Facts, FactsConflict, merge_facts
+from hierfl.learning.data.dataset_classes import match_dataset_classes
+from hierfl.rounds.enrolment import describe_incompatibility
+from tests.class_loaders import NAMES, Moves, make_topology, read_answers
+
+SORTED = [3, 1, 2, 0]
+SORTED_TEXT = "0 'lie', 1 'run', 2 'sit'"
+
+
+def train(topology, out):
+    hierfl.run(topology, out=out, progress=False)
+    return read_answers(out)
+
+
+@pytest.mark.parametrize("partition", ["own", "iid"])
+@pytest.mark.parametrize("form", ["labels", "classes", "wrapped"])
+def test_classes_keep_their_numbers_even_without_samples(tmp_path, caplog, partition, form):
+    topology = make_topology(partition, form=form, absent=["run"]) | {"loss": {"balance": True}}
+    answers = train(topology, tmp_path)
+    assert [answers[0], *answers[2:]] == [0, 2, 3]
+    model = hierfl.load_model(tmp_path)
+    assert list(model.facts.labels) == NAMES
+    assert [count > 0 for count in model.facts.counts] == [True, False, True, True]
+    assert list(model.predict(3 * torch.eye(4)[[0, 3]])) == ["walk", "lie"]
+    assert "renumbered" not in caplog.text
+
+
+@pytest.mark.parametrize("privacy", [None, {"kind": "secure-sum"}])
+@pytest.mark.parametrize("form", ["labels", "classes"])
+def test_nodes_that_disagree_are_matched_by_name(tmp_path, caplog, form, privacy):
+    nodes = {"a": {"classes": NAMES[1:]}, "b": {"classes": NAMES[::-1]}}
+    topology = make_topology(form=form, nodes=nodes) | {"loss": {"balance": True}}
+    assert train(topology | {"privacy": privacy}, tmp_path) == SORTED
+    assert SORTED_TEXT in caplog.text
+    assert all(hierfl.load_model(tmp_path).facts.counts)
+
+
+def test_parts_of_one_node_are_matched_by_name(tmp_path, caplog):
+    assert train(make_topology("iid", form="parts"), tmp_path) == [0, 1, 2, 3]
+    assert json.loads((tmp_path / "model.json").read_text())["metrics"]["accuracy"] == 1
+    assert "renumbered by name, in the order 0 'walk'" in caplog.text
+
+
+def test_a_node_without_names_trains_with_data_sets_that_have_them(tmp_path, caplog):
+    topology = make_topology(form="classes", nodes={"b": {"form": "numbers"}})
+    assert train(topology, tmp_path) == [0, 1, 2, 3]
+    assert "some nodes do not name their classes" in caplog.text
+
+
+@pytest.mark.parametrize("partition", ["own", "iid"])
+def test_a_model_needs_no_outputs_for_last_classes_without_samples(tmp_path, partition):
+    topology = make_topology(partition, form="classes", absent=NAMES[2:])
+    topology |= {"model": {topology["model"]: {"width": 2}}, "loss": {"balance": True}}
+    assert train(topology, tmp_path)[:2] == [0, 1]
+    assert list(hierfl.load_model(tmp_path).predict(3 * torch.eye(4)[:2])) == NAMES[:2]
+
+
+def test_start_from_keeps_its_order_unless_told_otherwise(tmp_path, caplog):
+    train(make_topology(), tmp_path / "first")
+    topology = make_topology(classes=NAMES[::-1]) | {"start_from": str(tmp_path / "first")}
+    topology["algorithm"]["lr"] = 1e-6
+    assert train(topology, tmp_path / "kept") == [0, 1, 2, 3]
+    assert "set data.class_order: loader" in caplog.text
+    topology["data"]["class_order"] = "loader"
+    assert train(topology, tmp_path / "changed") == [3, 2, 1, 0]
+
+
+@pytest.mark.parametrize(("before", "now"), [*permutations(["numbers", "classes"])])
+def test_start_from_matches_numbers_with_a_data_sets_names(tmp_path, before, now):
+    train(make_topology("iid", form=before), tmp_path / "first")
+    topology = make_topology("iid", form=now) | {"start_from": str(tmp_path / "first")}
+    topology["algorithm"]["lr"] = 1e-6
+    assert train(topology, tmp_path / "next") == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    "attributes",
+    [
+        {"target_transform": abs},
+        {"classes": 4},
+        {"classes": [("walk", "stroll"), ("run",)]},
+        {"classes": ["crane", "crane"]},
+        {"class_to_idx": {"walk": 7}},
+    ],
+)
+def test_classes_that_do_not_name_the_targets_are_ignored(attributes):
+    data = hierfl.Data(Moves(NAMES))
+    vars(data.train).update(attributes)
+    assert match_dataset_classes(data, data) == (data, ClassNumbering())
+
+
+def summarize(*names):
+    return Facts(9, labels=(0, 1), numbering=ClassNumbering(names, True) if names else None)
+
+
+def test_numbers_without_names_are_refused_among_nodes_that_disagree():
+    for nodes in permutations([summarize("x", "y"), summarize("y", "z"), summarize()]):
+        with pytest.raises(FactsConflict, match="classes have"):
+            merge_facts(dict(zip("abc", nodes, strict=True)))
+
+
+def test_late_nodes_are_matched_by_name():
+    run = replace(summarize("z", "y", "x"), labels=("z", "y", "x"))
+    for late in (summarize("x", "y"), summarize()):
+        assert not describe_incompatibility("late", late.to_bytes(with_profile=True), run)
+    unknown = summarize("w", "y").to_bytes(with_profile=True)
+    assert "the class 'w'" in describe_incompatibility("late", unknown, run)

@@ -1,0 +1,40 @@
+"""The seed decides what users' code draws, and partitions that ignore it are refused."""
+
+import random
+
+import numpy as np
+import pytest
+import torch
+
+import hierfl
+from hierfl.errors import HierflError
+from tests.class_loaders import make_topology
+
+
+@pytest.mark.parametrize(
+    "code", [{"task": "tests.class_loaders:Mixup"}, {"model": "tests.class_loaders:build_jitter"}]
+)
+def test_numpy_and_random_are_seeded(tmp_path, code):
+    results = []
+    for attempt in range(2):
+        np.random.seed(attempt)
+        random.seed(attempt)
+        out = tmp_path / str(attempt)
+        hierfl.run(make_topology("iid") | code, out=out, progress=False)
+        scores = hierfl.load_model(out).scores(torch.eye(4))
+        results.append(((out / "model.json").read_text(), repr(scores)))  # with hash and metrics
+    assert results[0] == results[1]
+
+
+@pytest.mark.parametrize(
+    ("function", "runtime"),
+    [
+        ("deal_unseeded", "memory"),
+        pytest.param("deal_by_process", "process", marks=pytest.mark.slow),
+    ],
+)
+def test_partitions_that_differ_are_refused(tmp_path, function, runtime):
+    topology = make_topology("function") | {"runtime": runtime}
+    topology["data"]["partition"]["function"] = f"tests.class_loaders:{function}"
+    with pytest.raises(HierflError, match="gives another result"):
+        hierfl.run(topology, out=tmp_path, progress=False)
