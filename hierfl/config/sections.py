@@ -155,8 +155,8 @@ class Algorithm(FormerAlgorithmKeys):
             the whole model, as in their papers, and some parameters may never change; with
             `false`, a quarter of the coordinates sent is divided among all parameters.
         clip: the maximum norm of a device's gradient; larger gradients are scaled down.
-        weight_decay: decoupled, as in AdamW: each step, and each local step, also multiplies all
-            parameters by 1 - lr * weight_decay.
+        weight_decay: decoupled, as in AdamW, but applied once at the end of a round: after n steps
+            or local steps, it multiplies the round's first model by (1 - lr * weight_decay)^n.
         warmup: the number of rounds at the start during which the learning rate rises.
         lr_factors: factors of the learning rate for the parameters whose names match a pattern,
             such as `{"head.*": 10}`.
