@@ -197,6 +197,7 @@ PER_NODE_KEYS = frozenset(
         "algorithm.largest_only",
         "algorithm.zeros",
         "data.damaged",
+        "include_files",
         "start_matching",
         "privacy.total_epsilon",
         "quorum.idle_heartbeat",
