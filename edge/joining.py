@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 
 from hierfl.config import Config, Security
+from hierfl.config.node_config import drop_foreign_settings
 from hierfl.config.paths import make_path_relative
 from hierfl.config.sections import MetricExporters
 from hierfl.file_names import NodeFiles
@@ -28,11 +30,18 @@ def make_free_names(config: Config, name: str, state: Path) -> FreeNamePool | No
     devices = tree.clusters.get(name, ())
     if min_devices is None or not devices:
         return None
+    shareable = _make_shareable_config(config)
+
+    @cache
+    def render_config(node: str) -> str:
+        return drop_foreign_settings(shareable, [node]).to_node_yaml()
+
     return FreeNamePool(
         name,
         devices[min_devices:],
         NodeFiles(state, name).joined_names,
-        _make_shareable_config(config).to_node_yaml(),
+        render_config(name),
+        render_config if config.app and config.app.node_config else None,
     )
 
 

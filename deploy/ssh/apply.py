@@ -195,6 +195,13 @@ def _sync_files(
         script.append(f"systemctl disable --now {unit}.service")
         script.append(f"rm {desired.host.paths.started_units_folder}/{unit}")
     script += [f"rm {shlex.quote(path)}" for path in extra]
+    # The names of emptied folders may tell of other nodes' data.
+    folders = {str(folder) for path in extra for folder in PurePosixPath(path).parents}
+    script += [
+        f"rmdir --ignore-fail-on-non-empty {shlex.quote(folder)}"
+        for folder in sorted(folders - wanted_paths, reverse=True)
+        if folder.startswith(f"{desired.host.paths.code}/")
+    ]
     if script:
         is_large = sum(len(entry.content or b"") for entry in files) > LARGE_TRANSFER_BYTES
         with _LARGE_TRANSFERS if is_large else nullcontext():

@@ -10,9 +10,10 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 
+from hierfl.code_copy import compute_once
 from hierfl.config import CLOUD, Config
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.node_config import AppNodeConfigs, NodeConfig
+from hierfl.config.node_config import drop_foreign_settings
 from hierfl.config.paths import find_model_description, make_path_relative
 from hierfl.config.requirements import TopologyRequirements, needs_torch
 from hierfl.config.secrets import drop_cloud_secrets, has_secrets
@@ -22,6 +23,7 @@ from hierfl.deploy.ssh.units import (
     SystemdUnit,
     get_cloud_run_folder,
     get_unit_file_path,
+    list_host_nodes,
     list_host_units,
     render_unit_file,
 )
@@ -106,6 +108,7 @@ class DesiredHostState:
         topologies: a cache shared between hosts, most of which get the same topology file.
         needs: what the host's nodes need; None: nothing but the core of hierfl.
         encoder: the files of `data.encoder`; None: they are not on this machine.
+        data: its nodes' data that lie among `code`, which only their user may read.
 
     Attributes:
         units: the units of its nodes.
@@ -132,6 +135,7 @@ class DesiredHostState:
         topologies: TopologyFileCache | None = None,
         needs: TopologyRequirements | None = None,
         encoder: EncoderFiles | None = None,
+        data: Mapping[str, bytes] | None = None,
     ) -> None:
         self.host = host
         self.units = list_host_units(config, host)
@@ -159,27 +163,27 @@ class DesiredHostState:
         elif self.encoder is not None:
             self.kept_folders = (f"{PurePosixPath(paths.code, self.encoder)}/",)
         if config.start_from is not None and _should_copy_model(config, host):
-            files[INITIAL_MODEL_FILE] = config.start_from.read_bytes()
-            if (description := find_model_description(config.start_from)) is not None:
-                files[str(PurePosixPath(INITIAL_MODEL_FILE).with_suffix(".json"))] = (
-                    description.read_bytes()
-                )
+            files |= _read_initial_model(config.start_from)
         known = {} if topologies is None else topologies
-        node_config = _select_node_config(config, host)
-        key = (host.data, paths, CLOUD in host.nodes, *node_config)
+        config = _select_host_settings(config, host)
+        node_config = config.app.node_config if config.app else {}
+        key = (host.data, paths, CLOUD in host.nodes, tuple(config.meter), *node_config)
         if key not in known:
-            if config.app is not None:
-                config = replace_config_values(config, {"app.node_config": node_config})
             known[key] = _make_topology_entry(config, host)
         topology = known[key]
         if topology.owner != "root":
             topology = replace(topology, owner=host.user)
+        data_paths = {f"{paths.code}/{path}" for path in data or ()}
+        code_entries = [
+            replace(entry, mode=0o400, owner=host.user) if entry.path in data_paths else entry
+            for entry in iter_folder_entries(paths.code, {**files, **(data or {})})
+        ]
         self.entries = [
             HostFileEntry(paths.config, 0o755, "root", None),
             HostFileEntry(paths.started_units_folder, 0o755, "root", None),
             topology,
             *certificates,
-            *iter_folder_entries(paths.code, files),
+            *code_entries,
             HostFileEntry(paths.state, 0o750, host.user, None),
         ]
         for role in dict.fromkeys(unit.role for unit in self.units):
@@ -216,18 +220,22 @@ def iter_folder_entries(folder: str, files: Mapping[str, bytes]) -> Iterator[Hos
         yield HostFileEntry(f"{folder}/{path}", 0o644, "root", content)
 
 
-def _select_node_config(config: Config, host: InventoryHost) -> NodeConfig:
-    """Return a host's part of `app.node_config`; the rest may have the passwords of other sites.
-
-    Raises:
-        ConfigError: if `app.node_config` is wrong.
-    """
-    if config.app is None:
-        return {}
+def _select_host_settings(config: Config, host: InventoryHost) -> Config:
+    """Return a configuration without the settings of other hosts' nodes."""
     tree = config.tree
     # A device that joins gets its configuration from its edge.
     joining = [name for name in tree.later if tree.parent_of(name) in host.nodes]
-    return AppNodeConfigs(config).select_values([*host.nodes, *joining])
+    return drop_foreign_settings(config, [*list_host_nodes(config, host), *joining])
+
+
+def _read_initial_model(weights: Path) -> dict[str, bytes]:
+    """Return the files of `start_from` by their names on the host, the same for all trials."""
+    files = {INITIAL_MODEL_FILE: weights}
+    if (description := find_model_description(weights)) is not None:
+        files[str(PurePosixPath(INITIAL_MODEL_FILE).with_suffix(".json"))] = description
+    return compute_once(
+        f"start_from {weights}", lambda: {name: file.read_bytes() for name, file in files.items()}
+    )
 
 
 def _should_copy_model(config: Config, host: InventoryHost) -> bool:

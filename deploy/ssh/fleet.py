@@ -11,16 +11,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from hierfl.code_copy import compute_once
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.boards import list_boards, list_gateways
-from hierfl.config.hosts import list_process_nodes
 from hierfl.config.reach import EdgeReach
 from hierfl.config.requirements import find_requirements, format_hierfl_requirement
-from hierfl.config.user_modules import collect_user_code
 from hierfl.deploy.flower_app.app import read_topology_app
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState, EncoderFiles, TopologyFileCache
+from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost, read_inventory
 from hierfl.deploy.ssh.package import (
     InstallPackage,
@@ -35,7 +35,12 @@ from hierfl.deploy.ssh.systemctl import (
     fetch_absent_nodes,
     report_unit_status,
 )
-from hierfl.deploy.ssh.units import SYSTEMD_UNIT_FOLDER, get_cloud_run_folder, list_host_units
+from hierfl.deploy.ssh.units import (
+    SYSTEMD_UNIT_FOLDER,
+    get_cloud_run_folder,
+    list_host_nodes,
+    list_host_units,
+)
 from hierfl.deploy.ssh.versions import HostVersions
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
 from hierfl.learning.models.network_files import plan_network_copy
@@ -60,6 +65,7 @@ class HostFleet:
         password: the password for sudo on the hosts.
         topology: the file of `config`.
         hosts: the machines, if they are not exactly as in `file`.
+        code: their files, if `config` is not the topology as the user wrote it.
 
     Attributes:
         versions_file: the file that locks the versions of the user's dependencies.
@@ -75,14 +81,12 @@ class HostFleet:
         password: str = "",
         topology: Path | None = None,
         hosts: HostInventory | None = None,
+        code: HostCode | None = None,
     ) -> None:
         refuse_plain_text_exposure(config)
         hosts = hosts or read_inventory(file, config)
         machines = {
-            node: host.name
-            for host in hosts.hosts
-            for name in host.nodes
-            for node in list_process_nodes(config, name)
+            node: host.name for host in hosts.hosts for node in list_host_nodes(config, host)
         }
         _refuse_unreachable_addresses(config, machines)
         _refuse_free_ports(config)
@@ -91,15 +95,7 @@ class HostFleet:
             read_topology_app(config, runs_here=False)  # raises if Flower would refuse the app
         self._config = config
         self.versions_file = file.parent / ".hierfl" / f"{file.stem}-versions.json"
-        self._code = collect_user_code(config)
-        # These may lie in an app's folder, and have the secrets of all machines.
-        local = [file, topology, hosts.ssh_config, *(host.identity for host in hosts.hosts)]
-        private = {path.resolve() for path in local if path is not None}
-        self._code_files = {
-            path: content
-            for path, content in self._code.read_files().items()
-            if (self._code.root / path).resolve() not in private
-        }
+        self._code = code or HostCode(config, hosts, [file, topology])
         self._hosts = self._compute_desired_states(
             {
                 RemoteShell(
@@ -118,7 +114,7 @@ class HostFleet:
     @property
     def requirements(self) -> tuple[str, ...]:
         """The dependencies of the user's code, for pip."""
-        return self._code.requirements
+        return self._code.bundle.requirements
 
     def _compute_desired_states(
         self, hosts: Mapping[RemoteShell, InventoryHost], encoder: EncoderFiles | None = None
@@ -128,9 +124,10 @@ class HostFleet:
         states = {}
         for remote, host in hosts.items():
             roles = {unit.role for unit in list_host_units(config, host)}
-            needs = find_requirements(config, roles, self._code)
+            needs = find_requirements(config, roles, self._code.bundle)
+            data = self._code.data_by_host[host.name]
             states[remote] = DesiredHostState(
-                config, host, self._code_files, topologies, needs, encoder
+                config, host, self._code.files, topologies, needs, encoder, data
             )
         return states
 
@@ -145,7 +142,10 @@ class HostFleet:
             reason = escape_unprintable(f"{error.message}. {error.hint or ''}")
             print(f"The encoder is not copied, so each host must have or download it: {reason}")
             return
-        contents = {path: file.read_bytes() for path, file in copy.files.items()}
+        contents = compute_once(
+            f"encoder {name}",
+            lambda: {path: file.read_bytes() for path, file in copy.files.items()},
+        )
         hosts = {remote: state.host for remote, state in self._hosts.items()}
         self._hosts = self._compute_desired_states(hosts, EncoderFiles(copy.name, contents))
 
@@ -168,6 +168,7 @@ class HostFleet:
             print("\n".join(_describe_host(remote, desired, what, units)), end="\n\n")
         if units:
             print("\n".join(_describe_unit_files(self._hosts.values())), end="\n\n")
+        self._print_other_files()
         _print_versions(package)
         self._print_app_folder()
         self._print_unplaced_nodes()
@@ -181,6 +182,7 @@ class HostFleet:
         Raises:
             RunFailed: if it failed on some hosts.
         """
+        self._print_other_files()
         built = self.lock_package(wheel, constraints)
         self.add_encoder_files()
         self._print_unplaced_nodes()
@@ -290,11 +292,15 @@ class HostFleet:
         extras = tuple(sorted({extra for one in installing for extra in one.extras}))
         former = HostVersions.read(self.versions_file)
         package = prepare_install_package(
-            wheel, constraints, self._code.requirements, extras, former
+            wheel, constraints, self._code.bundle.requirements, extras, former
         )
         if wheel is not None or all(one.needs_torch for one in installing):
             return package
         return replace(package, wheel_without_torch=build_running_wheel(requires_torch=False)[1])
+
+    def _print_other_files(self) -> None:
+        for line in self._code.describe_other_files():
+            print(escape_unprintable(line), flush=True)
 
     def _print_app_folder(self) -> None:
         """Print where a ServerApp saves its files, and a command that fetches them."""

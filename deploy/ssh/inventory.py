@@ -198,6 +198,11 @@ class HostInventory(ConfigSection):
             )
         return self
 
+    @property
+    def login_files(self) -> list[Path]:
+        """The configuration and keys of ssh, which may lie among the user's code or data."""
+        return [*filter(None, [self.ssh_config, *(host.identity for host in self.hosts)])]
+
 
 def read_inventory(path: Path, config: Config | None = None, *others: Config) -> HostInventory:
     """Read and validate a hosts.yaml; its relative paths are resolved against its folder.

@@ -57,6 +57,11 @@ def list_host_units(config: Config, host: InventoryHost) -> list[SystemdUnit]:
     return sorted(units, key=lambda unit: UNIT_ROLES.index(unit.role))
 
 
+def list_host_nodes(config: Config, host: InventoryHost) -> list[str]:
+    """Return the names of a host's nodes, with its groups of devices resolved."""
+    return [node for process in host.nodes for node in list_process_nodes(config, process)]
+
+
 def get_unit_file_path(role: str) -> str:
     """Return the path of the systemd unit file for a role: cloud, edge or device."""
     return f"{SYSTEMD_UNIT_FOLDER}/hierfl-{role}{'' if role == 'cloud' else '@'}.service"

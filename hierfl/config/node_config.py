@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.quantities import lookup_by_node_pattern
 from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
 from hierfl.errors import ConfigError
@@ -93,6 +95,20 @@ class AppNodeConfigs:
                         f"there is no node {name!r}, and {device} gets no {missing!r}",
                         f"Correct the name, or give {device} its own {missing!r}.",
                     )
+
+
+def drop_foreign_settings(config: Config, nodes: Collection[str]) -> Config:
+    """Return a configuration for some nodes, without the others' `app.node_config` and `meter`.
+
+    Both may have the passwords of other sites. The cloud keeps all meters, whose gaps it reports.
+    """
+    values: dict[str, Any] = {}
+    if config.app is not None:
+        values["app.node_config"] = AppNodeConfigs(config).select_values(nodes)
+    if config.meter and CLOUD not in nodes:
+        used = {lookup_by_node_pattern(config.meter, node) for node in nodes}
+        values["meter"] = {key: command for key, command in config.meter.items() if command in used}
+    return replace_config_values(config, values) if values else config
 
 
 def fill_placeholders(values: Mapping[str, Any], fields: Mapping[str, object]) -> NodeConfig:

@@ -32,19 +32,32 @@ class FreeNamePool:
         parent: the parent's name.
         names: the names that may be taken.
         file: stores the holder of each name, so that a returning node gets the same name again.
-        config: the federation's configuration, YAML.
+        config: the federation's configuration, YAML, without any device's own settings.
+        render_config: returns it with those of one device, by name; None: there are none.
 
     Raises:
         ConfigError: if the file cannot be read, or is malformed.
     """
 
-    def __init__(self, parent: str, names: Sequence[str], file: Path, config: str) -> None:
+    def __init__(
+        self,
+        parent: str,
+        names: Sequence[str],
+        file: Path,
+        config: str,
+        render_config: Callable[[str], str] | None = None,
+    ) -> None:
         self.parent = parent
         self.config = config
+        self._render_config = render_config
         self._names = names[::-1]
         self._file = file
         stored = _read_holders(file) if file.exists() else {}
         self._holders = {name: node for name, node in stored.items() if name in names}
+
+    def select_config(self, name: str) -> str:
+        """Return the configuration for the device with a name of the topology, YAML."""
+        return self._render_config(name) if self._render_config else self.config
 
     def get_holder(self, name: str) -> str:
         """Return the certificate name of the node that holds `name`; `name` itself if none does."""

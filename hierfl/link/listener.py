@@ -309,7 +309,7 @@ class ParentListener:
                 )
             # A node that the topology names keeps its own name.
             if node in self.roster and free_names.get_holder(node) == node:
-                return joining.make_entry_reply(entry, free_names.config, node)
+                return joining.make_entry_reply(entry, free_names.select_config(node), node)
             name = free_names.assign_name(node, lambda name: self.roster[name].is_used)
             if name is None:
                 raise AdmissionRefused(f"{free_names.parent} has no free name left")
@@ -321,7 +321,7 @@ class ParentListener:
         except AdmissionRefused as refusal:
             await self.admission.reject_call(refusal, context)
         log.info("%s takes part as %s", quote_peer_name(node), name)
-        return joining.make_entry_reply(entry, free_names.config, name)
+        return joining.make_entry_reply(entry, free_names.select_config(name), name)
 
     # -- the address -----------------------------------------------------------------------------
 

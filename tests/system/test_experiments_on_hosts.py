@@ -371,7 +371,9 @@ def test_a_sweep_survives_reboots_that_erase_data_beside_a_stopped_deployment(la
             machine.switch_on()
         output = process.stdout.read()
     print(output)
-    assert process.returncode == 0 and summary(tmp_path / "night/seed=1")["steps"] == 4
+    assert process.returncode == 0 and "incomplete" not in output.lower()
+    (run,) = tmp_path.glob("night/*/summary.json")
+    assert summary(run.parent)["steps"] == 4
     assert [output.count(f"{name}: copying data") for name in NODES] == [1, 1, 2]
     assert re.findall(r"(\w+)'s boot started garden", output) == ["far"]
     lab.hierfl(*deploy, "--apply", cwd=tmp_path).check_returncode()

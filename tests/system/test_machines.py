@@ -285,7 +285,9 @@ def test_a_strict_umask_of_sudo_leaves_a_usable_installation(lab, tmp_path, whee
     hub, kitchen, _ = lab.machines.values()
     kitchen.add_user("pi")
     (kitchen.root / "etc/sudoers.d/strict").write_text("Defaults umask=0027\n")
-    kitchen.run("sh", "-c", "umask 027; python3 -m venv /opt/hierfl").check_returncode()
+    kitchen.run(
+        "sh", "-c", "umask 027; /usr/local/bin/python3 -m venv /opt/hierfl"
+    ).check_returncode()
     federation.hosts["kitchen"] |= {"ssh": f"pi@{kitchen.address}", "python": None}
     federation.write()
     package = "--wheel", str(wheel), "--constraints", str(pin_installed_torch(tmp_path))

@@ -28,6 +28,8 @@ printf %s "$stale_files" | xargs -r -d '\n' rm -f --
 find "$config/code" -type d -empty -delete 2>/dev/null || true
 rm -rf "$config/certs" "$folder/exits"
 tar -xpf - -C /
+# Unchanged data among the code were not sent, and may belong to an earlier user.
+find "$config/code" -type f ! -user root -exec chown "$user" {} +
 install -d -m 700 "$folder/logs"
 for path in $own_folders; do install -d -m 700 -o "$user" "$path"; done
 

@@ -20,6 +20,7 @@ from hierfl.deploy.ssh.trials.data_snapshot import DataEntry, record_data_entry
 from hierfl.deploy.ssh.trials.data_sources import (
     DataSources,
     has_builtin_data,
+    list_copied_paths,
     raise_read_error,
     select_data_sources,
 )
@@ -54,6 +55,7 @@ class TrialData:
         self._has_dataset = defaultdict[str, dict[tuple[str | None, Path | None], bool]](dict)
         self._copied = defaultdict[str, dict[str, frozenset[Path]]](dict)
         self._entries: dict[Path, list[DataEntry]] = {}  # by a path of `DataSources`
+        self._checked_paths = set[tuple[str, Path]]()  # with the host that may get it
         self._record_entry = cache(record_data_entry)
 
     def forget_host(self, host: InventoryHost) -> None:
@@ -84,27 +86,31 @@ class TrialData:
         Raises:
             HierflError: if the data are missing, or `copy_data` does not suit them.
         """
-        sources = self._find_sources(config, host)
-        if sources is None:
+        units = list_host_units(config, host)
+        nodes = [node for unit in units if unit.role != "edge" for node in unit.identities]
+        is_builtin = has_builtin_data(config)
+        if not nodes or not (is_builtin or host.copy_data):
             return None
+        if is_builtin:
+            sources = self._find_builtin_sources(config, host)
+        else:
+            sources = select_data_sources(config, nodes, self._warn)
         try:
-            for path in sorted(sources.paths - self._entries.keys()):
-                self._entries[path] = [*map(self._record_entry, sources.walk(path, self._warn))]
+            for path in sorted(sources.paths if sources else ()):
+                if (host.name, path) in self._checked_paths:
+                    continue
+                found = [path]
+                if not is_builtin:
+                    found = list_copied_paths(config, path, nodes, self._private, self._warn)
+                self._checked_paths.add((host.name, path))
+                if path not in self._entries:
+                    self._entries[path] = [*map(self._record_entry, found)]
         except OSError as error:
             raise_read_error(error)
         return sources
 
-    def _find_sources(self, config: Config, host: InventoryHost) -> DataSources | None:
-        units = list_host_units(config, host)
-        nodes = [node for unit in units if unit.role != "edge" for node in unit.identities]
+    def _find_builtin_sources(self, config: Config, host: InventoryHost) -> DataSources | None:
         name = config.data.dataset.name or ""
-        if not nodes:
-            return None
-        if not has_builtin_data(config):
-            if not host.copy_data:
-                return None
-            private = [*self._private, *filter(None, [config.security.certs])]
-            return select_data_sources(config, nodes, private, self._warn)
         source = dataset_sources.DATASET_SOURCES.get(name)
         if source is None or self._has_dataset[host.name][name, config.data.root]:
             return None

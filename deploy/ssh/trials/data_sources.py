@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
-from functools import cached_property
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.node_config import AppNodeConfigs
+from hierfl.config.project_files import list_data_files
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
+from hierfl.units import join_names
 
 APP_DATA_FOLDER = "data"
 """The relative path that leads a Flower app's nodes to their host's data."""
@@ -29,47 +30,11 @@ class DataSources:
         base: the folder that a folder on the host stands for.
         root: `data.root` relative to `base`, with its placeholders.
         paths: the files and folders below `base` that are copied.
-        foreign: what the host must not get: a description by resolved path.
     """
 
     base: Path
     root: str
     paths: frozenset[Path]
-    foreign: Mapping[Path, str] = field(default_factory=dict)
-
-    def walk(self, path: Path, warn: Callable[[str], None]) -> Iterator[Path]:
-        """Yield a path and all below it, following links; an empty folder may be a class.
-
-        Raises:
-            ConfigError: if a link leads to something foreign, or in a circle.
-            OSError: if a folder cannot be read.
-        """
-        if not (path.is_file() or path.is_dir()):
-            warn(f"copy_data leaves out {path}, which leads to no file or folder")
-            return
-        if path.is_symlink():
-            self._check_link(path, warn)
-        yield path
-        if path.is_dir():
-            for child in sorted(path.iterdir()):
-                yield from self.walk(child, warn)
-
-    def find_foreign(self, path: Path) -> str | None:
-        """Return the description of something foreign that a path is or contains."""
-        return self._foreign_by_folder.get(path.resolve())
-
-    @cached_property
-    def _foreign_by_folder(self) -> dict[Path, str]:
-        return {up: what for path, what in self.foreign.items() for up in (path, *path.parents)}
-
-    def _check_link(self, link: Path, warn: Callable[[str], None]) -> None:
-        target = link.resolve()
-        if what := self.find_foreign(target):
-            raise ConfigError("copy_data", f"the link {link} leads to {what}", "Remove the link.")
-        if target.is_dir() and target in map(Path.resolve, link.parents):
-            raise ConfigError("copy_data", f"the link {link} leads in a circle", "Remove the link.")
-        if what := next(filter(None, map(self.foreign.get, target.parents)), None):
-            warn(f"copy_data follows links in {link.parent} to a part of {what}")
 
 
 def raise_read_error(error: OSError) -> NoReturn:
@@ -87,20 +52,18 @@ def has_builtin_data(config: Config) -> bool:
 
 
 def select_data_sources(
-    config: Config, nodes: Iterable[str], private: Iterable[Path], warn: Callable[[str], None]
+    config: Config, nodes: Collection[str], warn: Callable[[str], None]
 ) -> DataSources:
     """Return the data that some nodes read.
 
     Args:
         config: the configuration.
         nodes: the devices of one host, and the cloud if it runs there.
-        private: files and folders that must not leave this machine.
         warn: gets a sentence for each path of a Flower app that is not copied, or is shared.
 
     Raises:
         ConfigError: if data are missing, or cannot be copied without those of other nodes.
     """
-    nodes = {*nodes}
     readers = (CLOUD, *config.tree.devices)
     if config.app is not None:
         base = Path.cwd()
@@ -129,22 +92,45 @@ def select_data_sources(
             raise ConfigError("copy_data", problem, "Give each device a folder, as in data/{name}.")
         if config.app is not None and path.is_dir():
             warn(f"{shared}; copy_data sends the whole folder")
-    foreign = {path: f"the data of {node}" for path, node in others.items()}
-    foreign |= {path.resolve(): str(path) for path in private}
-    sources = DataSources(base, root, frozenset(own), foreign)
     for path, node in own.items():
-        _check_own_path(sources, path, node)
-    return sources
+        if not path.exists():
+            hint = "If the data are on its host already, remove that host's copy_data."
+            raise ConfigError("copy_data", f"{path}, the data of {node}, does not exist", hint)
+    return DataSources(base, root, frozenset(own))
 
 
-def _check_own_path(sources: DataSources, path: Path, node: str) -> None:
-    """Raise ConfigError if a node's path is missing or contains a foreign one."""
-    if not path.exists():
-        hint = "If the data are on its host already, remove that host's copy_data."
-        raise ConfigError("copy_data", f"{path}, the data of {node}, does not exist", hint)
-    if what := sources.find_foreign(path):
-        hint = "Give these data a folder of their own, or remove that host's copy_data."
-        raise ConfigError("copy_data", f"{path}, the data of {node}, also has {what}", hint)
+def list_copied_paths(
+    config: Config,
+    path: Path,
+    nodes: Collection[str],
+    private: Iterable[Path],
+    warn: Callable[[str], None],
+) -> list[Path]:
+    """Return the folders and files of a path with the data of `nodes`; see `list_data_files`.
+
+    A part of the data would give other results than a run here, so only hidden secrets and links
+    that lead nowhere are left out, which `warn` is told.
+
+    Raises:
+        ConfigError: if anything else in it must not reach the nodes' host.
+        OSError: if a folder cannot be read.
+    """
+    listing = list_data_files(config, path, nodes, private)
+    if foreign := [
+        os.path.relpath(entry, path.parent)
+        for entry in listing.withheld
+        if entry == path or not entry.name.startswith(".")
+    ]:
+        raise ConfigError(
+            "copy_data",
+            f"{path} also has keys, settings, runs or other nodes' data: {join_names(foreign)}",
+            "Give these data a folder of their own, or remove that host's copy_data.",
+        )
+    paths = [*listing.folders, *listing.files]
+    present = {entry for folder in listing.folders for entry in folder.iterdir()}
+    if left_out := sorted(map(str, present.difference(paths))):
+        warn(f"copy_data leaves out hidden secrets and broken links: {join_names(left_out)}")
+    return paths
 
 
 def _list_app_paths(texts: Mapping[str, str]) -> list[Path]:

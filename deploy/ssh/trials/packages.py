@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from hierfl.config import Config
 from hierfl.config.requirements import find_requirements, needs_torch
-from hierfl.config.user_modules import collect_user_code
 from hierfl.deploy.ssh.fleet import HostFleet
+from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import HostInventory
 from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.trials.layout import FOLDER_SUFFIX
@@ -24,18 +24,12 @@ class TrialPackages:
         self._torch_hosts = set[str]()
         self._packages = dict[tuple[str, ...], InstallPackage]()  # by the user's requirements
 
-    def add_needs(self, config: Config, inventory: HostInventory) -> None:
-        """Add the extras of hierfl that a trial needs, and PyTorch.
-
-        Raises:
-            ConfigError: if one of the user's modules is missing or cannot be copied.
-        """
-        code = collect_user_code(config)
-        contents = code.read_files().values()
+    def add_needs(self, config: Config, inventory: HostInventory, code: HostCode) -> None:
+        """Add the extras of hierfl that a trial needs, and PyTorch."""
         for host in inventory.hosts:
             roles = {unit.role for unit in list_host_units(config, host)}
-            self._extras[host.name].update(find_requirements(config, roles, code).extras)
-            if needs_torch(config, roles, contents):
+            self._extras[host.name].update(find_requirements(config, roles, code.bundle).extras)
+            if needs_torch(config, roles, code.files.values()):
                 self._torch_hosts.add(host.name)
 
     def select_missing(

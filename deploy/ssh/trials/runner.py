@@ -6,10 +6,11 @@ import getpass
 import re
 import secrets
 import socket
+import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from types import TracebackType
@@ -19,6 +20,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.conflicts import check_conflicts
 from hierfl.config.features import RunMode
 from hierfl.deploy.ssh.fleet import LINKS_WARNING, HostFleet, has_link_limits
+from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost, read_inventory
 from hierfl.deploy.ssh.ssh import FULL_DISK_HINT, HostUnreachable
 from hierfl.deploy.ssh.trials import layout
@@ -144,11 +146,13 @@ class HostRunner:
         self._owner: ClaimOwner | None = None
         self._inventory: HostInventory | None = None
         self._packages = TrialPackages()
+        self._code_by_folder = dict[Path, HostCode]()
         self._used_hosts = dict[str, InventoryHost]()
         self._last_claims = dict[str, MachineFacts]()
         self._kept_attempts = set[str]()
         self._has_nodes = False
         self._warn_once = cache(print_warning)
+        self._tell_once = cache(partial(print, file=sys.stderr, flush=True))
         self._missing_runs = dict[Path, RunFailed]()
 
     def __enter__(self) -> Self:
@@ -194,9 +198,14 @@ class HostRunner:
         self._inventory = inventory
         earlier = {folder: read_host_record(folder) for folder in self._list_folders()}
         machines: dict[str, str] = {}
-        for config in runs.values():
+        for folder, config in runs.items():
             hosts = layout.select_trial_hosts(inventory, config, self._file)
-            self._packages.add_needs(config, hosts)
+            record = earlier.get(folder)
+            # With --resume, the topology is the run's config.yaml; the record has the original.
+            first = Path(record.topology) if record and record.topology else None
+            code = HostCode(config, hosts, [*self._private_paths, first])
+            self._code_by_folder[folder] = code
+            self._packages.add_needs(config, hosts, code)
             machines |= layout.map_nodes_to_machines(hosts, config)
         for folder, record in earlier.items():
             if record and (record.attempt or (folder / RunFiles.SUMMARY).exists()):
@@ -271,6 +280,8 @@ class HostRunner:
             check_unchanged(config, folder)
         else:
             trial.record = replace(trial.record, machines=machines)
+        if lines := self._code_by_folder[folder].describe_other_files():
+            self._tell_once("\n".join(map(escape_unprintable, lines)))
         facts = self._claim_hosts(trial)
         known = {name: one.states for name, one in facts.items() if isinstance(one, MachineFacts)}
         states = known.get(trial.hub, frozenset())
@@ -377,8 +388,8 @@ class HostRunner:
         with TemporaryDirectory() as certs:
             config = layout.assign_addresses(trial.config, addresses)
             config = layout.add_trial_certificates(config, Path(certs))
-            topology = Path(trial.record.topology) if trial.record.topology else self._topology
-            fleet = HostFleet(config, self._file, topology=topology, hosts=inventory)
+            code = self._code_by_folder[trial.folder]
+            fleet = HostFleet(config, self._file, hosts=inventory, code=code)
             fleet.add_encoder_files()
         if preparation.supply_hosts(fleet, facts):
             facts = _require_claims(self._claim_hosts(trial))  # claims may have expired meanwhile
@@ -515,11 +526,16 @@ class HostRunner:
         return HostPool(self._inventory, self._password, self._owner)
 
     @cached_property
-    def _preparation(self) -> HostPreparation:
+    def _private_paths(self) -> list[Path]:
         assert self._inventory is not None
-        private = [self._file, self._out, self._topology, self._inventory.ssh_config]
-        private += [host.identity for host in self._inventory.hosts]
-        data = TrialData([*filter(None, private)], self._say, self._warn_once)
+        return [
+            *filter(None, [self._file, self._topology]),
+            *self._inventory.login_files,
+        ]
+
+    @cached_property
+    def _preparation(self) -> HostPreparation:
+        data = TrialData([*self._private_paths, self._out], self._say, self._warn_once)
         return HostPreparation(self._pool, self._packages, data, self._say)
 
     def _say(self, line: str) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.deploy.ssh.trials import data_copies
-from hierfl.deploy.ssh.trials.data_sources import select_data_sources
+from hierfl.deploy.ssh.trials.data_sources import list_copied_paths, select_data_sources
 from hierfl.errors import ConfigError
 from hierfl.learning.runtime import dataset_sources
 from tests.unit.deploy.ssh.test_trial_runner import HOSTS, SWEEP, lab, needs_root  # noqa: F401
@@ -38,9 +38,13 @@ def read_on_host(node: str) -> dict[str, str]:
 
 def list_selected(*sets: str) -> list[str]:
     config = load_config(None, ["edges=[{name: a, devices: 2}]", *sets])
-    sources = select_data_sources(config, ["a-0"], [Path("hosts.yaml")], print)
-    found = [path for top in sources.paths for path in sources.walk(top, print) if path.is_file()]
-    return [path.relative_to(sources.base).as_posix() for path in found]
+    sources = select_data_sources(config, ["a-0"], print)
+    return [
+        path.relative_to(sources.base).as_posix()
+        for top in sources.paths
+        for path in list_copied_paths(config, top, ["a-0"], [], print)
+        if path.is_file()
+    ]
 
 
 def ask_for_copies() -> None:
@@ -102,9 +106,9 @@ def test_a_host_gets_what_its_nodes_read(keys, files) -> None:
         ([OWN, "data.root=data"], "would get the others' data"),
         ([OWN, "data.root=data/{edge}"], "a-0 shares .* with a-1"),
         ([OWN, "data.root=none/{name}"], "the data of a-0, does not exist"),
-        (["data={root: ., dataset: {csv: {}}}"], r"also has hosts\.yaml"),
+        (["data={root: ., dataset: {csv: {}}}"], r"also has .*hosts\.yaml"),
         (["data={dataset: {csv: {}}}"], r"needs data\.root"),
-        (["app={path: app, node_config: {all: data, own: 'data/{name}'}}"], "the data of a-1"),
+        (["app={path: app, node_config: {all: data, own: 'data/{name}'}}"], "data: data/a-1"),
     ],
 )
 def test_a_folder_with_more_than_the_nodes_data_is_refused(sets, error) -> None:
@@ -113,14 +117,11 @@ def test_a_folder_with_more_than_the_nodes_data_is_refused(sets, error) -> None:
         list_selected(*sets)
 
 
-@pytest.mark.parametrize(
-    ("target", "error"),
-    [("../a-1", "the data of a-1"), ("../../hosts.yaml", r"hosts\.yaml"), (".", "in a circle")],
-)
-def test_a_link_to_more_than_the_nodes_data_is_refused(target, error) -> None:
+@pytest.mark.parametrize("target", ["../a-1", "../a-1/1.csv", "../../hosts.yaml"])
+def test_a_link_to_more_than_the_nodes_data_is_refused(target) -> None:
     write_files("data/a-0/0.csv", "data/a-1/1.csv")
     Path("data/a-0/link").symlink_to(target)
-    with pytest.raises(ConfigError, match=error):
+    with pytest.raises(ConfigError, match=r"also has .*a-0/link"):
         list_selected(OWN)
 
 
@@ -129,7 +130,7 @@ def test_a_broken_link_and_an_apps_shared_folder_are_named(capsys) -> None:
     Path("data/a/1.csv").symlink_to("unmounted")
     assert list_selected("app={path: app, node_config: {x: 'data/{edge}'}}") == ["data/a/0.csv"]
     shared, broken = capsys.readouterr().out.splitlines()
-    assert "with a-1" in shared and "1.csv, which leads to no file" in broken
+    assert "with a-1" in shared and "a/1.csv" in broken
 
 
 @needs_root

@@ -1,0 +1,74 @@
+"""Which of a project's files and settings each host of a deployment gets."""
+
+from pathlib import Path
+
+import pytest
+
+from hierfl.config import load_config
+from hierfl.deploy.ssh.fleet import HostFleet
+
+FILES = {
+    "ward/__init__.py": "",
+    "ward/words.txt": "common words",
+    "ward/data/east/a/rows.csv": "rows of a",
+    "ward/data/east/b/rows.csv": "rows of b",
+    "hosts.yaml": """
+hosts:
+  - {name: hub, python: /opt/python, nodes: [cloud, east]}
+  - {name: near, python: /opt/python, nodes: [a]}
+  - {name: far, python: /opt/python, nodes: [b]}
+""",
+    "tree.yaml": """
+model: ward:net
+data: {root: "ward/data/{edge}/{name}", dataset: "ward:load", partition: {kind: own}}
+meter: {a: plug of a, "*": other plug}
+security: {insecure: true}
+cloud: {address: "192.0.2.1:4700"}
+edges: [{name: east, address: "192.0.2.1:4701", devices: [a, b]}]
+""",
+}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, text in FILES.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def make_fleet(*sets: str) -> HostFleet:
+    return HostFleet(load_config(Path("tree.yaml"), sets), Path("hosts.yaml"))
+
+
+def list_holders(fleet: HostFleet, text: str) -> list[str]:
+    return [
+        state.host.name
+        for state in fleet.desired_states
+        if any(text.encode() in (entry.content or b"") for entry in state.entries)
+    ]
+
+
+def test_a_host_gets_its_own_data_and_meter_and_other_files_are_named(capsys):
+    fleet = make_fleet()
+    assert list_holders(fleet, "common words") == ["hub", "near", "far"]
+    assert [list_holders(fleet, f"rows of {name}") for name in "ab"] == [["near"], ["far"]]
+    assert list_holders(fleet, "plug of a") == ["hub", "near"]
+    assert list_holders(fleet, "other plug") == ["hub", "far"]
+    fleet.print_desired_state(None, None, units=False)
+    assert "words.txt" in capsys.readouterr().out
+
+
+def test_data_of_a_built_in_reader_move_only_if_the_host_reads_them_from_the_code():
+    reader = "data.dataset={csv: {target: y}}"
+    assert list_holders(make_fleet(reader), "rows of") == []
+    hosts = FILES["hosts.yaml"].replace("[a]", "[a], data: /etc/hierfl/code/ward/data/east/a")
+    Path("hosts.yaml").write_text(hosts)
+    assert list_holders(make_fleet(reader), "rows of") == ["near"]
+
+
+def test_a_folder_of_several_hosts_devices_stays_here(capsys):
+    fleet = make_fleet("data.root=ward/data/{edge}")
+    assert list_holders(fleet, "rows of") == []
+    fleet.print_desired_state(None, None, units=False)
+    assert "put {name} into data.root" in capsys.readouterr().out
