@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 
 from hierfl.cloud.exporters.metric_definitions import flatten_round_metrics
+from hierfl.cloud.exporters.run_parameters import list_run_parameters
 from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, View
 from hierfl.config import Config
-from hierfl.config.dotted_keys import flatten_public_config
 from hierfl.errors import ConfigError
 from hierfl.redaction import hide_address
 
@@ -131,7 +131,7 @@ class MLflowExporter(View):
         """Log the configuration as the run's parameters."""
         params = [
             Param(key, str(value)[:MAX_PARAM_CHARS])
-            for key, value in flatten_public_config(self._config).items()
+            for key, value in list_run_parameters(self._config).items()
         ]
         for start in range(0, len(params), MAX_PARAMS_PER_REQUEST):
             self._client.log_batch(run, params=params[start : start + MAX_PARAMS_PER_REQUEST])

@@ -11,9 +11,9 @@ import wandb
 from wandb.errors import Error
 
 from hierfl.cloud.exporters.metric_definitions import flatten_round_metrics
+from hierfl.cloud.exporters.run_parameters import list_run_parameters
 from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, TrainingStarted, View
 from hierfl.config import Config
-from hierfl.config.dotted_keys import flatten_public_config
 from hierfl.quoting import quote_shell_path
 
 INIT_TIMEOUT_S = 10.0
@@ -82,7 +82,7 @@ class WandBExporter(View):
             resume="allow",
             reinit="create_new",  # a notebook may have an active run of its own
             dir=self._folder,
-            config=flatten_public_config(self._config),
+            config=list_run_parameters(self._config),
             settings=wandb.Settings(
                 console="off",
                 silent=True,

@@ -28,11 +28,12 @@ from hierfl.cloud.exporters.metric_definitions import (
     collect_exported_metrics,
     flatten_round_metrics,
 )
+from hierfl.cloud.exporters.run_parameters import list_run_parameters
 from hierfl.cloud.views.background import BackgroundView
 from hierfl.cloud.views.base import EdgePresence, Event, Problem, TrainingStarted, View
 from hierfl.cloud.views.page import server
 from hierfl.cloud.views.state import RunState
-from hierfl.config import Config, load_config
+from hierfl.config import Config, load_config, make_config
 from hierfl.deploy.doctor import workload
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.planning.plan import resolve_config
@@ -383,6 +384,14 @@ def test_wandb_gets_no_secret_of_the_command_line(
     wandb.teardown()
     files = [file for file in tmp_path.glob("wandb/offline-run-*/**/*") if file.is_file()]
     assert files and not [file for file in files if b"t0ken-71" in file.read_bytes()]
+
+
+def test_trackers_get_no_login_and_no_setting_of_a_node() -> None:
+    run_config = {"api-key": "s3cret", "lr": 0.5}
+    app = {"path": ".", "run_config": run_config, "node_config": {"a": {"pin": "s3cret"}}}
+    config = make_config({"app": app, "edges": [{"name": "east", "devices": ["a"]}]})
+    parameters = list_run_parameters(config)
+    assert "s3cret" not in str(parameters) and parameters["app.run_config.lr"] == 0.5
 
 
 def test_wandb_without_a_key_asks_nothing_and_says_how_to_upload(
