@@ -32,8 +32,8 @@ def find_data_owners(config: Config, code: Collection[Path] = ()) -> dict[Path, 
 
     Args:
         config: the topology.
-        code: resolved modules and packages. In a `data.root` that has one of them, only the files
-            that the reader names are data.
+        code: resolved modules and packages. In a `data.root` that has one of them, or that all
+            nodes share beside them, only the files that the reader names are data.
 
     Raises:
         ConfigError: if `app.node_config` is wrong.
@@ -45,11 +45,13 @@ def find_data_owners(config: Config, code: Collection[Path] = ()) -> dict[Path, 
         nodes_by_root[config.data_root(node) or config.folder or Path()].add(node)
     nodes_by_path = defaultdict[Path, set[str]](set)
     is_common = len(nodes_by_root) == 1
+    is_shared = is_common and not config.data.is_own
     for written, nodes in nodes_by_root.items():
         is_named_after_node = CLOUD not in nodes or CLOUD in written.parts
         copies = _iter_copies(written, code) if is_named_after_node else ()
         for root in {written.resolve(), *copies}:
-            is_mixed = config.data.root is None or _has_code(root, code)
+            is_beside = is_shared and any(root.is_relative_to(path.parent) for path in code)
+            is_mixed = config.data.root is None or is_beside or _has_code(root, code)
             for path in _iter_reader_paths(config, root, code) if is_mixed else [root]:
                 nodes_by_path[path] |= nodes
     # A reader then finds each machine's own files under one path, so those here are not for others.
@@ -111,8 +113,14 @@ def _find_app_data_owners(config: Config, app: Path) -> dict[Path, DataOwners]:
                 is_from_app = start == app.parent or start == app != project
                 if not os.path.isabs(text) and (is_from_app or node == CLOUD):
                     read_from_code.add(path)
-    return {
-        path: DataOwners(frozenset(nodes), path in read_from_code)
-        for path, nodes in nodes_by_path.items()
-        if len(devices) == 1 or not nodes.issuperset(devices)
-    }
+    common = {path for path, nodes in nodes_by_path.items() if nodes.issuperset(devices)}
+    individual = nodes_by_path.keys() - (common if len(devices) > 1 else ())
+    owners = {}
+    for path, nodes in nodes_by_path.items():
+        if path in individual:
+            has_modules = path.is_relative_to(app) and any(path.glob("*.py"))
+            is_read = path in read_from_code or path in common or has_modules
+            owners[path] = DataOwners(frozenset(nodes), is_read)
+        elif not individual.isdisjoint(path.parents):  # or it would be that folder's owner's alone
+            owners[path] = DataOwners(frozenset({CLOUD, *nodes}))
+    return owners
