@@ -17,7 +17,12 @@ from tests.ports import reserve_address
 from tests.released.history import unpack_release
 from tests.system.harness import LIMIT_S, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.cold_start]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.slow,
+    pytest.mark.cold_start,
+    pytest.mark.timeout(4 * LIMIT_S),
+]
 
 KEPT = [0, 1, 2, 3]
 SORTED = [3, 1, 2, 0]
@@ -106,7 +111,7 @@ def test_a_node_that_shares_the_data_is_refused_with_a_remedy(start):
 @pytest.mark.parametrize("partition", ["own", "iid"])
 def test_stored_runs_keep_their_order(start, partition):
     write_topology(partition)
-    process = start("run tree.yaml --out old --set algorithm.rounds=80", is_old=True)
+    process = start("run tree.yaml --out old --set algorithm.rounds=30", is_old=True)
     metrics = Path("old/metrics.jsonl")
     wait_until(lambda: metrics.exists() and metrics.read_text().count("\n") > 1)
     process.terminate()

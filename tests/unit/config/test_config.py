@@ -56,7 +56,8 @@ def test_the_defaults() -> None:
           partition: {kind: iid}
           validation: 0.0
           standardize: null
-          constant: null, class_order: null
+          constant: null
+          class_order: null
           transforms: []
           augment: []
           most_examples: null
