@@ -5,9 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.hosts import list_process_nodes
-from hierfl.config.node_config import AppNodeConfigs
+from hierfl.config.node_config import drop_foreign_settings
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.deploy.containers import layout
 from hierfl.process.replace_file import replace_file
@@ -15,11 +14,7 @@ from hierfl.process.replace_file import replace_file
 
 def select_container_settings(config: Config, container: str) -> Config:
     """Return the topology of a container below the cloud, without what only others use."""
-    config = drop_cloud_secrets(config)
-    if config.app is None:
-        return config
-    own = AppNodeConfigs(config).select_values(list_process_nodes(config, container))
-    return replace_config_values(config, {"app.node_config": own})
+    return drop_foreign_settings(drop_cloud_secrets(config), list_process_nodes(config, container))
 
 
 def distribute_settings(config: Config, containers: Path) -> None:
