@@ -150,6 +150,7 @@ class Summary:
         network_estimated: True if these are estimated from the payload; None if counted.
         connected_devices: the number of devices that share `network_bytes`, if some of them have
             taken part in no round; else None.
+        conversions: what hierfl has put between the user's loader, model and loss, as lines.
     """
 
     algorithm: str
@@ -189,6 +190,7 @@ class Summary:
     network_bytes: ByLink | None = None
     network_estimated: bool | None = None
     connected_devices: int | None = None
+    conversions: Sequence[str] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

@@ -23,6 +23,7 @@ from hierfl.config.paths import PREFERRED_MODEL_KEY
 from hierfl.config.secrets import choose_file_mode
 from hierfl.file_names import RunFiles
 from hierfl.learning.models.weights_file import to_safetensors
+from hierfl.learning.training.conversion_notes import describe_conversions
 from hierfl.link.traffic import FaultCounts
 from hierfl.planning.forecast import forecast_traffic
 from hierfl.planning.privacy import PrivacyAccountant
@@ -90,6 +91,7 @@ class RunWriter:
         self._read_energy = read_energy
         self._model = initial.model
         self._facts = initial.task.facts
+        self._conversions = describe_conversions(initial.task)
         self._run_state = view if isinstance(view, RunState) else None
         self._forecast = forecast_traffic(config, initial.plan)
         self._privacy_spending = PrivacyAccountant(config) if config.is_noisy else None
@@ -301,6 +303,7 @@ class RunWriter:
             wire=wire_bytes,
             metrics_missing=rounds - self._metrics_file.line_count or None,
             privacy=self._summarize_privacy(rounds),
+            conversions=self._conversions or None,
             unchanged=unchanged or None,
             worse_than_former=worse,
             simulated=config.is_simulated or None,

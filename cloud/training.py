@@ -28,6 +28,7 @@ from hierfl.cloud.strategy import HierarchicalStrategy
 from hierfl.cloud.views.base import View, Waiting
 from hierfl.config import CLOUD, Config
 from hierfl.learning.data.noisy_facts import describe_unscaled_columns
+from hierfl.learning.training.conversion_notes import describe_model_warnings
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.traffic import FaultCounts
@@ -117,6 +118,7 @@ class CloudTraining:
         for line in collect_config_notes(config, initial.model.steepness):
             log.info("%s", line)
         warnings = describe_unscaled_columns(config, initial.task.facts)
+        warnings += describe_model_warnings(initial.task)
         if config.privacy is not None and not self._evaluator.may_evaluate:
             warnings.append(explain_missing_metric(config))
         for line in warnings:

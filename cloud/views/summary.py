@@ -77,6 +77,7 @@ def _describe_quality(
     yield from _describe_private_metrics(summary)
     if record and record.false_alarms:
         yield from record.format_lines()
+    yield from map(escape_unprintable, summary.conversions or ())
     if summary.absences:
         yield summary.absences
     if summary.unchanged:

@@ -326,6 +326,8 @@ class Facts:
                 _count_features(other.targets),
             ),
         }
+        if one.dtype and one.shape is None and one.target_shape and other.target_shape:
+            del pairs["targets have shape"]  # they are padded like the inputs
         for text, (ours, theirs) in pairs.items():
             # Moments may be unknown at a node, but shapes and types must always agree.
             is_comparable = text.startswith(("inputs", "target")) or None not in (ours, theirs)

@@ -16,6 +16,7 @@ from hierfl.algorithms import load_algorithm_class
 from hierfl.config import Config, Edge
 from hierfl.datastats.name_matching import format_spelling_warning, group_similar_names
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.training.conversion_notes import describe_conversions
 from hierfl.learning.training.dry_run import DeviceSampleCounts, is_loss_rising, perform_dry_run
 from hierfl.learning.training.setup import build_flat_model, load_task_and_facts
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -282,6 +283,8 @@ def print_config_summary(config: Config, file: IO[str]) -> None:
         print_line(line)
     if dry_run_result.trainer is not None:
         for line in describe_boards(config, dry_run_result.trainer.task.facts):
+            print_line(line)
+        for line in describe_conversions(dry_run_result.trainer.task):
             print_line(line)
     for remark in dry_run_result.data_warnings:
         warn(remark)

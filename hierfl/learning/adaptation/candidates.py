@@ -34,7 +34,7 @@ from hierfl.learning.training.evaluation import (
     compute_metrics_from_devices,
 )
 from hierfl.learning.training.setup import build_flat_model
-from hierfl.learning.training.tasks import Classification, Segmentation, Task
+from hierfl.learning.training.tasks import Segmentation, Task, has_own_method, predicts_one_class
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.numerics.rng import make_keyed_generator
 from hierfl.protocol.adaptation_sums import ALARMS, MODEL_KINDS, VERDICTS, AdaptationSums
@@ -117,7 +117,7 @@ class CandidateTrainer:
             UserCodeError: if the user's code fails.
         """
         unfamiliar = find_unfamiliar_classes(self._task, self._samples)
-        guarded = unfamiliar if isinstance(self._task, Classification | Segmentation) else []
+        guarded = unfamiliar if _can_guard_classes(self._task) else []
         model = guard_classes(self._model, self._common, guarded)
         initial = ModelState.from_model(self._model)
         stages: dict[str, TrainingStages] = {
@@ -227,6 +227,18 @@ def build_model_like(config: Config, trainer: DeviceTrainer) -> FlatModel:
     return model
 
 
+def _can_guard_classes(task: Task) -> bool:
+    """Return whether the model maps an input to logits, as `GuardedClassifier` needs."""
+    traits = task.model_traits
+    if traits.tuple_position is not None or traits.activation == "sigmoid":
+        return False
+    if has_own_method(task, "loss") and traits.output_shape is None:
+        return False
+    if isinstance(task, Segmentation):
+        return traits.output_shape is None or traits.output_shape[:1] != (1,)
+    return predicts_one_class(task)
+
+
 def find_unfamiliar_classes(task: Task, samples: SampleSet) -> list[int]:
     """Return the positions of the classes of which prepared samples have too few to learn them."""
     if not task.facts.labels:
@@ -243,7 +255,7 @@ def find_unfamiliar_classes(task: Task, samples: SampleSet) -> list[int]:
 
 def _split_in_halves(task: Task, samples: SampleSet) -> tuple[SampleSet, SampleSet]:
     """Return the earlier and the later half of the samples; with classes, of each class."""
-    has_classes = isinstance(task, Classification)
+    has_classes = predicts_one_class(task) and bool(task.facts.labels)
     labels = read_class_labels(samples) if has_classes else np.zeros(len(samples))
     is_early = torch.zeros(len(samples), dtype=torch.bool)
     for label in np.unique(labels):

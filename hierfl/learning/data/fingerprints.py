@@ -101,7 +101,13 @@ def _iter_group_tensors(samples: SampleSet, seed: int) -> Iterator[tuple[int, to
                 * total
                 // (SAMPLE_GROUP_COUNT * size)
             )
-            yield from enumerate(pytree.tree_leaves(samples.get_batch(indices)))
+            for position, leaf in enumerate(pytree.tree_leaves(samples.get_batch(indices))):
+                # A user's `collate_fn` may return other objects, and tensors with other axes.
+                if isinstance(leaf, torch.Tensor) and leaf.layout == torch.strided:
+                    has_rows = leaf.shape[:1] == (size,) or (
+                        leaf.ndim and leaf.dtype in _EXACT_DTYPES
+                    )
+                    yield position, leaf if has_rows else leaf.flatten().expand(size, -1)
 
 
 def _project_samples(leaf: torch.Tensor) -> torch.Tensor:

@@ -90,7 +90,7 @@ def is_augmented(samples: SampleSet) -> bool:
     for seed in (0, 1):
         with seeded_rng(seed, user_code=True):
             places = range(min(PROBE_SAMPLES, len(samples)))
-            batches = (samples.get_batch(slice(at, at + 1)) for at in places)
+            batches = (_read_sample(samples, at) for at in places)
             hashes.append([_hash_batch(batch, (), False)[0] for batch in batches])
     return hashes[0] != hashes[1]
 
@@ -128,13 +128,34 @@ def _hash_one_by_one(
     hashes = []
     for index in range(len(samples)):
         with seeded_rng(0, user_code=True):
-            batch = samples.get_batch(slice(index, index + 1))
+            batch = _read_sample(samples, index)
         hashes.append(_hash_batch(batch, columns, tolerates_rounding))
     return np.concatenate(hashes)
 
 
+def _read_sample(samples: SampleSet, index: int) -> Batch:
+    """Return a batch of one sample, whose tensors have the sample as their first dimension."""
+    batch = samples.get_batch(slice(index, index + 1))
+    if not samples.is_free_form:
+        return batch
+    return torch.cat([torch.zeros(1), *_iter_flat_values(batch)])[None]
+
+
+def _iter_flat_values(batch: Batch, depth: int = 3) -> Iterator[torch.Tensor]:
+    """Yield the numbers and texts in any batch, also in objects such as graphs, as vectors."""
+    for leaf in pytree.tree_leaves(batch):
+        if isinstance(leaf, torch.Tensor):
+            yield leaf.detach().to_dense().flatten().float()
+        elif isinstance(leaf, str):
+            yield torch.tensor([*map(ord, leaf)]).float()
+        elif depth and hasattr(leaf, "__dict__"):
+            yield from _iter_flat_values(vars(leaf), depth - 1)
+
+
 def iter_small_batches(samples: SampleSet) -> Iterator[Batch]:
     """Yield all samples in order, in batches that need little memory whatever a sample's size."""
+    if samples.is_free_form:
+        return (_read_sample(samples, index) for index in range(len(samples)))
     values = sum(leaf.numel() for leaf in pytree.tree_leaves(samples.get_batch(slice(0, 1))))
     return samples.iter_batches(max(1, _CHUNK_VALUES // max(1, values)))
 

@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
+import torch
 from torch.utils import _pytree as pytree
 from torch.utils import data as torch_data
 
@@ -31,17 +32,30 @@ from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.units import join_names
 
-SampleForm = Literal["pair", "input", "unchanged"]
-"""What a task takes of a sample that is a mapping: (input, target), the input, or the mapping."""
+SampleForm = Literal["pair", "input", "tokens", "unchanged"]
+"""What a task takes of a sample that is a mapping: (input, target), the input, the tokens with any
+targets and masks, or the mapping."""
 
 INPUT_KEYS = ("image", "img", "pixel_values", "text", "features", "input", "inputs", "x")
 TARGET_KEYS = ("label", "labels", "target", "targets", "mask", "y")
+MASK_KEYS = ("loss_mask", "attention_mask")
 
 SHAPE_PROBE_SAMPLES = 32
 """The number of samples with which a `collate_fn` is tried, to find out whether it pads."""
 
 
-def convert_loader_results(data: Data, form: SampleForm, batch_size: int | None = None) -> Data:
+class MaskedTokens(NamedTuple):
+    """A mapping's tokens, [n], whose `attention_mask` keeps its name, as the model takes it too."""
+
+    tokens: torch.Tensor
+    targets: torch.Tensor
+    loss_mask: torch.Tensor
+    attention_mask: torch.Tensor
+
+
+def convert_loader_results(
+    data: Data, form: SampleForm, batch_size: int | None = None, has_own_loss: bool = False
+) -> Data:
     """Return data in which DataLoaders, lists of samples and mappings are converted.
 
     Other splits are unchanged. What is not used of the converted ones is added to the remarks.
@@ -50,6 +64,7 @@ def convert_loader_results(data: Data, form: SampleForm, batch_size: int | None 
         data: the result of the user's code.
         form: what the task takes.
         batch_size: that of training; None: the data are not trained on.
+        has_own_loss: whether samples and batches that do not have that form are kept as they are.
 
     Raises:
         DataError: if a DataLoader has no indices, or a mapping's input and target are not known.
@@ -57,7 +72,7 @@ def convert_loader_results(data: Data, form: SampleForm, batch_size: int | None 
     remarks = list(data.remarks)
     if isinstance(data.train, torch_data.DataLoader) and batch_size is not None:
         remarks += _describe_unused_settings(data.train, batch_size)
-    converter = _SplitConverter(form, data.keys, remarks)
+    converter = _SplitConverter(form, data.keys, remarks, has_own_loss)
     train = converter.convert(data.train)
     if data.groups is not None and converter.sampled is not None:
         data = replace(data, groups=converter.sampled.select_groups(data.groups))
@@ -92,13 +107,14 @@ class _SplitConverter:
     form: SampleForm
     keys: Sequence[str] | None
     remarks: list[str]
+    has_own_loss: bool
     sampled: SampledIndices | None = None  # of the last DataLoader
 
     def convert(self, split: Any) -> Any:
         """Return a split as samples, or as it is if `as_samples` can take it."""
         if isinstance(split, torch_data.DataLoader):
             return self._convert_loader(split)
-        if isinstance(split, Mapping) and self.form != "unchanged":  # a tensor for each key
+        if self._selects_entries(split):  # a tensor for each key
             return _select_entries(self._choose_keys(split), split)
         if isinstance(split, torch_data.TensorDataset | torch_data.IterableDataset):
             return split
@@ -138,7 +154,7 @@ class _SplitConverter:
         with seeded_rng(0, user_code=True):
             (first,) = read_items(dataset, samples.indices[:1].tolist())
         convert: Callable[[Any], Any]
-        if isinstance(first, Mapping) and self.form != "unchanged":
+        if self._selects_entries(first):
             convert = partial(_select_entries, self._choose_keys(first))
         elif is_list and isinstance(first, tuple | list) and not hasattr(first, "_fields"):
             convert = _convert_number_lists
@@ -150,19 +166,27 @@ class _SplitConverter:
         """Return samples whose batches are converted after the user's `collate_fn`."""
         collate = samples.collate
         assert collate is not None
-        probe = samples.indices[:SHAPE_PROBE_SAMPLES].tolist()
+        probe = samples.indices[select_probe_positions(len(samples))].tolist()
         with seeded_rng(0, user_code=True):
             items = read_items(samples.dataset, probe)
             with guard_user_code("collate_fn"):
                 batches = [collate([item]) for item in items]
-        if batches and isinstance(batches[0], Mapping) and self.form != "unchanged":
+        if batches and self._selects_entries(batches[0]):
             select = partial(_select_entries, self._choose_keys(batches[0]))
             batches = [*map(select, batches)]
             samples.collate = lambda items: select(collate(items))
         inputs = (pytree.tree_leaves(convert_mappings_to_dicts(one))[:1] for one in batches)
         shapes = {tuple(getattr(leaf, "shape", ())) for leaf in chain.from_iterable(inputs)}
         samples.varies_in_shape = len(shapes) > 1
+        if self.has_own_loss and not _has_rows_of_samples(samples):
+            samples.is_free_form = True
+            samples.varies_in_shape = True
         return samples
+
+    def _selects_entries(self, sample: Any) -> bool:
+        if not isinstance(sample, Mapping) or self.form == "unchanged":
+            return False
+        return bool(not self.has_own_loss or self.keys or _find_keys([*sample], self.form))
 
     def _choose_keys(self, sample: Mapping[Any, Any]) -> tuple[str, ...]:
         """Return the keys of the input and, if the task takes one and there is one, the target."""
@@ -170,7 +194,13 @@ class _SplitConverter:
         keys = tuple(self.keys or _find_keys(names, self.form))
         if self.keys and self.form == "pair" and len(keys) == 2 and names == [keys[0]]:
             keys = keys[:1]  # samples for a prediction
-        keys = keys[: 2 if self.form == "pair" else 1]
+        if self.form == "tokens" and keys:
+            further = dict.fromkeys((*keys[1:], *MASK_KEYS))
+            shape = np.shape(sample.get(keys[0], 0))
+            fitting = (key for key in further if key in sample and np.shape(sample[key]) == shape)
+            keys = (keys[0], *fitting)
+        else:
+            keys = keys[: 2 if self.form == "pair" else 1]
         if not keys or not all(key in sample for key in keys):
             raise DataError(
                 f"a sample is a dict with {join_names([*map(repr, names)], 8)}, and it is not "
@@ -178,7 +208,7 @@ class _SplitConverter:
                 'Name them: hierfl.Data(train, test, keys=("image", "digit")). A model with '
                 "several inputs needs a task of your own, which gets the dict.",
             )
-        if self.form == "pair" and (unused := [repr(one) for one in names if one not in keys]):
+        if self.form != "input" and (unused := [repr(one) for one in names if one not in keys]):
             used = " and ".join(map(repr, keys))
             self.remarks.append(f"of each sample, {used} are used, but not {join_names(unused, 8)}")
         return keys
@@ -188,8 +218,35 @@ _TREES = (str, bytes, tuple, list, Mapping)
 """The kinds of indexed objects whose items are not samples."""
 
 
+def select_probe_positions(count: int) -> torch.Tensor:
+    """Return the first positions, and evenly spaced ones: samples may be sorted by length."""
+    spread = torch.arange(0, count, max(1, count // SHAPE_PROBE_SAMPLES))
+    return torch.cat([torch.arange(min(count, SHAPE_PROBE_SAMPLES)), spread]).unique()
+
+
+def _has_rows_of_samples(samples: DatasetSamples) -> bool:
+    """Return whether batches are tensors, of which the first has a row for each sample."""
+    try:
+        with seeded_rng(0, user_code=True):
+            for size in range(1, min(len(samples), 2) + 1):
+                samples.get_batch(slice(0, size))
+    except DataError:
+        return False
+    return True
+
+
+def find_token_keys(names: Sequence[Any]) -> list[str]:
+    """Return the keys of a sample's tokens, and of any targets and masks; [] if unclear."""
+    unmasked = [name for name in names if name not in MASK_KEYS]
+    inputs = ["input_ids"] if "input_ids" in names else _find_keys(unmasked, "input")
+    further = [name for name in names if name in (*TARGET_KEYS, *MASK_KEYS)]
+    return [*dict.fromkeys((*inputs, *further))] if inputs else []
+
+
 def _find_keys(names: Sequence[Any], form: SampleForm) -> list[str]:
     """Return the keys that the usual names give, of the input and the target; [] if unclear."""
+    if form == "tokens":
+        return find_token_keys(names)
     inputs = [name for name in names if name in INPUT_KEYS]
     targets = [name for name in names if name in TARGET_KEYS]
     others = [name for name in names if name not in (*inputs, *targets)]
@@ -208,6 +265,10 @@ def _select_entries(keys: Sequence[str], sample: Mapping[str, Any]) -> Batch:
         entries = _convert_number_lists([sample[key] for key in keys])
     except KeyError as error:
         raise DataError(f"a sample lacks {error}, unlike the first") from None
+    named = dict(zip(keys, entries, strict=True))
+    if (mask := named.pop("attention_mask", None)) is not None:
+        loss_mask = named.pop("loss_mask", mask)
+        return MaskedTokens(entries[0], [*named.values()][-1], loss_mask, mask)
     return entries if len(entries) > 1 else entries[0]
 
 

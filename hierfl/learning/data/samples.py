@@ -39,6 +39,9 @@ class SampleSet(ABC):
     varies_in_shape = False
     """Whether the inputs' shape depends on the batch, as with a `collate_fn` that pads."""
 
+    is_free_form = False
+    """Whether a batch is whatever a `collate_fn` returns, which only the user's loss can read."""
+
     encoding: EncoderInfo | None = None
     """How `data.encoder` embedded the inputs; in a table, embeddings follow the other columns."""
 
@@ -428,19 +431,24 @@ class DatasetSamples(SampleSet):
         if self.collate is None:
             return pytree.tree_map_only(torch.Tensor, to_storage_dtype, _collate_samples(items))
         with guard_user_code("collate_fn"):
-            batch = convert_mappings_to_dicts(self.collate(items))
+            batch = self.collate(items)
+            if self.is_free_form:
+                return batch
+            batch = convert_mappings_to_dicts(batch)
         batch = pytree.tree_map(as_tensor, batch, is_leaf=_is_number_list)
         first = next(iter(pytree.tree_leaves(batch)), torch.zeros(0))
         if first.shape[:1] != (len(items),):
             raise DataError(
                 f"collate_fn makes the shape {tuple(first.shape)} of {len(items)} samples",
-                "The first dimension must be the sample, as with batch_first=True.",
+                "The first dimension must be the sample, as with batch_first=True, unless your\n"
+                "task has its own loss and metrics.",
             )
         return batch
 
     def take_subset(self, indices: torch.Tensor) -> DatasetSamples:
         """Return a subset of the same Dataset."""
         subset = DatasetSamples(self.dataset, self.indices[indices], self.collate)
+        subset.is_free_form = self.is_free_form
         subset.varies_in_shape = self.varies_in_shape
         return subset
 

@@ -90,6 +90,7 @@ def read_class_labels(samples: SampleSet) -> np.ndarray:
             )
         targets = torch.cat([part for part in parts if part is not None])
     classes = _to_class_indices(targets)
+    classes = classes[:, 0] if classes.shape[1:] == (1,) else classes
     if classes.ndim != 1:
         raise DataError(f"targets of shape {tuple(classes.shape[1:])} are not one class per sample")
     return np.asarray(classes.numpy())

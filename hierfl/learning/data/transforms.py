@@ -65,6 +65,10 @@ def _parse_transform_argument(value: Any) -> Any:
 
 def apply_transforms(samples: SampleSet, specs: Sequence[NameWithOptions], key: str) -> SampleSet:
     """Return samples whose inputs pass through torchvision transforms when a batch is read."""
+    if specs and samples.is_free_form:
+        raise ConfigError(
+            key, "cannot be applied to the batches of this collate_fn", "Transform in the Dataset."
+        )
     return (
         DatasetSamples(_TransformedDataset(samples, _compose_transforms(specs, key), key))
         if specs

@@ -415,7 +415,9 @@ class BasePredictor(ABC):
         for key, names in (("class", self.facts.labels), ("column", self.facts.columns)):
             is_number = key == "class" or "mse" in scores  # own scores can have any names
             if key in scores and is_number and names and isinstance(names[0], str):
-                result[key] = np.array(names, object)[scores[key]]
+                # A model may have more outputs than there are classes.
+                unnamed = range(len(names), int(scores[key].max(initial=0)) + 1)
+                result[key] = np.array([*names, *map(str, unnamed)], object)[scores[key]]
         return result
 
 

@@ -46,7 +46,8 @@ from hierfl.learning.training.node_data import (
     read_dataset_classes,
 )
 from hierfl.learning.training.setup import prepare_evaluation_samples
-from hierfl.learning.training.tasks import Task, choose_sample_form
+from hierfl.learning.training.target_kinds import summarize_samples
+from hierfl.learning.training.tasks import Task, choose_sample_form, has_own_method
 
 
 def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -> dict[str, float]:
@@ -121,7 +122,9 @@ def load_samples_from_path(
     with guard_user_code(run.config.task):
         data = run.task.load(make_node(config, CLOUD))
     if ":" in config.task or ":" in str(config.data.dataset):
-        converted = convert_loader_results(data, choose_sample_form(run.task, targets))
+        converted = convert_loader_results(
+            data, choose_sample_form(run.task, targets), None, has_own_method(run.task, "loss")
+        )
         data, classes = read_dataset_classes(config, run.task, data, converted)
         if classes.names and data.labels is None and run.facts.class_names:
             data = replace(data, labels=classes.names)
@@ -138,7 +141,13 @@ def check_samples_match_model(
     run: SavedModel, data: Data, samples: SampleSet, path: Path, targets: TargetKind
 ) -> None:
     """Raise a DataError if the samples' shapes, columns or classes do not fit the model."""
-    found_facts = compute_data_facts(data, samples, targets, run.facts.inputs is not None)
+    moments = run.facts.inputs is not None
+    if run.facts.target_shape is None and has_own_method(run.task, "loss"):
+        targets = "none"
+    if targets == "none":
+        found_facts = compute_data_facts(data, samples, targets, moments)
+    else:
+        (found_facts,), _ = summarize_samples(run.task, data, [samples], moments)
     new_facts = found_facts
     if targets == "none":
         new_facts = replace(new_facts, target_shape=run.facts.target_shape)
@@ -146,7 +155,12 @@ def check_samples_match_model(
         new_facts = replace(new_facts, columns=())  # older runs stored no column names
     if difference := run.facts.difference(new_facts, "the run", str(path)):
         raise DataError(f"the model cannot be applied to these data: {difference}")
-    if targets == "classes" and (unknown := run.facts.unknown_labels(new_facts)):
+    unknown = run.facts.unknown_labels(new_facts) if targets == "classes" else []
+    if unknown and not run.facts.class_names:
+        run.flat()  # which finds out the model's width
+        width = (run.task.model_traits.output_shape or (0,))[0]
+        unknown = [label for label in unknown if label not in range(width)]
+    if unknown:
         raise DataError(
             f"{path}: there is the class {unknown[0]!r}, for which the model has no output"
         )

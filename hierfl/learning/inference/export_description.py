@@ -24,6 +24,8 @@ from hierfl.learning.training.tasks import (
     Reconstruction,
     Regression,
     Segmentation,
+    list_output_names,
+    predicts_one_class,
 )
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.model_choice import ModelChoice
@@ -237,17 +239,26 @@ def _describe_outputs(run: SavedModel) -> TensorDescription:
     if _has_scores_of(run, Reconstruction):
         return _describe_reconstruction_outputs(run)
     logits = "its outputs are logits (softmax gives probabilities)"
-    if _has_scores_of(run, Classification):
+    traits = run.task.model_traits
+    if traits.activation == "softmax":
+        logits = "its outputs are probabilities"
+    if _has_scores_of(run, Classification) and predicts_one_class(run.task):
+        if traits.output_shape in ((), (1,)):
+            kind = "probability" if traits.activation else "logit (sigmoid gives the probability)"
+            text = f"its output is the {kind} of the second of these classes"
+            return TensorDescription(text, traits.output_shape, list_output_names(facts, 2))
         targets = list_target_names(run.config, facts)
         text = f"{logits} of the classes{f' of {targets[0]}' if targets else ''}"
     elif _has_scores_of(run, Segmentation):
         text = f"{logits} of each pixel; axis 1 has the classes"
     elif _has_scores_of(run, NextToken):
         shape = run.task.form(facts).outputs
+        if shape and traits.output_shape:
+            shape = (*shape[:-1], traits.output_shape[-1])
         return TensorDescription(f"{logits} of the token that follows each position", shape)
     else:
         return TensorDescription(f"its outputs are those that the task {run.config.task} trains")
-    shape = (facts.classes, *(facts.target_shape or ()))
+    shape = traits.output_shape or run.task.form(facts).outputs
     return TensorDescription(f"{text}, in this order", shape, _list_class_names(run))
 
 
@@ -283,9 +294,8 @@ def _has_scores_of(run: SavedModel, task_class: type) -> bool:
 
 def _list_class_names(run: SavedModel) -> list[str]:
     """Return a name for each output. Classes that are numbers have their number as position."""
-    labels = run.facts.labels
-    has_names = bool(labels) and isinstance(labels[0], str)
-    return [str(label) for label in (labels if has_names else range(run.facts.classes))]
+    shape = run.task.model_traits.output_shape
+    return list_output_names(run.facts, max(2, shape[0]) if shape else 0)
 
 
 def _to_list(values: torch.Tensor) -> list[float]:

@@ -33,7 +33,13 @@ from hierfl.learning.training.node_data import (
     convert_to_samples,
     prepare_samples,
 )
-from hierfl.learning.training.tasks import Task, add_placeholder_targets, choose_sample_form
+from hierfl.learning.training.tasks import (
+    Task,
+    add_placeholder_targets,
+    choose_sample_form,
+    guard_inherited_method,
+    has_own_method,
+)
 from hierfl.numerics.buffers import Array
 from hierfl.tables.columns import TableColumns
 
@@ -106,7 +112,8 @@ class TorchPredictor(BasePredictor):
         elif self.facts.encoding and images is inputs and hasattr(images[0], "shape"):
             inputs = DatasetSamples(inputs)  # type: ignore[arg-type]  # they may differ in size
         form = choose_sample_form(self._task, needs_targets=False)
-        given = as_samples(convert_loader_results(Data(inputs), form).train)
+        has_own_loss = has_own_method(self._task, "loss")
+        given = as_samples(convert_loader_results(Data(inputs), form, None, has_own_loss).train)
         samples = convert_to_samples(self._config, Data(given), self.facts).train
         if not len(samples):
             raise DataError("there are no samples")
@@ -169,9 +176,10 @@ class TorchPredictor(BasePredictor):
 
     def _score_batch(self, batch: Batch, size: int) -> dict[str, torch.Tensor]:
         try:
-            batch_scores = self.score_function(
-                self._module, add_placeholder_targets(batch, self.facts)
-            )
+            with guard_inherited_method(self._task, "scores"):
+                batch_scores = self.score_function(
+                    self._module, add_placeholder_targets(batch, self.facts)
+                )
         except NotImplementedError:
             raise ConfigError(
                 "task",

@@ -42,6 +42,7 @@ from hierfl.learning.training.tasks import (
     Reconstruction,
     Regression,
     Task,
+    has_own_method,
     make_task,
 )
 from hierfl.numerics.buffers import Array
@@ -77,6 +78,11 @@ class SavedModel:
     file: str = RunFiles.WEIGHTS
     device: str | None = None
     omits_alarms: bool = False
+
+    def __post_init__(self) -> None:
+        """Build the model if `task.target_scale` depends on a trial of the user's loss."""
+        if isinstance(self.task, Regression) and has_own_method(self.task, "loss"):
+            build_flat_model(self.config, self.task, self.facts)
 
     def __repr__(self) -> str:
         return f"SavedModel({str(self.folder)!r}: {self.config.model_name}, {self.config.task})"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import difflib
 import inspect
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import is_dataclass
 from typing import Any
 
@@ -32,14 +32,29 @@ from hierfl.learning.runtime.user_code import (
 MODEL_KEY = "model"
 
 SINGLE_OUTPUT_HINT = (
-    "Wrap it in a module whose forward returns only the tensor for the loss: the logits."
+    "Wrap it in a module whose forward returns only the tensor for the loss: the logits.\n"
+    "Or define the loss yourself, in a subclass of the task."
+)
+OUTPUT_SHAPE_HINT = (
+    "Change its last layer, or define loss and metrics in a subclass of hierfl.Task."
+)
+FORWARD_HINT = (
+    "Built-in tasks call model(inputs). For another call, define loss and metrics in a subclass\n"
+    "of hierfl.Task."
 )
 INTEGER_INPUTS_HINT = (
     "Integer inputs are not converted; data.standardize: federation makes them floats."
 )
 
 
-def build_model(spec: NameWithOptions, shapes: ModelShapes, facts: Facts, seed: int) -> nn.Module:
+def build_model(
+    spec: NameWithOptions,
+    shapes: ModelShapes,
+    facts: Facts,
+    seed: int,
+    accepts_shape: Callable[[tuple[int, ...]], bool] | None = None,
+    is_checked: bool = True,
+) -> nn.Module:
     """Build a model; the initial weights depend only on the seed.
 
     Args:
@@ -49,6 +64,9 @@ def build_model(spec: NameWithOptions, shapes: ModelShapes, facts: Facts, seed: 
         shapes: the shapes of inputs and outputs.
         facts: the facts about the data.
         seed: the seed of the initial weights; global random states do not change.
+        accepts_shape: whether a user's model may return this shape for one input, if it is not
+            `shapes.outputs`.
+        is_checked: whether a user's model must take `shapes.shape`; if not, it may return anything.
 
     Returns:
         A module that maps inputs [n, *shapes.shape] to float32 [n, *shapes.outputs]; see
@@ -73,7 +91,10 @@ def build_model(spec: NameWithOptions, shapes: ModelShapes, facts: Facts, seed: 
             raise ConfigError(
                 MODEL_KEY, f"{name} returned a {type(module).__name__}, not a torch.nn.Module"
             )
-        _check_forward_pass(module, name, shapes, facts)
+        is_own = is_user_reference(name)
+        # The pass is needed even without the check, for lazy parameters.
+        with suppress(ConfigError) if is_own and not is_checked else nullcontext():
+            _check_forward_pass(module, name, shapes, facts, accepts_shape if is_own else None)
     if not any(p.requires_grad for p in module.parameters()):
         raise ConfigError(MODEL_KEY, f"{name} has no trainable parameters")
     return set_training_mode(module)
@@ -179,7 +200,13 @@ def _build_builtin_model(name: str, options: dict[str, Any], shapes: ModelShapes
         ) from error
 
 
-def _check_forward_pass(module: nn.Module, name: str, shapes: ModelShapes, facts: Facts) -> None:
+def _check_forward_pass(
+    module: nn.Module,
+    name: str,
+    shapes: ModelShapes,
+    facts: Facts,
+    accepts_shape: Callable[[tuple[int, ...]], bool] | None,
+) -> None:
     """Run one forward pass: it checks the shapes, and initializes lazy parameters.
 
     Zeros can be the padding of sequences, and some models fail on empty ones. Ones are then tried.
@@ -201,21 +228,24 @@ def _check_forward_pass(module: nn.Module, name: str, shapes: ModelShapes, facts
         raise
     except BaseException as error:
         location = locate_user_error(error) if is_user_reference(name) else None
+        hint = FORWARD_HINT if isinstance(error, TypeError) else None
         raise ConfigError(
             MODEL_KEY,
             f"{name} fails on an input of shape {shapes.shape} ({dtype_name})"
             f": {summarize_model_error(error)}" + (f"\n{location}" if location else ""),
-            explain_dtype_error(module, dtype) if "dtype" in str(error) else None,
+            explain_dtype_error(module, dtype) if "dtype" in str(error) else hint,
         ) from error
     if shapes.outputs is None:
         return
     is_tensor = isinstance(outputs, torch.Tensor)
     actual = tuple(outputs.shape) if is_tensor else type(outputs).__name__
+    if is_tensor and actual[:1] == (2,) and accepts_shape and accepts_shape(outputs.shape[1:]):
+        return
     if actual != (2, *shapes.outputs):
         raise ConfigError(
             MODEL_KEY,
             f"{name} must map 2 inputs to outputs of shape {(2, *shapes.outputs)}, not {actual}",
-            None if is_tensor else SINGLE_OUTPUT_HINT,
+            OUTPUT_SHAPE_HINT if is_tensor else SINGLE_OUTPUT_HINT,
         )
 
 

@@ -11,6 +11,7 @@ from torch import nn
 
 from hierfl.learning.models.builder import compute_output
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.models.outputs import expand_one_logit
 
 
 class GuardedClassifier(nn.Module):
@@ -30,8 +31,10 @@ class GuardedClassifier(nn.Module):
     def forward(self, inputs: Any) -> torch.Tensor:
         """Return the logits, [k, classes, ...]."""
         common = compute_output(self.common, inputs)
-        guarded = common.index_select(1, self.classes.to(common.device))
-        is_guarded = guarded.amax(1, keepdim=True) >= common.amax(1, keepdim=True)
+        logits = expand_one_logit(common)
+        guarded = logits.index_select(1, self.classes.to(common.device))
+        is_guarded = guarded.amax(1, keepdim=True) >= logits.amax(1, keepdim=True)
+        is_guarded = is_guarded[:, 0] if common.ndim == 1 else is_guarded
         return torch.where(is_guarded, common, compute_output(self.adapted, inputs))
 
 

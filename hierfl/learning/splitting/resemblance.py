@@ -11,6 +11,7 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 import torch
+from torch.nn import functional
 
 from hierfl.errors import DataError
 from hierfl.learning.data.samples import (
@@ -153,12 +154,15 @@ class NeighbourResemblance:
                 inputs, targets = split_inputs_and_targets(batch)
                 assert inputs is not None
                 targets = inputs[:, :0] if targets is None else targets.reshape(len(chunk), -1)
+                if samples.varies_in_shape:  # each chunk is padded to its own length
+                    inputs = functional.pad(inputs, (0, int(self._columns[-1])))
                 parts.append(
                     np.hstack(
                         [inputs.numpy()[:, self._columns], targets.numpy()[:, :_PROBED_COLUMNS]]
                     )
                 )
-        values = np.concatenate(parts)[inverse]
+        width = min(part.shape[1] for part in parts)
+        values = np.concatenate([part[:, :width] for part in parts])[inverse]
         return values[:, : len(self._columns)], values[:, len(self._columns) :]
 
     def _is_sorted_by_target(self) -> bool:
@@ -171,7 +175,7 @@ class NeighbourResemblance:
 
 def _count_features(samples: SampleSet) -> int:
     """Return the length of an input if that is a vector of numbers, and else 0."""
-    if isinstance(samples, TextSamples):
+    if isinstance(samples, TextSamples) or samples.is_free_form:
         return 0
     try:
         with seeded_rng(0, user_code=samples.runs_user_code):

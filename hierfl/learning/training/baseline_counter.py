@@ -14,7 +14,9 @@ from torch import nn
 from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.samples import Batch, SampleSet, WindowSamples
 from hierfl.learning.data.statistics import IGNORE_INDEX
+from hierfl.learning.data.token_batches import list_token_parts, read_token_batch
 from hierfl.learning.models.builder import select_main_output
+from hierfl.learning.models.outputs import expand_one_logit
 from hierfl.learning.training.naive_forecasts import sum_naive_errors
 from hierfl.learning.training.tasks import (
     Classification,
@@ -24,6 +26,7 @@ from hierfl.learning.training.tasks import (
     Regression,
     Segmentation,
     Task,
+    predicts_one_class,
     sum_mean_errors,
 )
 from hierfl.protocol.baseline_sums import MAX_CONFUSION_CLASSES, MAX_COUNTED_CLASSES, BaselineSums
@@ -34,7 +37,7 @@ def count_task_classes(task: Task) -> int:
     facts = task.facts
     if isinstance(task, NextToken):
         return 256 if facts.dtype == "uint8" else (facts.highest or 0) + 1
-    return facts.classes if isinstance(task, Classification | Segmentation) else 0
+    return facts.classes if predicts_one_class(task) or isinstance(task, Segmentation) else 0
 
 
 class BaselineCounter:
@@ -101,6 +104,9 @@ class BaselineCounter:
         if labels is None:
             self._has_all_batches = False
             return
+        if predicts_one_class(self._task) and isinstance(outputs, torch.Tensor):
+            labels = labels.flatten()
+            outputs = expand_one_logit(outputs, self._task.model_traits.activation)
         is_known = labels != IGNORE_INDEX
         expected = labels[is_known]
         self._add("targets", torch.bincount(expected, minlength=classes))
@@ -122,8 +128,10 @@ class BaselineCounter:
         """Return a batch's class indices, int64 on the CPU; None if it has none."""
         parts = batch if isinstance(batch, tuple | list) else (batch,)
         if isinstance(self._task, NextToken):
-            tokens = parts[0]
-            labels = tokens[:, 1:] if isinstance(tokens, torch.Tensor) and tokens.ndim > 1 else None
+            takes_last = self._task.model_traits.takes_last_token
+            labels = (
+                read_token_batch(batch, takes_last).targets if list_token_parts(batch) else None
+            )
         else:
             labels = parts[1] if len(parts) > 1 else None
         if not isinstance(labels, torch.Tensor) or labels.is_floating_point():

@@ -24,7 +24,13 @@ from hierfl.learning.training.noisy_metrics import (
     find_metric_limits,
     has_noise,
 )
-from hierfl.learning.training.tasks import MetricSums, PartlyMeasuredBatch, Reconstruction, Task
+from hierfl.learning.training.tasks import (
+    MetricSums,
+    PartlyMeasuredBatch,
+    Reconstruction,
+    Task,
+    guard_inherited_method,
+)
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.runs.missing_metric import explain_missing_metric
 
@@ -196,7 +202,8 @@ def _compute_batch_sums(task: Task, model: FlatModel, batch: Any) -> dict[str, A
         ConfigError: if the task has no metrics, or if they are invalid.
     """
     try:
-        sums = task.metrics(model.module, batch)
+        with guard_inherited_method(task, "metrics"):
+            sums = task.metrics(model.module, batch)
     except NotImplementedError:
         # If the task overrides `metrics`, the exception comes from the user's own code.
         if type(task).metrics is not Task.metrics:

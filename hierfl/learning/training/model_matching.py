@@ -19,6 +19,8 @@ from hierfl.datastats.name_matching import (
 )
 from hierfl.learning.data.preprocessing import InputStandardizer
 from hierfl.learning.models.layer_conversion import ConversionError, ValueMap
+from hierfl.learning.models.outputs import ModelTraits
+from hierfl.learning.runtime.user_code import is_user_reference
 from hierfl.learning.training.tasks import Reconstruction, Regression, Task
 from hierfl.runs.stored_model import StoredModel
 from hierfl.units import join_names
@@ -83,7 +85,7 @@ def match_model(stored: StoredModel, config: Config, task: Task, facts: Facts) -
     elif facts.labels:
         match.outputs = _match_classes(stored.facts, facts, match)
     elif isinstance(task, Regression):
-        match.outputs = _match_targets(stored, config, facts, match)
+        match.outputs = _match_targets(stored, config, facts, match, task.model_traits)
     return match
 
 
@@ -258,14 +260,15 @@ def _list_class_names(facts: Facts) -> list[str]:
 
 
 def _match_targets(
-    stored: StoredModel, config: Config, facts: Facts, match: ModelMatch
+    stored: StoredModel, config: Config, facts: Facts, match: ModelMatch, traits: ModelTraits
 ) -> ValueMap:
     sources = _find_target_sources(stored, config, facts)
     if ABSENT_COLUMN in sources:
         names = _list_unmatched(_get_target_names(config), sources)
         match.losses.append(f"it has not learnt {join_names(names, 5) or 'these targets'}")
-    former_scale = _get_target_scale(stored.config, stored.facts)
-    return _make_map(torch.tensor(sources), former_scale, _get_target_scale(config, facts))
+    former_traits = traits if is_user_reference(stored.config.task) else ModelTraits()
+    former_scale = _get_target_scale(stored.config, stored.facts, former_traits)
+    return _make_map(torch.tensor(sources), former_scale, _get_target_scale(config, facts, traits))
 
 
 def _find_target_sources(stored: StoredModel, config: Config, facts: Facts) -> list[int]:
@@ -297,10 +300,11 @@ def _get_input_scale(config: Config, facts: Facts) -> _Scale:
     return standardizer.mean.expand(facts.shape), standardizer.std.expand(facts.shape)
 
 
-def _get_target_scale(config: Config, facts: Facts) -> _Scale:
+def _get_target_scale(config: Config, facts: Facts, traits: ModelTraits) -> _Scale:
     task = Regression()
     task.config = config
     task.facts = facts
+    task.model_traits = traits
     mean, deviation = task.target_scale
     count = facts.classes or math.prod(facts.target_shape or ())
     return mean.double().expand(count), deviation.double().expand(count)

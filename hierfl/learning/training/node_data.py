@@ -55,7 +55,6 @@ from hierfl.learning.data.samples import (
     detect_text_samples,
 )
 from hierfl.learning.data.statistics import (
-    compute_data_facts,
     count_samples_per_class,
     make_class_mapper,
     read_class_labels,
@@ -79,7 +78,8 @@ from hierfl.learning.runtime.user_code import (
 from hierfl.learning.splitting.layout import Integers
 from hierfl.learning.training.forecast_layout import describe_missing_past, share_target_scaling
 from hierfl.learning.training.sample_hashes import count_missing_hashes, hash_timed_samples
-from hierfl.learning.training.tasks import Task, choose_sample_form, make_task
+from hierfl.learning.training.target_kinds import find_needed_dtype, summarize_samples
+from hierfl.learning.training.tasks import Task, choose_sample_form, has_own_method, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
 from hierfl.numerics.secret_noise import draw_secret
 from hierfl.process.held_warnings import hold_warnings
@@ -259,7 +259,9 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
             given = data
             if is_user_reference(loader_name):
                 form = choose_sample_form(task)
-                data = convert_loader_results(data, form, config.algorithm.batch_size)
+                data = convert_loader_results(
+                    data, form, config.algorithm.batch_size, has_own_method(task, "loss")
+                )
             data, classes = read_dataset_classes(config, task, given, data)
             folders = [
                 split for split in (data.train, data.test) if isinstance(split, ImageFolderDataset)
@@ -527,13 +529,15 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
     if train is None or not len(train) or (test is not None and not len(test)):
         raise DataError("there are no samples")
     moments = _needs_input_moments(config, data, train)
-    facts = compute_data_facts(data, train, task.targets, moments)
+    splits = [train] if test is None else [train, test]
+    (facts, *other_facts), target_warnings = summarize_samples(task, data, splits, moments)
+    data = replace(data, remarks=(*data.remarks, *target_warnings))
     facts, constant_warnings = remove_rounding_variance(config, facts, train)
     data = replace(
         data, remarks=(*data.remarks, *constant_warnings, *describe_missing_past(config, facts))
     )
     if test is not None:
-        test_facts = compute_data_facts(data, test, task.targets, moments).without_samples()
+        test_facts = other_facts[0].without_samples()
         if difference := facts.difference(test_facts, "train", "test"):
             raise DataError(difference, TRAIN_TEST_PAIR_HINT)
         # The test split adds the classes and columns that only it has, but no sample counts.
@@ -690,7 +694,10 @@ def prepare_samples(
     map_targets = make_class_mapper(loaded.data.labels, facts.labels) if facts.labels else None
     columns = _find_model_columns(loaded.data, facts)
     allows_nan = loaded.data.allows_nan or config.data.fills_with_mean
-    return PreparedSamples(samples, standard, map_targets, columns, allows_nan)
+    prepared = PreparedSamples(samples, standard, map_targets, columns, allows_nan)
+    if map_targets and (dtype := find_needed_dtype(loaded.task, facts, samples, prepared)):
+        prepared.map_targets = lambda targets: map_targets(targets).to(dtype)
+    return prepared
 
 
 def _find_model_columns(data: Data, facts: Facts) -> torch.Tensor | None:

@@ -32,6 +32,7 @@ from hierfl.learning.data.statistics import IGNORE_INDEX, make_class_mapper, rea
 from hierfl.learning.data.transforms import apply_transforms
 from hierfl.learning.models.builder import set_training_mode
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.models.outputs import ModelTraits
 from hierfl.learning.runtime.compute_device import select_compute_device
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
 from hierfl.learning.runtime.first_call import first_call_lock
@@ -42,6 +43,12 @@ from hierfl.learning.runtime.user_code import (
     is_user_reference,
 )
 from hierfl.learning.training.attacks import ATTACK_TRAINERS
+from hierfl.learning.training.conversion_notes import describe_activation
+from hierfl.learning.training.model_trial import (
+    check_width,
+    find_missed_activation,
+    find_model_traits,
+)
 from hierfl.learning.training.node_data import (
     NodeData,
     find_local_devices,
@@ -53,7 +60,14 @@ from hierfl.learning.training.node_data import (
 )
 from hierfl.learning.training.private_trainer import GaussianMechanism, PrivateTrainer
 from hierfl.learning.training.sample_log import read_sample_log
-from hierfl.learning.training.tasks import Classification, Segmentation, Task, make_task
+from hierfl.learning.training.tasks import (
+    Classification,
+    Segmentation,
+    Task,
+    has_own_method,
+    has_own_model,
+    make_task,
+)
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import InitialModel, WarmStart
 from hierfl.runs.model_choice import warn_of_better_start
@@ -116,6 +130,7 @@ def _build_for_facts(config: Config, task: Task, facts: Facts) -> FlatModel:
     describe_unscaled_columns(config, facts)  # for its error; the cloud shows the warning
     _check_variation(task, facts)
     task.facts = facts
+    task.model_traits = ModelTraits()  # `build` must not depend on an earlier model
     model_name = get_spec_name(config.model)
     calls_user_code = is_user_reference(config.task) or is_user_reference(model_name)
     with (
@@ -131,7 +146,9 @@ def _build_for_facts(config: Config, task: Task, facts: Facts) -> FlatModel:
         raise ConfigError(
             "task", f"build must return a torch.nn.Module, not a {type(module).__name__}"
         )
-    return FlatModel(set_training_mode(module), config.personal)
+    model = FlatModel(set_training_mode(module), config.personal)
+    task.model_traits = find_model_traits(task, module)
+    return model
 
 
 def _check_variation(task: Task, facts: Facts) -> None:
@@ -142,33 +159,38 @@ def _check_variation(task: Task, facts: Facts) -> None:
 
 
 def _check_targets(task: Task, facts: Facts) -> None:
-    shape = facts.target_shape
+    shape = None if has_own_method(task, "loss") else facts.target_shape
     if isinstance(task, Segmentation) and shape is not None and len(shape) < 2:
         raise ConfigError(
             "task",
             f"segmentation needs a class per pixel, but targets have the shape {shape}",
             "For one class per sample, use task: classification.",
         )
-    if isinstance(task, Classification) and shape not in (None, ()):
+    if isinstance(task, Classification) and shape not in (None, (), (1,)):
         hint = "For one class per pixel, use task: segmentation."
         if len(shape or ()) == 1:
-            hint = "Targets must be integers, int64 [n] for n samples, not [n, 1] or one-hot."
+            hint = (
+                "Targets must be integers, int64 [n] for n samples, not one-hot. For several\n"
+                "labels, define loss and metrics in a subclass of hierfl.Task."
+            )
         raise ConfigError(
             "task",
             f"classification needs one class per sample, but targets have the shape {shape}",
             hint,
         )
     if task.targets == "classes" and facts.labels:
-        _check_classes(facts)
+        # In a mask, 255 is white or "no class", which a built-in loss would learn as class 255.
+        has_void_pixels = len(shape or ()) > 1 and facts.labels[-1] == 255
+        _check_classes(facts, allows_gaps=has_own_model(task) and not has_void_pixels)
 
 
-def _check_classes(facts: Facts) -> None:
+def _check_classes(facts: Facts, allows_gaps: bool) -> None:
     if facts.classes == 1:
         raise DataError(
             f"all samples have the class {facts.labels[0]!r}",
             "To learn from samples of one class, use task: reconstruction.",
         )
-    if isinstance(facts.labels[0], str):
+    if allows_gaps or isinstance(facts.labels[0], str):
         return
     gap = next((n for n, label in enumerate(facts.labels) if label != n), None)  # labels are sorted
     if gap is not None:
@@ -329,6 +351,9 @@ def make_trainer(
     )
     model = build_flat_model(config, data.task, facts)
     samples = prepare_samples(config, data, samples, facts)
+    check_width(data.task, samples)
+    if activation := find_missed_activation(data.task, model.module, samples):
+        log.warning("%s: %s", name, describe_activation(activation))
     if config.is_noisy and attack_class is None:
         trainer: DeviceTrainer = PrivateTrainer(
             data.task, model, samples, _make_privacy_mechanism(config, name)

@@ -6,8 +6,11 @@ also imports torchvision, which is more than a device's model and data.
 
 from __future__ import annotations
 
+import inspect
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -17,15 +20,24 @@ from torch.nn import functional
 from hierfl.config import Config
 from hierfl.config.conflicts import ConflictError, find_conflicts
 from hierfl.config.features import RunSetup, UserCodeTrait
+from hierfl.config.types import get_spec_name
 from hierfl.datastats.facts import Facts
-from hierfl.errors import ConfigError
+from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.datasets import load_configured_dataset
 from hierfl.learning.data.loader_results import SampleForm
 from hierfl.learning.data.samples import Batch
 from hierfl.learning.data.statistics import IGNORE_INDEX
+from hierfl.learning.data.token_batches import list_token_parts, read_token_batch
 from hierfl.learning.data.types import Data, ModelShapes, Node, TargetKind
-from hierfl.learning.models.builder import build_model, compute_output
+from hierfl.learning.models.builder import (
+    OUTPUT_SHAPE_HINT,
+    SINGLE_OUTPUT_HINT,
+    build_model,
+    compute_output,
+    summarize_model_error,
+)
 from hierfl.learning.models.forecaster import Forecaster
+from hierfl.learning.models.outputs import ModelTraits, expand_one_logit, has_one_output
 from hierfl.learning.runtime.compute_device import to_float64
 from hierfl.learning.runtime.user_code import (
     guard_user_code,
@@ -38,6 +50,11 @@ from hierfl.learning.training.forecast_layout import find_forecast_layout
 MetricSums = Mapping[str, torch.Tensor]
 
 TASK_KEY = "task"
+
+OWN_METHODS_HINT = (
+    'Define metrics(model, batch) in your task, which returns sums and "examples", and for\n'
+    "predictions scores(model, batch), which returns {name: tensor [k]}."
+)
 
 MAX_TOKEN_ID = 1 << 24
 """The largest allowed token ID, because the model has an output for each token."""
@@ -57,11 +74,13 @@ class Task:
         facts: the facts about all nodes' data; set before `build`.
         targets: the kind of targets: classes, (real) values, none, or auto, which depends on their
             dtype.
+        model_traits: what hierfl has found out about the model; set after `build`.
     """
 
     config: Config
     facts: Facts = Facts(0)
     targets: ClassVar[TargetKind] = "auto"
+    model_traits: ModelTraits = ModelTraits()
 
     def load(self, node: Node) -> Data:
         """Return a node's training samples and test samples, as `data.dataset` configures them."""
@@ -73,7 +92,12 @@ class Task:
         Args:
             facts: the summary of all nodes' data, such as the shape of the inputs and the classes.
         """
-        return build_model(self.config.model, self.form(facts), facts, self.config.seed)
+        # Only a real batch shows how a user's loss calls the model, or how long its sequences are.
+        is_checked = not (has_own_method(self, "loss") or isinstance(self, NextToken))
+        accepts_shape = partial(self._accepts_output_shape, facts)
+        return build_model(
+            self.config.model, self.form(facts), facts, self.config.seed, accepts_shape, is_checked
+        )
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         """Return the mean loss of a batch, a scalar; random numbers from torch are reproducible.
@@ -116,6 +140,75 @@ class Task:
         """Return the input and output shapes with which the model of the key `model` is built."""
         return ModelShapes(facts.shape, facts.classes, None)
 
+    def _accepts_output_shape(self, facts: Facts, shape: tuple[int, ...]) -> bool:
+        """Return whether the built-in methods can read one sample's output of this shape."""
+        return False
+
+
+def find_builtin_base(task: Task) -> type[Task]:
+    """Return the built-in task that a task is or inherits from; otherwise `Task`."""
+    return next((base for base in BUILTIN_TASKS.values() if isinstance(task, base)), Task)
+
+
+def has_own_method(task: Task, name: str) -> bool:
+    """Return whether a user's task replaces a method, such as "loss"."""
+    return getattr(type(task), name) is not getattr(find_builtin_base(task), name)
+
+
+def has_own_model(task: Task) -> bool:
+    """Return whether the user's code builds the model."""
+    return has_own_method(task, "build") or is_user_reference(get_spec_name(task.config.model))
+
+
+@contextmanager
+def guard_inherited_method(task: Task, name: str) -> Iterator[None]:
+    """Raise a ConfigError if a built-in method fails on what the user's own loss accepts."""
+    try:
+        yield
+    except (HierflError, NotImplementedError):
+        raise
+    except Exception as error:
+        if has_own_method(task, name) or not has_own_method(task, "loss"):
+            raise
+        raise ConfigError(
+            "task",
+            f"the {name} that {type(task).__name__} inherits do not fit its model or its samples: "
+            f"{summarize_model_error(error)}",
+            OWN_METHODS_HINT,
+        ) from error
+
+
+def find_main_position(task: Task, outputs: Any) -> int | None:
+    """Return the part of a plain tuple that built-in metrics read, if the loss is the user's.
+
+    It is the first part with exactly the expected shape, or else the only one that fits.
+    """
+    if not isinstance(outputs, tuple | list) or not has_own_method(task, "loss"):
+        return None
+    shapes = {at: part.shape[1:] for at, part in enumerate(outputs) if torch.is_tensor(part)}
+    expected = task.form(task.facts).outputs
+    exact = (at for at, shape in shapes.items() if shape == expected)
+    fitting = [at for at, shape in shapes.items() if task._accepts_output_shape(task.facts, shape)]
+    return next(exact, fitting[0] if len(fitting) == 1 else None)
+
+
+def compute_task_output(task: Task, model: Any, inputs: Any) -> torch.Tensor:
+    """Call a model, and return the tensor that the methods of a built-in task read.
+
+    Raises:
+        ConfigError: if it is not known which one that is.
+    """
+    outputs: Any = compute_output(model, inputs)
+    if (position := find_main_position(task, outputs)) is not None:
+        outputs = outputs[position]
+    if not isinstance(outputs, torch.Tensor):
+        raise ConfigError(
+            "model",
+            f"the built-in task needs one tensor of it, not {type(outputs).__name__}",
+            OWN_METHODS_HINT if has_own_method(task, "loss") else SINGLE_OUTPUT_HINT,
+        )
+    return outputs
+
 
 def choose_sample_form(task: Task, needs_targets: bool = True) -> SampleForm:
     """Return what a task takes of a sample that is a mapping, for training or for predictions."""
@@ -125,6 +218,9 @@ def choose_sample_form(task: Task, needs_targets: bool = True) -> SampleForm:
         return (
             "input" if task.facts.dtype else "unchanged"
         )  # no dtype: an input is a mapping itself
+    methods = ("loss", "metrics", "scores")
+    if isinstance(task, NextToken) and not any(has_own_method(task, name) for name in methods):
+        return "tokens"
     return "unchanged" if is_user_reference(task.config.task) else "input"
 
 
@@ -141,15 +237,18 @@ def add_placeholder_targets(batch: Batch, facts: Facts) -> Batch:
 
 
 class Classification(Task):
-    """The task with one class per sample: cross-entropy loss and accuracy."""
+    """The task with one class per sample: cross-entropy loss and accuracy.
+
+    The model returns a logit for each class, and may have further ones. For two classes, one logit
+    is enough: that of class 1.
+    """
 
     targets: ClassVar[TargetKind] = "classes"
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         """Return the mean cross-entropy; with `loss.balance`, all classes weigh the same."""
-        inputs, labels = batch
-        outputs = compute_output(model, inputs)
-        weights = self._compute_class_weights(labels.device)
+        outputs, labels = self._compute_logits_and_labels(model, batch)
+        weights = self._compute_class_weights(labels.device, outputs.shape[1])
         if weights is None or self.config.loss.normalize == "batch":
             return functional.cross_entropy(outputs, labels, weights)
         # PyTorch's mean divides by the batch's weights, which cancels them if it has one class.
@@ -161,18 +260,19 @@ class Classification(Task):
         With `loss.balance`, the cross-entropy has the class weights of training, so that models are
         chosen by the loss that they learn. "loss_weight", [1], is the sum of the samples' weights.
         """
-        inputs, labels = batch
-        outputs = compute_output(model, inputs)
+        outputs, labels = self._compute_logits_and_labels(model, batch)
+        if labels.shape == outputs.shape:
+            raise ConfigError("task", "accuracy needs one class per sample", OWN_METHODS_HINT)
         sums: dict[str, Any] = {
             "examples": len(labels),
             "loss": functional.cross_entropy(outputs, labels, reduction="sum").item(),
             "accuracy": int((outputs.argmax(1) == labels).sum()),
         }
-        weights = self._compute_class_weights(labels.device)
+        weights = self._compute_class_weights(labels.device, outputs.shape[1])
         if weights is None or self.config.loss.normalize == "batch":
             return sums
         # A class without training samples cannot be learnt, and must not dominate the loss.
-        is_trained = torch.tensor(self.facts.counts, device=labels.device) > 0
+        is_trained = self._count_samples_per_output(labels.device, len(weights)) > 0
         weights = torch.where(is_trained, weights, 1.0)
         return sums | {
             "loss": functional.cross_entropy(outputs, labels, weights, reduction="sum").item(),
@@ -187,36 +287,83 @@ class Classification(Task):
         return metrics
 
     def scores(self, model: nn.Module, batch: Batch) -> dict[str, torch.Tensor]:
-        """Return the most likely class of each sample and its probability."""
-        probability, label = compute_output(model, _get_batch_inputs(batch)).softmax(1).max(1)
+        """Return each sample's most likely class and its probability.
+
+        With several labels for a sample, only the user's loss knows what the model's outputs mean,
+        so they are returned as they are.
+        """
+        outputs = compute_task_output(self, model, _get_batch_inputs(batch))
+        if not predicts_one_class(self) or (
+            has_one_output(outputs) and _count_needed_outputs(self.facts) > 2
+        ):
+            columns = outputs.reshape(outputs.shape[0], -1).unbind(1)
+            return {f"output_{i}": column for i, column in enumerate(columns)}
+        if (activation := self.model_traits.activation) != "softmax":
+            outputs = expand_one_logit(outputs, activation).softmax(1)
+        probability, label = outputs.max(1)
         return {"class": label, "probability": probability}
 
     def form(self, facts: Facts) -> ModelShapes:
-        """Return the model's input and output shapes, with one output per class."""
-        return ModelShapes(facts.shape, facts.classes, (facts.classes,))
+        """Return the model's input and output shapes, with one output per class or label."""
+        classes = facts.classes
+        if facts.target_shape and classes <= 2:  # each label has a target from 0 to 1
+            classes = max(classes, facts.target_shape[-1])
+        return ModelShapes(facts.shape, classes, (classes,))
 
-    def _compute_class_weights(self, device: torch.device) -> torch.Tensor | None:
+    def _accepts_output_shape(self, facts: Facts, shape: tuple[int, ...]) -> bool:
+        return len(shape) <= 1 and max((2, *shape)) >= _count_needed_outputs(facts)
+
+    def _compute_logits_and_labels(
+        self, model: nn.Module, batch: Batch
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return at least two logits for each sample, [k, outputs], and the classes, [k]."""
+        inputs, labels = batch
+        outputs = compute_task_output(self, model, inputs)
+        if has_one_output(labels):
+            labels = labels.reshape(-1).long()
+        return expand_one_logit(outputs, self.model_traits.activation), labels
+
+    def _count_samples_per_output(self, device: torch.device, width: int) -> torch.Tensor:
+        """Return the number of training samples for each output, float32 [width]."""
+        facts = self.facts
+        counts = [0] * max(width, facts.classes)
+        for position, (label, count) in enumerate(zip(facts.labels, facts.counts, strict=True)):
+            counts[label if isinstance(label, int) else position] = count
+        return torch.tensor(counts[: width or None], dtype=torch.float32, device=device)
+
+    def _compute_class_weights(self, device: torch.device, width: int = 0) -> torch.Tensor | None:
         """Return each class's weight: the mean class size divided by the size of the class."""
         if not self.facts.counts:
             return None
-        counts = torch.tensor(self.facts.counts, dtype=torch.float32, device=device)
+        counts = self._count_samples_per_output(device, width)
         sizes = counts if self.config.loss.normalize == "batch" else counts[counts > 0]
         return sizes.mean() / counts.clamp(min=1)
+
+
+def _count_needed_outputs(facts: Facts) -> int:
+    """Return how many logits the data summary alone shows to be needed; see `check_width`."""
+    # A loader may name classes of which it has no samples.
+    return 2 if facts.numbering is not None else facts.classes
+
+
+def predicts_one_class(task: Task) -> bool:
+    """Return whether a task is a classification whose samples do not have several labels."""
+    return isinstance(task, Classification) and task.facts.target_shape in (None, (), (1,))
 
 
 class Regression(Task):
     """The task with one or several real targets per sample: mean squared error.
 
-    The model learns standardized values. The metrics are in the original unit.
+    The model learns standardized values, unless the loss of a subclass compares its outputs with
+    the targets as they are. The metrics are in the original unit.
     """
 
     targets: ClassVar[TargetKind] = "values"
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         """Return the mean error of the standardized values, squared unless `loss.error` is set."""
-        inputs, values = batch
+        outputs, values = self._compute_outputs_and_values(model, batch)
         mean, deviation = self._get_target_scale(values.device)
-        outputs = compute_output(model, inputs).reshape_as(values)  # accepts [k, 1] and [k]
         error = self._compute_error(outputs, (values - mean) / deviation)
         if isinstance(model, Forecaster):
             # Only the gradient has the penalty, so that the reported loss stays the error.
@@ -226,9 +373,8 @@ class Regression(Task):
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """Return a batch's summed loss, and the totals from which mse, mae and r2 follow."""
-        inputs, values = batch
+        outputs, values = self._compute_outputs_and_values(model, batch)
         mean, deviation = self._get_target_scale(values.device)
-        outputs = compute_output(model, inputs).reshape_as(values)
         expected = to_float64(values).reshape(len(values), -1)
         error = to_float64(outputs * deviation + mean).reshape(len(values), -1) - expected
         scaled = self._compute_error(outputs, (values - mean) / deviation)
@@ -248,15 +394,18 @@ class Regression(Task):
         For equal targets r2 is NaN.
         """
         metrics = super().compute(sums)
+        if not {"errors", "values", "squares"} <= sums.keys():  # a subclass has other metrics
+            return metrics
         variation = sums["squares"] - sums["values"].square() / sums["examples"]
         variation[variation <= _RELATIVE_ROUNDING_ERROR * sums["squares"]] = math.nan
         return {**metrics, "r2": float((1 - sums["errors"] / variation).mean())}
 
     def scores(self, model: nn.Module, batch: Batch) -> dict[str, torch.Tensor]:
         """Return the prediction for each sample, in the original unit."""
-        outputs = compute_output(model, _get_batch_inputs(batch))
+        outputs = compute_task_output(self, model, _get_batch_inputs(batch))
         mean, deviation = self._get_target_scale(outputs.device)
-        size = math.prod(self.facts.target_shape or ())
+        shape = self.facts.target_shape
+        size = math.prod(outputs.shape[1:] if shape is None else shape)
         columns = (outputs.reshape(len(outputs), size) * deviation + mean).unbind(1)
         names = ["prediction"] if size == 1 else [f"prediction_{i}" for i in range(size)]
         return dict(zip(names, columns, strict=True))
@@ -272,6 +421,18 @@ class Regression(Task):
         """The targets' mean and deviation: a value is the model's output * deviation + mean."""
         return self._get_target_scale(torch.device("cpu"))
 
+    def _accepts_output_shape(self, facts: Facts, shape: tuple[int, ...]) -> bool:
+        # Axes in another order would pair the outputs with the wrong targets.
+        return [n for n in shape if n != 1] == [n for n in facts.target_shape or () if n != 1]
+
+    def _compute_outputs_and_values(
+        self, model: nn.Module, batch: Batch
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the outputs and the targets in one shape, [k] or [k, values]."""
+        inputs, values = batch
+        values = values.flatten(1) if values.ndim > 2 else values
+        return compute_task_output(self, model, inputs).reshape_as(values), values
+
     def _compute_error(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         # A program can use the task by itself, without a configuration.
         if hasattr(self, "config") and self.config.loss.error == "absolute":
@@ -280,7 +441,8 @@ class Regression(Task):
 
     def _get_target_scale(self, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
         moments = self.facts.targets
-        if moments is None or self.config.data.standardize == "none":
+        is_raw = self.model_traits.loss_scale == "raw"
+        if moments is None or is_raw or self.config.data.standardize == "none":
             return torch.tensor(0.0, device=device), torch.tensor(1.0, device=device)
         deviation = torch.from_numpy(moments.deviation())
         return (
@@ -318,12 +480,14 @@ class Reconstruction(Task):
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         """Return the mean squared error of the standardized inputs."""
         inputs = _get_batch_inputs(batch)
-        return functional.mse_loss(compute_output(model, inputs).reshape_as(inputs), inputs)
+        return functional.mse_loss(
+            compute_task_output(self, model, inputs).reshape_as(inputs), inputs
+        )
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """Return the sums of the squared errors, which are also the loss, and absolute errors."""
         inputs = _get_batch_inputs(batch)
-        errors = compute_output(model, inputs).reshape_as(inputs) - inputs
+        errors = compute_task_output(self, model, inputs).reshape_as(inputs) - inputs
         squared, absolute = sum_mean_errors(errors, batch)
         return {"examples": len(inputs), "loss": squared, "mse": squared, "mae": absolute}
 
@@ -331,7 +495,7 @@ class Reconstruction(Task):
         """Return each sample's mean squared error and, for tables, its worst column's index."""
         inputs = _get_batch_inputs(batch)
         count = len(self.facts.columns)
-        errors = (compute_output(model, inputs).reshape_as(inputs) - inputs).square()
+        errors = (compute_task_output(self, model, inputs).reshape_as(inputs) - inputs).square()
         scores = {"mse": errors.flatten(1).mean(1)}
         if count and inputs.shape[-1] == count:
             scores["column"] = (errors.sum(1) if errors.ndim == 3 else errors).argmax(-1)
@@ -354,12 +518,13 @@ class Segmentation(Task):
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         """Return the mean cross-entropy over all pixels with a class."""
         inputs, labels = batch
-        return functional.cross_entropy(compute_output(model, inputs), labels)
+        return functional.cross_entropy(compute_task_output(self, model, inputs), labels)
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """Return a batch's summed loss and, per class, its true, predicted and correct pixels."""
         inputs, labels = batch
-        outputs = compute_output(model, inputs)
+        outputs = compute_task_output(self, model, inputs)
+        labels = labels.long()
         classes = outputs.shape[1]
         known = labels != IGNORE_INDEX
         predicted = outputs.argmax(1)[known]
@@ -374,6 +539,8 @@ class Segmentation(Task):
 
     def compute(self, sums: MetricSums) -> dict[str, float]:
         """Return loss, accuracy, and the mean IoU of the classes that occur or were predicted."""
+        if not {"targets", "predictions", "hits"} <= sums.keys():  # a subclass has other metrics
+            return super().compute(sums)
         pixels = sums["targets"].sum()
         union = sums["targets"] + sums["predictions"] - sums["hits"]
         iou = (sums["hits"] / union)[union > 0]
@@ -386,10 +553,12 @@ class Segmentation(Task):
 
     def scores(self, model: nn.Module, batch: Batch) -> dict[str, torch.Tensor]:
         """Return the share of each class in each sample's predicted pixels."""
-        outputs = compute_output(model, _get_batch_inputs(batch))
+        outputs = compute_task_output(self, model, _get_batch_inputs(batch))
         classes = outputs.shape[1]
+        if classes == 1 or outputs.shape[1:] == self.facts.target_shape:
+            raise ConfigError("task", "the model has no output for each class", OWN_METHODS_HINT)
         predicted = functional.one_hot(outputs.argmax(1).flatten(1), classes)
-        names = self.facts.labels or range(classes)
+        names = list_output_names(self.facts, classes)
         return {
             f"share_{name}": shares
             for name, shares in zip(names, to_float64(predicted).mean(1).T, strict=True)
@@ -399,25 +568,52 @@ class Segmentation(Task):
         """Return the model's input and output shapes, with one output per class and pixel."""
         return ModelShapes(facts.shape, facts.classes, (facts.classes, *(facts.target_shape or ())))
 
+    def _accepts_output_shape(self, facts: Facts, shape: tuple[int, ...]) -> bool:
+        return shape[1:] == facts.target_shape and shape[0] >= _count_needed_outputs(facts)
+
+
+def list_output_names(facts: Facts, width: int = 0) -> list[str]:
+    """Return the class of each output; one without a name is known by its number."""
+    names = facts.class_names
+    width = width or facts.classes
+    return [*names[:width], *map(str, range(len(names), width))]
+
 
 class NextToken(Task):
     """Prediction of the next token at each position of a sequence: cross-entropy and perplexity.
 
     A sample is int64 or bytes [n + 1]. The model receives the first n tokens, and returns
-    [n, tokens].
+    [n, tokens]. A sample may also have targets and a mask; see `read_token_batch`.
     """
 
     targets: ClassVar[TargetKind] = "none"
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
-        """Return the mean cross-entropy over all positions."""
+        """Return the mean cross-entropy over all positions that have a target."""
         outputs, expected = self._predict_next_tokens(model, batch)
+        if len(list_token_parts(batch)) > 1 and (expected == IGNORE_INDEX).all():
+            return functional.cross_entropy(outputs, expected, reduction="sum")  # 0, not NaN
         return functional.cross_entropy(outputs, expected)
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
-        """Return the sum of the cross-entropy and the number of correct predictions."""
+        """Return the sum of the cross-entropy and the number of correct predictions.
+
+        If samples can differ in their number of targets, "token_sums", [3], has that number, and
+        the sums of both metrics over the targets.
+        """
         outputs, expected = self._predict_next_tokens(model, batch)
-        samples = len(_get_batch_inputs(batch))
+        tokens, *others = list_token_parts(batch)
+        samples = len(tokens)
+        if others or (self.facts.dtype and self.facts.shape is None):
+            count = int((expected != IGNORE_INDEX).sum())
+            loss = functional.cross_entropy(outputs, expected, reduction="sum").item()
+            hits = int((outputs.argmax(1) == expected).sum())
+            return {
+                "examples": samples,
+                "loss": loss * samples / max(count, 1),
+                "accuracy": hits * samples / max(count, 1),
+                "token_sums": [count, loss, hits],
+            }
         return {
             "examples": samples,
             "loss": to_float64(functional.cross_entropy(outputs, expected)) * samples,
@@ -427,19 +623,31 @@ class NextToken(Task):
     def compute(self, sums: MetricSums) -> dict[str, float]:
         """Return loss, accuracy, and the perplexity exp(loss)."""
         metrics = super().compute(sums)
+        if "token_sums" in sums:
+            count, loss, hits = sums["token_sums"]
+            metrics |= {"loss": float(loss / count), "accuracy": float(hits / count)}
         return {**metrics, "perplexity": float(torch.tensor(metrics["loss"]).double().exp())}
 
     def scores(self, model: nn.Module, batch: Batch) -> dict[str, torch.Tensor]:
         """Return the perplexity of each sample."""
         outputs, expected = self._predict_next_tokens(model, batch)
         losses = functional.cross_entropy(outputs, expected, reduction="none")
-        return {"perplexity": losses.reshape(len(_get_batch_inputs(batch)), -1).mean(1).exp()}
+        samples = len(list_token_parts(batch)[0])
+        counts = (expected != IGNORE_INDEX).reshape(samples, -1).sum(1)
+        return {"perplexity": (losses.reshape(samples, -1).sum(1) / counts).exp()}
 
     def form(self, facts: Facts) -> ModelShapes:
         """Return the model's input and output shapes, with one output per token and position."""
         # The table of conflicts cannot know whether a subclass's own `form` calls this one.
         if self.config.data.standardize not in (None, "none"):
             raise ConfigError("data.standardize", "should be none: tokens cannot be standardized")
+        tokens = 256 if facts.dtype == "uint8" else (facts.highest or 0) + 1
+        if (
+            facts.shape is None
+            and has_own_model(self)
+            and (facts.highest is not None or is_user_reference(self.config.task))
+        ):
+            return ModelShapes(None, tokens, None)
         if facts.highest is None or facts.shape is None or len(facts.shape) != 1:
             what = facts.dtype or "no tensors"
             raise ConfigError(
@@ -451,16 +659,33 @@ class NextToken(Task):
             raise ConfigError(
                 "task", f"the largest token is {facts.highest:,}; the limit is {MAX_TOKEN_ID:,}"
             )
-        tokens = 256 if facts.dtype == "uint8" else facts.highest + 1
         input_length = facts.shape[0] - 1
         return ModelShapes((input_length,), tokens, (input_length, tokens))
+
+    def _accepts_output_shape(self, facts: Facts, shape: tuple[int, ...]) -> bool:
+        return len(shape) == 2 and shape[1] > (facts.highest or 0)
 
     def _predict_next_tokens(
         self, model: nn.Module, batch: Batch
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the outputs, [m, tokens], and the expected tokens, int64 [m]."""
-        tokens = _get_batch_inputs(batch).long()
-        return compute_output(model, tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten()
+        inputs, targets, mask = read_token_batch(batch, self.model_traits.takes_last_token)
+        call: Any = model
+        if mask is not None and _takes_attention_mask(model):
+            call = partial(model, attention_mask=mask.long())
+        outputs = compute_task_output(self, call, inputs)
+        shape = tuple(outputs.shape)
+        if shape[:2] != targets.shape or not self._accepts_output_shape(self.facts, shape[1:]):
+            needed = (*targets.shape, (self.facts.highest or 0) + 1)
+            raise ConfigError(
+                "model", f"its outputs must have the shape {needed}, not {shape}", OUTPUT_SHAPE_HINT
+            )
+        return outputs.flatten(0, 1), targets.flatten()
+
+
+def _takes_attention_mask(model: nn.Module) -> bool:
+    forward = getattr(model, "forward", None)
+    return inspect.ismethod(forward) and "attention_mask" in inspect.signature(forward).parameters
 
 
 BUILTIN_TASKS: dict[str, type[Task]] = {
