@@ -66,6 +66,8 @@ class UserCodeBundle:
         node_data: the files among the code that are data, each with the nodes that get it.
         left_out: the files that would travel if `include_files` named them.
         app_name: the name of an app's folder, with which all paths begin; "" without an app.
+        empty_folders: the folders without visible entries, which a loader may count as classes,
+            each with the nodes that get it; an empty set: all do.
     """
 
     root: Path
@@ -76,6 +78,7 @@ class UserCodeBundle:
     node_data: Mapping[str, frozenset[str]] = field(default_factory=dict, hash=False)
     left_out: tuple[str, ...] = ()
     app_name: str = ""
+    empty_folders: Mapping[str, frozenset[str]] = field(default_factory=dict, hash=False)
 
     @property
     def other_paths(self) -> list[str]:
@@ -87,6 +90,14 @@ class UserCodeBundle:
         """Return `paths`, and the data among the code that belong to one of `nodes`."""
         own = (path for path, owners in self.node_data.items() if not owners.isdisjoint(nodes))
         return [*self.paths, *own]
+
+    def list_empty_folders(self, nodes: Collection[str] = ()) -> list[str]:
+        """Return those of `empty_folders` that are for all, or for one of `nodes`."""
+        return [
+            path
+            for path, owners in self.empty_folders.items()
+            if not owners or not owners.isdisjoint(nodes)
+        ]
 
     def read_files(self, nodes: Collection[str] = ()) -> Mapping[str, bytes]:
         """Return the contents of the files of `list_paths`, by path.
@@ -296,6 +307,7 @@ class _ProjectLister:
         suffixes: tuple[str, ...] = (),
     ) -> None:
         self._suffixes = suffixes
+        self._empty_folders: set[Path] = set()  # those that `_iter_files` has passed
         self._folder = folder
         self._patterns = patterns
         self._owners = owners
@@ -376,7 +388,28 @@ class _ProjectLister:
                 paths.append(path)
             else:
                 left_out.append(path)
-        return replace(bundle, paths=tuple(paths), node_data=node_data, left_out=tuple(left_out))
+        return replace(
+            bundle,
+            paths=tuple(paths),
+            node_data=node_data,
+            left_out=tuple(left_out),
+            empty_folders=dict(self._iter_empty_folders(bundle)),
+        )
+
+    def _iter_empty_folders(self, bundle: UserCodeBundle) -> Iterator[tuple[str, frozenset[str]]]:
+        for folder in sorted(self._empty_folders):
+            relative = folder.relative_to(bundle.root)
+            path = relative.as_posix()
+            is_inside = any(map(relative.is_relative_to, bundle.sources)) or self._is_included(
+                folder
+            )
+            if not is_inside or "/." in f"/{path}" or not SAFE_PATH_PATTERN.fullmatch(path):
+                continue
+            if owners := _find_owners(folder.resolve(), self._owners):
+                if owners.is_read_from_code:
+                    yield path, owners.nodes
+            elif self._patterns is None or self._is_included(folder):
+                yield path, frozenset()
 
     def _iter_files(self, start: Path, more_patterns: Iterable[str] = ()) -> Iterator[Path]:
         """Yield the files below a folder, without private folders, backups and hidden files."""
@@ -395,6 +428,8 @@ class _ProjectLister:
                 for name in folders
                 if not is_leftover(name) and (dotted or not name.startswith("."))
             ]
+            if not folders and all(name.startswith(".") or is_leftover(name) for name in names):
+                self._empty_folders.add(folder)
             for name in names:
                 if is_leftover(name) or not name.endswith(self._suffixes or ""):
                     continue

@@ -144,11 +144,14 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
         HierflError: if the folder cannot be written; an existing folder is then unchanged.
     """
     new = folder.with_name(f"{folder.name}.new")
-    code = list_project_files(config).read_files()
+    code = list_project_files(config)
+    contents = code.read_files()
     try:
         shutil.rmtree(new, ignore_errors=True)
         new.mkdir(parents=True)
-        for path, data in code.items():
+        for path in code.list_empty_folders():
+            (new / path).mkdir(parents=True, exist_ok=True)
+        for path, data in contents.items():
             (new / path).parent.mkdir(parents=True, exist_ok=True)
             (new / path).write_bytes(data)
         yield new

@@ -125,3 +125,9 @@ def test_an_app_s_node_finds_its_own_and_the_common_data_in_its_copy() -> None:
     )
     assert code.list_paths(["a"]) == [*code.paths, "lab/d/a.csv", "lab/d/all.txt"]
     assert code.other_paths == ["lab/words.txt"]
+
+
+def test_empty_folders_go_to_their_owners() -> None:
+    touch("lab/d/a/cats/.gitkeep lab/d/b/dogs/.gitkeep lab/classes/owls/.gitkeep")
+    code = list_project_files(configure("data.root=lab/d/{name}"))
+    assert code.list_empty_folders(["a"]) == ["lab/classes/owls", "lab/d/a/cats"]
