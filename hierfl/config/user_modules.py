@@ -1,36 +1,24 @@
-"""Finds the user's modules that a topology names, hashes them and collects them for copying.
+"""Finds the user's modules that a topology names, and hashes them for nodes to compare.
 
 Modules are found by name and read as text. Nothing is imported, so this also works on edges without
 PyTorch.
-
-When a module is copied to a machine or into a model folder, the modules that it imports from the
-same folder are copied too, and packages are copied whole. Installed packages are not copied: they
-must be installed at the destination.
 """
 
 from __future__ import annotations
 
 import ast
 import hashlib
-import re
 import sys
-import tomllib
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 
-from packaging.requirements import InvalidRequirement, Requirement
-
 from hierfl.code_copy import read_user_file
-from hierfl.config.app_files import list_app_sources
 from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.schema import Config
 from hierfl.config.types import get_spec_name
-from hierfl.errors import ConfigError
 from hierfl.loader import get_search_folders
 
 _SITE_PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
@@ -215,203 +203,3 @@ def _get_package_version(name: str) -> str:
         except (PackageNotFoundError, ValueError):
             return ""
     return found.partition("+")[0]
-
-
-MAX_CODE_BYTES = 32 << 20
-"""The maximum total size in bytes of the user's copied code; data belong in `data.root`."""
-
-SAFE_PATH_PATTERN = re.compile(r"[A-Za-z0-9._+/-]+")
-"""Matches the relative paths of files that may be copied to other machines."""
-
-_HIERFL_REQUIREMENT_PATTERN = re.compile(
-    r"\s*hierfl(?![\w.-])\s*(\[(?P<extras>[^]]*)\])?", re.IGNORECASE
-)
-
-
-@dataclass(frozen=True)
-class UserCodeBundle:
-    """Modules and packages of the user, with their dependencies.
-
-    Attributes:
-        root: the folder from which they are imported.
-        sources: files of modules and folders of packages, relative to the root, sorted.
-        requirements: the dependencies in the project's pyproject.toml, without hierfl.
-        extras: the extras of hierfl that these dependencies name.
-    """
-
-    root: Path
-    sources: tuple[Path, ...] = ()
-    requirements: tuple[str, ...] = ()
-    extras: tuple[str, ...] = ()
-
-    def read_files(self) -> Mapping[str, bytes]:
-        """Return the contents of all files, by their paths relative to the root.
-
-        Raises:
-            ConfigError: if they are too large, a file cannot be read, or its name has characters
-                other than those of `SAFE_PATH_PATTERN`.
-        """
-        contents: dict[str, bytes] = {}
-        for source in self.sources:
-            for file in _list_source_files(self.root / source):
-                path = file.relative_to(self.root).as_posix()
-                if SAFE_PATH_PATTERN.fullmatch(path) is None:
-                    raise ConfigError(str(file), "its name may only have letters, digits and ._+-")
-                contents[path] = _read_file(file)
-        if sum(map(len, contents.values())) > MAX_CODE_BYTES:
-            largest = max(contents, key=lambda path: len(contents[path]))
-            raise ConfigError(
-                str(self.root / largest),
-                f"the project's code has more than {MAX_CODE_BYTES >> 20} MB, too much to copy it",
-                "Keep data outside of the package: data.root is the folder of each node's data.",
-            )
-        return contents
-
-
-def _imports_ray(file: Path) -> bool:
-    """Return whether a file is a module that imports Ray."""
-    try:
-        names = iter_imported_modules(file.read_bytes(), ()) if file.suffix == ".py" else ()
-        return any(name.partition(".")[0] == "ray" for name in names)
-    except (OSError, SyntaxError, ValueError):  # such a file cannot be imported
-        return False
-
-
-def _drop_simulation_extra(text: str) -> str:
-    """Return a requirement without Flower's extra for simulations, which only installs Ray.
-
-    >>> _drop_simulation_extra("flwr[simulation]>=1.20"), _drop_simulation_extra("a[simulation]")
-    ('flwr>=1.20', 'a[simulation]')
-    """
-    with suppress(InvalidRequirement):  # `parse_requirements` reports it
-        requirement = Requirement(text)
-        if requirement.name.lower() == "flwr" and "simulation" in requirement.extras:
-            requirement.extras.remove("simulation")
-            return str(requirement)
-    return text
-
-
-def collect_user_code(config: Config) -> UserCodeBundle:
-    """Return the user's own modules that a configuration names, with the modules they import.
-
-    For a Flower app this is the app's folder; see `list_app_sources`.
-
-    Raises:
-        ConfigError: if a module is missing, or has a syntax error.
-    """
-    if config.app is not None:
-        app = config.app.path.expanduser().resolve()
-        sources = [*list_app_sources(config, app)]
-        requirements = _read_requirements(app)
-        if not any(_imports_ray(file) for one in sources for file in _list_source_files(one)):
-            requirements = tuple(map(_drop_simulation_extra, requirements))
-        parts = (path.relative_to(app.parent) for path in sources)
-        return _make_bundle(app.parent, parts, requirements)
-    modules_by_root: dict[Path, list[str]] = {}
-    for module, key in iter_module_references(config):
-        try:
-            if (root := find_import_root(module)) is not None:
-                modules_by_root.setdefault(root, []).append(module)
-        except ModuleNotFoundError:
-            folders = " or ".join(map(str, get_search_folders()))
-            raise ConfigError(
-                key,
-                f"there is no module named {module!r} in {folders}",
-                "Put it into the folder of the topology.",
-            ) from None
-    if len(modules_by_root) > 1:
-        several = " and ".join(map(str, sorted(modules_by_root)))
-        raise ConfigError("", f"the modules that it names are in several folders: {several}")
-    if not modules_by_root:
-        return UserCodeBundle(Path.cwd())
-    root, modules = modules_by_root.popitem()
-    return _make_bundle(root, _collect_imported_sources(root, modules), _read_requirements(root))
-
-
-def _make_bundle(root: Path, sources: Iterable[Path], needed: Iterable[str]) -> UserCodeBundle:
-    """Return a bundle in which only the extras remain of the requirements of hierfl itself."""
-    requirements = []
-    extras: set[str] = set()
-    for text in needed:
-        if match := _HIERFL_REQUIREMENT_PATTERN.match(text):
-            extras.update(re.findall(r"[\w.-]+", match["extras"] or ""))
-        else:
-            requirements.append(text)
-    return UserCodeBundle(root, tuple(sorted(sources)), tuple(requirements), tuple(sorted(extras)))
-
-
-def list_user_source_files(config: Config) -> set[Path]:
-    """Return the Python files of the user's own modules that a configuration names.
-
-    For a Flower app these are all of its folder. Modules that are missing are skipped.
-    """
-    if config.app is not None:
-        sources = [config.app.path]
-    else:
-        named = [
-            (root, module)
-            for module, _ in iter_module_references(config)
-            for root in get_search_folders()
-        ]
-        sources = [
-            root / source for root, module in named if (source := find_module_source(root, module))
-        ]
-    return {
-        file for source in sources for file in _list_source_files(source) if file.suffix == ".py"
-    }
-
-
-def _collect_imported_sources(root: Path, waiting: list[str]) -> set[Path]:
-    """Return the sources of modules, and of all modules that they import from the same folder."""
-    sources: set[Path] = set()
-    while waiting:
-        source = find_module_source(root, waiting.pop())
-        if source is None or source in sources:
-            continue
-        sources.add(source)
-        for file in _list_source_files(root / source):
-            try:
-                if file.suffix == ".py":
-                    waiting += iter_imported_modules(
-                        _read_file(file), file.relative_to(root).parts[:-1]
-                    )
-            except SyntaxError as error:
-                where = f"{file}:{error.lineno}"
-                raise ConfigError(where, f"has a syntax error: {error.msg}") from None
-    return sources
-
-
-def _list_source_files(source: Path) -> list[Path]:
-    """Return a module's file, or all files of a package."""
-    if source.is_file():
-        return [source]
-    return sorted(
-        file
-        for file in source.rglob("*")
-        if file.is_file()
-        and file.suffix != ".pyc"
-        and not any(part.startswith(".") for part in file.relative_to(source).parts)
-    )
-
-
-def _read_requirements(root: Path) -> tuple[str, ...]:
-    """Return the dependencies in pyproject.toml, which is beside the code or above `src`."""
-    for folder in (root, root.parent) if root.name == "src" else (root,):
-        file = folder / "pyproject.toml"
-        if not file.is_file():
-            continue
-        try:
-            project = tomllib.loads(_read_file(file).decode()).get("project", {})
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-            raise ConfigError(str(file), f"is not valid TOML: {error}") from None
-        if project.get("name") == "hierfl":
-            return ()
-        return tuple(map(str, project.get("dependencies", ())))
-    return ()
-
-
-def _read_file(file: Path) -> bytes:
-    try:
-        return read_user_file(file)
-    except OSError as error:
-        raise ConfigError(str(file), f"cannot be read: {error.strerror}") from None

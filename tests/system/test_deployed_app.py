@@ -17,7 +17,7 @@ import torch
 import yaml
 
 from hierfl.config import load_config
-from hierfl.config.user_modules import collect_user_code
+from hierfl.config.project_files import list_project_files
 from hierfl.deploy.resolver import format_pins
 from hierfl.deploy.ssh.package import prepare_install_package
 from tests.system import machines
@@ -79,7 +79,7 @@ def check_results(model_file, run, data):
 
 
 def download_wheels(topology):
-    requirements = collect_user_code(load_config(topology)).requirements
+    requirements = list_project_files(load_config(topology)).requirements
     versions = prepare_install_package(None, None, requirements).versions
     pins = format_pins(versions.pins[f"{os.uname().machine} 3.{sys.version_info.minor}"])
     options = ["--quiet", "--no-deps", "--no-cache-dir", "--dest", str(WHEELS)]

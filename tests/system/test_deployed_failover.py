@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from hierfl.config.user_modules import collect_user_code
+from hierfl.config.project_files import list_project_files
 from hierfl.deploy.ssh import units
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
@@ -69,7 +69,7 @@ def test_a_deployed_device_fails_over(host, tmp_path, monkeypatch):  # noqa: F81
     with open_site(workstation) as site:
         site.configure(TOPOLOGY)
         config = resolve_config(site.config)
-        code = collect_user_code(config).read_files()
+        code = list_project_files(config).read_files()
         machines = {}
         for node in config.tree.roles:
             root = tmp_path / node

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import load_config
-from hierfl.config.user_modules import collect_user_code
+from hierfl.config.project_files import list_project_files
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
 from hierfl.deploy.ssh.units import UNIT_ROLES, render_unit_file
@@ -44,7 +44,9 @@ def test_the_units_nodes_find_the_code_and_the_data(
         for key in ("cloud.address", "edges.0.address"):
             sets.append(f"{key}={ports.reserve_port('', '127.0.0.1:0')}")
         config = resolve_config(load_config(Path("topology.yaml"), sets))
-        for entry in DesiredHostState(config, host, collect_user_code(config).read_files()).entries:
+        for entry in DesiredHostState(
+            config, host, list_project_files(config).read_files()
+        ).entries:
             file = Path(entry.path)
             if not file.is_relative_to(tmp_path):
                 continue

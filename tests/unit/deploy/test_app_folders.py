@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from hierfl.config import load_config
-from hierfl.config.user_modules import collect_user_code
+from hierfl.config.project_files import list_project_files
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
@@ -79,7 +79,7 @@ def test_a_unit_works_in_a_writable_folder_that_leads_to_its_data(host, tmp_path
     config = load_config(TOPOLOGY)
     keys = {"nodes": ("cloud", "east", "a"), "user": "root", "data": str(tmp_path / "data")}
     machine = host.model_copy(update=keys)
-    desired = DesiredHostState(config, machine, collect_user_code(config).read_files())
+    desired = DesiredHostState(config, machine, list_project_files(config).read_files())
     apply_desired_state(RemoteShell(machine, None), desired, print)
     for role in ("cloud", "device@"):
         unit = Path(f"hierfl-{role}.service").read_text().replace("%i", "a")

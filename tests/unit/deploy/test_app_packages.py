@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import make_config
-from hierfl.config.user_modules import collect_user_code
+from hierfl.config.project_files import list_project_files
 from hierfl.deploy.containers import packages
 from hierfl.deploy.ssh import package, versions
 from hierfl.deploy.ssh.apply import apply_desired_state
@@ -168,7 +168,7 @@ def test_containers_start_unless_a_required_package_is_missing(volume, capsys):
 @pytest.mark.parametrize(("code", "has_ray"), [("import numpy", False), ("import ray.util", True)])
 def test_ray_is_installed_only_for_an_app_that_imports_it(code, has_ray, tmp_path):
     folder = flower_apps.write_app(tmp_path / "app", code, "flwr[simulation]>=1.20")
-    requirements = collect_user_code(
+    requirements = list_project_files(
         make_config({"app": {"path": str(folder)}, "edges": [{"name": "pi"}]})
     ).requirements
     assert requirements[-1] == ("flwr[simulation]>=1.20" if has_ray else "flwr>=1.20")
