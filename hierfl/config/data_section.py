@@ -490,7 +490,9 @@ class Data(FormerDataKeys):
             (`groups`), or the newest series or rows (`latest`), for logs that lose their oldest
             rows; null: `groups`.
         standardize: whose mean and deviation standardize the inputs; null: `federation` for
-            readers and images of bytes, `none` for your own code.
+            readers and images of bytes, also your loader's; its other inputs are unchanged. A
+            regression's targets are standardized too, unless this is `none` or your own loss takes
+            them raw.
         transforms: torchvision's transforms for all samples.
         augment: further transforms, for training samples only.
         max_examples: caps the number of samples by which a device is weighted in a mean;

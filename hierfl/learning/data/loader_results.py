@@ -220,8 +220,8 @@ _TREES = (str, bytes, tuple, list, Mapping)
 
 def select_probe_positions(count: int) -> torch.Tensor:
     """Return the first positions, and evenly spaced ones: samples may be sorted by length."""
-    spread = torch.arange(0, count, max(1, count // SHAPE_PROBE_SAMPLES))
-    return torch.cat([torch.arange(min(count, SHAPE_PROBE_SAMPLES)), spread]).unique()
+    spread = range(0, count, max(1, count // SHAPE_PROBE_SAMPLES))
+    return torch.tensor(sorted({*range(count)[:SHAPE_PROBE_SAMPLES], *spread}), dtype=torch.int64)
 
 
 def _has_rows_of_samples(samples: DatasetSamples) -> bool:

@@ -100,7 +100,7 @@ class Task:
         )
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
-        """Return the mean loss of a batch, a scalar; random numbers from torch are reproducible.
+        """Return the mean loss of a batch, a scalar; torch, NumPy and `random` are seeded.
 
         Args:
             model: the model, in training mode for gradients, in evaluation mode for metrics.

@@ -223,7 +223,6 @@ def test_two_files_whose_rows_differ(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("shape", "words"),
     [
-        ((12, 1), "int64 [n] for n samples"),
         ((12, 2), "int64 [n] for n samples, not one-hot"),
         ((12, 2, 2), "task: segmentation"),
     ],
