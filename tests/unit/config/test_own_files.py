@@ -267,4 +267,4 @@ def test_a_flower_app_travels_whole_and_is_found_there(folder: Path) -> None:
     for service in services.values():
         assert "app.path=/code/app" in service["command"]
         assert "./app/data.csv:/code/app/data.csv:ro" in service["volumes"]
-        assert not any("/data" in each for each in service["volumes"])
+        assert not any(":/data" in each for each in service["volumes"])
