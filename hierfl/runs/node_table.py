@@ -189,7 +189,9 @@ def _parse_file(file: Path) -> NodeTable:
     from hierfl.tables.known_columns import KnownColumnsReader
 
     required = ("round", "node", "role", "phase")
-    reader = KnownColumnsReader(file, NODE_COLUMNS, {"round", *_NUMBER_TYPES}, required)
+    reader = KnownColumnsReader(
+        file, NODE_COLUMNS, {"round", *_NUMBER_TYPES}, required, verbatim=["parent"]
+    )
     rows = []
     damaged = []
     for number, line in reader.iter_lines():
@@ -209,16 +211,7 @@ def _parse_file(file: Path) -> NodeTable:
 
 def _make_row(values: Mapping[str, Any]) -> NodeRow:
     """Return the row for a line's known values; raise ValueError if one is impossible."""
-    from hierfl.tables.cells import is_missing
-
     role = values["role"].lower()
-    # Other programs write NA or null into empty cells, but a node's parent may have such a name.
-    optional = ("throttled", "estimated", *(["parent"] if role == "cloud" else []))
-    values = {
-        name: value
-        for name, value in values.items()
-        if not (name in optional and is_missing(value))
-    }
     estimated = tuple(values.get("estimated", "").lower().split())
     is_valid = {
         "round": values["round"].is_integer(),
@@ -237,7 +230,8 @@ def _make_row(values: Mapping[str, Any]) -> NodeRow:
         role=role,
         phase=values["phase"].lower(),
         throttled=values.get("throttled", "").lower() or None,
-        parent=_unescape_name(values.get("parent", "")),
+        # Other programs write NA into the cloud's empty cell.
+        parent="" if role == "cloud" else _unescape_name(values.get("parent", "")),
         estimated=estimated,
         **numbers,
     )

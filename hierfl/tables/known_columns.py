@@ -10,7 +10,7 @@ from pathlib import Path
 
 from hierfl.config.data_section import Csv
 from hierfl.datastats.name_matching import ABSENT_COLUMN
-from hierfl.tables.cells import parse_number
+from hierfl.tables.cells import is_missing, parse_number
 from hierfl.tables.csv_file import CsvFile
 from hierfl.tables.dialect import (
     AmbiguousDecimalError,
@@ -29,7 +29,8 @@ class KnownColumnsReader:
         path: the file.
         names: the columns to read, as far as the file has them.
         numeric: those of them that have numbers.
-        required: those without which the file is of no use.
+        required: those without which the file is of no use; their texts never count as missing.
+        verbatim: further columns in which a text such as NA is a name, and not a missing value.
 
     Attributes:
         absent: the columns that the file lacks.
@@ -39,7 +40,12 @@ class KnownColumnsReader:
     """
 
     def __init__(
-        self, path: Path, names: Sequence[str], numeric: Collection[str], required: Sequence[str]
+        self,
+        path: Path,
+        names: Sequence[str],
+        numeric: Collection[str],
+        required: Sequence[str],
+        verbatim: Collection[str] = (),
     ) -> None:
         file = CsvFile(path, Csv(features=tuple(required)))
         file.locate_columns(required)
@@ -48,6 +54,7 @@ class KnownColumnsReader:
         self._file = file
         self._numeric = numeric
         self._required = required
+        self._verbatim = {*required, *verbatim}
         self._positions = dict(zip(present, file.locate_columns(present), strict=True))
         self._min_cells = max(self._positions.values()) + 1
         cells = [file.sample_cells[at] for name, at in self._positions.items() if name in numeric]
@@ -65,9 +72,7 @@ class KnownColumnsReader:
             yield from islice(lines, file.dialect.header_lines, None)
 
     def parse_line(self, line: str) -> dict[str, str | float] | None:
-        """Return a line's values by column; None if it has no cells.
-
-        Empty cells and missing numbers are left out. A text such as NA stays, as it may be a name.
+        """Return a line's values by column, without missing values; None if it has no cells.
 
         Raises:
             ValueError: with the reason, if the line is no row of the table.
@@ -92,7 +97,7 @@ class KnownColumnsReader:
                     raise ValueError(f"{name} is not a number: {cell[:30]!r}")
                 if not math.isnan(number):
                     values[name] = number
-            else:
+            elif name in self._verbatim or not is_missing(cell):
                 values[name] = cell
         if empty := [name for name in self._required if name not in values]:
             raise ValueError(f"{empty[0]} is empty")
