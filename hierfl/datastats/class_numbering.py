@@ -36,7 +36,7 @@ def find_common_order(*orders: Sequence[str]) -> tuple[str, ...]:
     >>> find_common_order(["walk", "sit"], ["walk", "run", "sit"])
     ()
     """
-    longest = tuple(max(orders, key=len))
+    longest = max((tuple(order) for order in orders), key=len)
     agree = all(order and tuple(order) == longest[: len(order)] for order in orders)
     return longest if agree else ()
 

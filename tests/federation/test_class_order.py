@@ -11,6 +11,7 @@ import hierfl
 from hierfl.datastats.class_numbering import ClassNumbering
 from hierfl.datastats.facts import Facts, FactsConflict, merge_facts
 from hierfl.learning.data.dataset_classes import match_dataset_classes
+from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.rounds.enrolment import describe_incompatibility
 from tests.class_loaders import NAMES, Moves, make_topology, read_answers
 
@@ -59,9 +60,11 @@ def test_a_node_without_names_trains_with_data_sets_that_have_them(tmp_path, cap
 
 
 @pytest.mark.parametrize("partition", ["own", "iid"])
-def test_a_model_needs_no_outputs_for_last_classes_without_samples(tmp_path, partition):
-    topology = make_topology(partition, form="classes", absent=NAMES[2:])
-    topology |= {"model": {topology["model"]: {"width": 2}}, "loss": {"balance": True}}
+@pytest.mark.parametrize("task", ["classification", "tests.class_loaders:Mixup"])
+def test_a_model_needs_no_outputs_for_last_classes_without_samples(tmp_path, partition, task):
+    topology = make_topology(partition, form="classes", absent=NAMES[2:]) | {"task": task}
+    topology |= {"model": {topology["model"]: {"width": 2}}}
+    topology["loss"] = {"balance": task == "classification"}
     assert train(topology, tmp_path)[:2] == [0, 1]
     assert list(hierfl.load_model(tmp_path).predict(3 * torch.eye(4)[:2])) == NAMES[:2]
 
@@ -98,6 +101,15 @@ def test_classes_that_do_not_name_the_targets_are_ignored(attributes):
     data = hierfl.Data(Moves(NAMES))
     vars(data.train).update(attributes)
     assert match_dataset_classes(data, data) == (data, ClassNumbering())
+
+
+def load_folder(root):
+    return Moves(NAMES[2:]) if root else (Moves(NAMES), Moves(NAMES))
+
+
+def test_evaluate_matches_the_classes_of_other_data_by_name(tmp_path):
+    train(make_topology() | {"data": {"dataset": f"{__name__}:load_folder"}}, tmp_path)
+    assert evaluate_saved_model(hierfl.load_model(tmp_path), tmp_path, None)["accuracy"] == 1
 
 
 def summarize(*names):

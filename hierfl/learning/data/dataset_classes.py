@@ -122,7 +122,8 @@ def _read_classes(dataset: Any) -> ClassNames:
 def _locate_parts(dataset: Any) -> npt.NDArray[np.int64]:
     """Return the position in `_list_part_classes` of each sample's data set, [n]."""
     if not (inner := _list_inner_datasets(dataset)):
-        return np.zeros(len(dataset.dataset if type(dataset) is DataLoader else dataset), np.int64)
+        indexed: Any = dataset.dataset if isinstance(dataset, DataLoader) else dataset
+        return np.zeros(len(indexed), np.int64)
     starts = np.cumsum([0, *(len(_list_part_classes(part)) for part in inner[:-1])])
     parts = np.concatenate(
         [start + _locate_parts(part) for start, part in zip(starts, inner, strict=True)]
@@ -143,7 +144,8 @@ def _renumber_split(
             return None
     numbers = {name: number for number, name in enumerate(order)}
     tables = [[numbers[name] for name in names] for names in classes]
-    samples.dataset = _RenumberedDataset(samples.dataset, _locate_parts(given), tables)
+    renumbered: Any = _RenumberedDataset(samples.dataset, _locate_parts(given), tables)
+    samples.dataset = renumbered
     return samples
 
 
