@@ -121,6 +121,16 @@ class TensorSamples(SampleSet):
         return TensorSamples(self.get_batch(indices))
 
 
+def copy_batch(batch: Batch) -> Batch:
+    """Return a batch of new, contiguous tensors, as a DataLoader gives them to a user's code.
+
+    A slice of samples in memory is a view: `view` can fail on it, and `x /= 255` changes the data.
+    """
+    return pytree.tree_map_only(
+        torch.Tensor, lambda tensor: tensor.clone(memory_format=torch.contiguous_format), batch
+    )
+
+
 def _select_rows(tensor: torch.Tensor, where: torch.Tensor | slice) -> torch.Tensor:
     # index_select copies whole rows, and takes a tenth of the time.
     return tensor[where] if isinstance(where, slice) else tensor.index_select(0, where)

@@ -21,6 +21,7 @@ from hierfl.learning.data.samples import (
     TableSamples,
     TextSamples,
     as_samples,
+    copy_batch,
 )
 from hierfl.learning.data.types import Data
 from hierfl.learning.inference.alarm_calibration import ScoreFunction
@@ -175,6 +176,8 @@ class TorchPredictor(BasePredictor):
             )
 
     def _score_batch(self, batch: Batch, size: int) -> dict[str, torch.Tensor]:
+        if has_user_model_or_task(self._task):
+            batch = copy_batch(batch)
         try:
             with guard_inherited_method(self._task, "scores"):
                 batch_scores = self.score_function(

@@ -12,12 +12,12 @@ import torch
 from hierfl.config import Config
 from hierfl.config.sections import Evaluate
 from hierfl.errors import ConfigError
-from hierfl.learning.data.samples import Batch, SampleSet
+from hierfl.learning.data.samples import Batch, SampleSet, copy_batch
 from hierfl.learning.models.builder import use_eval_mode
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.learning.runtime.user_code import guard_user_code
+from hierfl.learning.runtime.user_code import guard_user_code, has_user_model_or_task
 from hierfl.learning.training.baseline_counter import BaselineCounter
 from hierfl.learning.training.noisy_metrics import (
     compute_noisy_metrics,
@@ -142,7 +142,10 @@ def _iter_scored_batches(task: Task, samples: SampleSet, size: int) -> Iterator[
     """Yield all samples in order; those of a reconstruction say which values are made up."""
     # A user's `metrics` expects the batches of training.
     scores_inputs = type(task).metrics is Reconstruction.metrics
-    for number, batch in enumerate(samples.iter_batches(size)):
+    batches = samples.iter_batches(size)
+    if has_user_model_or_task(task):
+        batches = map(copy_batch, batches)
+    for number, batch in enumerate(batches):
         where = slice(number * size, (number + 1) * size)
         is_made_up = samples.find_made_up(where) if scores_inputs else None
         if is_made_up is not None and isinstance(batch, torch.Tensor):

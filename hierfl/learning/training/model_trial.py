@@ -21,7 +21,7 @@ from torch.utils import _pytree as pytree
 
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
-from hierfl.learning.data.samples import Batch, SampleSet
+from hierfl.learning.data.samples import Batch, SampleSet, copy_batch
 from hierfl.learning.models.builder import (
     OUTPUT_SHAPE_HINT,
     select_main_output,
@@ -88,7 +88,7 @@ def find_missed_activation(task: Task, module: nn.Module, samples: SampleSet) ->
     if has_own_method(task, "loss") and has_own_method(task, "metrics"):
         return None
     with _enter_trial(module) as model:
-        batch = samples.get_batch(slice(0, TRIAL_SAMPLES))
+        batch = copy_batch(samples.get_batch(slice(0, TRIAL_SAMPLES)))
         outputs = _try_model(task, model, batch[0]) if isinstance(batch, tuple | list) else None
         activation = _inspect_outputs(task, outputs).activation
     is_single = isinstance(outputs, torch.Tensor) and has_one_output(outputs)
