@@ -165,7 +165,7 @@ def list_project_files(config: Config, private: Iterable[Path | None] = ()) -> U
         ConfigError: if a module is missing or has a syntax error, or a pattern is not valid.
     """
     if config.app is not None:
-        folder, modules = config.app.path.expanduser().resolve(), []
+        folder, modules = config.app.path.expanduser().resolve(), list[str]()
     elif located := _locate_modules(config):
         folder, modules = located
     else:

@@ -64,7 +64,7 @@ def warn_of_saved_files(configs: Iterable[Config]) -> Iterator[None]:
 
     On this machine the user's code opens them itself, so no copy can stand in for them.
     """
-    files = {}
+    files: dict[str, Path] = {}
     for config in configs:
         with suppress(ConfigError):  # the trial reports what matters of it
             code = list_project_files(config)
