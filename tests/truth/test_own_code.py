@@ -132,6 +132,19 @@ def test_the_rule_holds_with_differential_privacy(name, tmp_path):
     check_combination(name, tmp_path, privacy={"epsilon": 8}, algorithm=algorithm)
 
 
+@pytest.mark.parametrize(
+    ("name", "task", "remedy"),
+    [("soft labels", "reconstruction", "regression"), ("padding", "next-token", "classification")],
+)
+def test_targets_that_a_task_cannot_use_cause_a_warning(name, task, remedy, tmp_path, caplog):
+    model = f"{MODULE}:TiedModel" if task == "next-token" else "autoencoder"
+    train(tmp_path / "first", name, task=task, model=model)
+    assert f"use task: {remedy}" in caplog.text
+    caplog.clear()
+    train(tmp_path / "second", name, task=remedy)
+    assert "does not use" not in caplog.text
+
+
 @pytest.mark.parametrize("name", ["classes without samples", "more names than outputs"])
 def test_class_weights_belong_to_the_outputs(name, tmp_path):
     run = train(tmp_path, name, loss={"balance": True})

@@ -23,7 +23,6 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
 from hierfl.learning.data.samples import Batch, SampleSet, copy_batch
 from hierfl.learning.models.builder import (
-    OUTPUT_SHAPE_HINT,
     select_main_output,
     set_training_mode,
     use_eval_mode,
@@ -85,37 +84,21 @@ def find_missed_activation(task: Task, module: nn.Module, samples: SampleSet) ->
     is_unknown = has_own_model(task) and task.model_traits.output_shape is None
     if not (is_unknown and isinstance(task, Classification | Segmentation)):
         return None
-    if has_own_method(task, "loss") and has_own_method(task, "metrics"):
+    is_own = has_own_method(task, "loss") and has_own_method(task, "metrics")
+    if is_own and has_own_method(task, "scores"):
         return None
     with _enter_trial(module) as model:
         batch = copy_batch(samples.get_batch(slice(0, TRIAL_SAMPLES)))
         outputs = _try_model(task, model, batch[0]) if isinstance(batch, tuple | list) else None
         activation = _inspect_outputs(task, outputs).activation
     is_single = isinstance(outputs, torch.Tensor) and has_one_output(outputs)
-    if activation and is_single:
+    if activation and is_single and not is_own:
         raise ConfigError(
             "model",
             "it ends in a sigmoid, but the task would take its output for a logit",
             "Remove the sigmoid, or define loss, metrics and scores in a subclass of hierfl.Task.",
         )
     return activation
-
-
-def check_width(task: Task, samples: SampleSet) -> None:
-    """Raise a ConfigError if prepared samples have a class for which the model has no logit."""
-    shape = task.model_traits.output_shape
-    if shape is None or task.targets != "classes" or has_own_method(task, "loss"):
-        return
-    if (width := max((2, *shape[:1]))) >= task.facts.classes:
-        return
-    with seeded_rng(0, user_code=samples.runs_user_code):
-        highest = max(int(batch[1].max()) for batch in samples.iter_batches())
-    if highest >= width:
-        raise ConfigError(
-            "model",
-            f"it has outputs for {width} classes, but a sample has the class number {highest}",
-            OUTPUT_SHAPE_HINT,
-        )
 
 
 def accepts_batch(task: Task, facts: Facts, batch: Batch) -> bool:

@@ -45,7 +45,6 @@ from hierfl.learning.runtime.user_code import (
 from hierfl.learning.training.attacks import ATTACK_TRAINERS
 from hierfl.learning.training.conversion_notes import describe_activation
 from hierfl.learning.training.model_trial import (
-    check_width,
     find_missed_activation,
     find_model_traits,
 )
@@ -351,7 +350,6 @@ def make_trainer(
     )
     model = build_flat_model(config, data.task, facts)
     samples = prepare_samples(config, data, samples, facts)
-    check_width(data.task, samples)
     if activation := find_missed_activation(data.task, model.module, samples):
         log.warning("%s: %s", name, describe_activation(activation))
     if config.is_noisy and attack_class is None:

@@ -18,6 +18,7 @@ from hierfl.learning.training.model_trial import TRIAL_SAMPLES, accepts_batch
 from hierfl.learning.training.tasks import (
     Classification,
     NextToken,
+    Reconstruction,
     Task,
     has_own_method,
     has_own_model,
@@ -49,9 +50,11 @@ def summarize_samples(
             f"{error.message}. Your loss gets the samples as they are, and the model is told of no "
             'classes; if that is right, set `targets = "none"` in your task'
         ]
-    if not isinstance(task, NextToken) or has_own_method(task, "loss"):
+    if not isinstance(task, NextToken | Reconstruction) or has_own_method(task, "loss"):
         return facts, []
-    return [*map(_add_target_tokens, facts, splits)], _describe_unused_parts(splits[0])
+    if isinstance(task, NextToken):
+        facts = [*map(_add_target_tokens, facts, splits)]
+    return facts, _describe_unused_targets(task, _read_first_batch(splits[0]))
 
 
 def find_needed_dtype(
@@ -116,8 +119,13 @@ def _add_target_tokens(facts: Facts, samples: SampleSet) -> Facts:
     return replace(facts, highest=highest)
 
 
-def _describe_unused_parts(samples: SampleSet) -> list[str]:
-    batch = _read_first_batch(samples)
+def _describe_unused_targets(task: Task, batch: Batch) -> list[str]:
+    if isinstance(task, Reconstruction):
+        inputs, targets = split_inputs_and_targets(batch)
+        if inputs is None or targets is None or inputs.shape != targets.shape:
+            return []  # such as the classes of images
+        remark = "reconstruction does not use the targets; to learn them, use task: regression"
+        return [] if (inputs == targets).all() else [remark]
     if not isinstance(batch, tuple | list) or len(list_token_parts(batch)) in (0, len(batch)):
         return []
     return [

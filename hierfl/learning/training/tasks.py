@@ -21,6 +21,7 @@ from hierfl.config import Config
 from hierfl.config.conflicts import ConflictError, find_conflicts
 from hierfl.config.features import RunSetup, UserCodeTrait
 from hierfl.config.types import get_spec_name
+from hierfl.datastats.class_order import drop_last_empty_classes
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.datasets import load_configured_dataset
@@ -341,9 +342,8 @@ class Classification(Task):
 
 
 def _count_needed_outputs(facts: Facts) -> int:
-    """Return how many logits the data summary alone shows to be needed; see `check_width`."""
-    # A loader may name classes of which it has no samples.
-    return 2 if facts.numbering is not None else facts.classes
+    """Return the number of classes, without a loader's last ones that have no samples."""
+    return drop_last_empty_classes(facts).classes
 
 
 def predicts_one_class(task: Task) -> bool:
