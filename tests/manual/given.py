@@ -79,6 +79,13 @@ def _meter(file: Path) -> None:
     torch.save(torch.from_numpy(_draw(file).random((100, 25), np.float32)), file)
 
 
+def _writers(folder: Path) -> None:
+    """As in FEMNIST, each writer has only some of 62 classes."""
+    for file in (folder / f"f{number:04}.npz" for number in range(4)):
+        draw = _draw(file)
+        np.savez(file, x=draw.random((40, 784), np.float32), y=draw.integers(0, 50, 40))
+
+
 def _each(make: Callable[[Path], None], inside: str) -> Callable[[Path], None]:
     """Return the maker of a folder with one for each device."""
 
@@ -122,6 +129,7 @@ MAKERS: dict[str, Callable[[Path], None]] = {
     "books": _each(_text, "night.txt"),
     "series": _each(_series, "series.npy"),
     "meters": _each(_meter, "meter.pt"),
+    "writers": _writers,
     "tree.yaml": _topology,
     "runs/first": _run,
     "runs/second": _run,
