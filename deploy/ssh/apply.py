@@ -186,7 +186,7 @@ def _sync_files(
         *_build_run_migration_commands(desired, current),
     ]
     script += [  # tar would replace a link, for example to a larger disk, by an empty folder
-        f"install -d -m {entry.mode:o} -o {entry.owner} -g root {entry.path}"
+        f"install -d -m {entry.mode:o} -o {entry.owner} -g root {shlex.quote(entry.path)}"
         for entry in changed_entries
         if entry.content is None
     ]
@@ -194,7 +194,7 @@ def _sync_files(
     for unit in map(shlex.quote, obsolete_units):  # names of files on the host
         script.append(f"systemctl disable --now {unit}.service")
         script.append(f"rm {desired.host.paths.started_units_folder}/{unit}")
-    script += [f"rm {shlex.quote(path)}" for path in extra]
+    script += [f"rm -d {shlex.quote(path)}" for path in extra]
     # The names of emptied folders may tell of other nodes' data.
     folders = {str(folder) for path in extra for folder in PurePosixPath(path).parents}
     script += [

@@ -108,7 +108,8 @@ class DesiredHostState:
         topologies: a cache shared between hosts, most of which get the same topology file.
         needs: what the host's nodes need; None: nothing but the core of hierfl.
         encoder: the files of `data.encoder`; None: they are not on this machine.
-        data: its nodes' data that lie among `code`, which only their user may read.
+        data: its nodes' data that lie among `code`, which only their user may read; an empty
+            folder has None.
 
     Attributes:
         units: the units of its nodes.
@@ -135,7 +136,7 @@ class DesiredHostState:
         topologies: TopologyFileCache | None = None,
         needs: TopologyRequirements | None = None,
         encoder: EncoderFiles | None = None,
-        data: Mapping[str, bytes] | None = None,
+        data: Mapping[str, bytes | None] | None = None,
     ) -> None:
         self.host = host
         self.units = list_host_units(config, host)
@@ -173,7 +174,9 @@ class DesiredHostState:
         topology = known[key]
         if topology.owner != "root":
             topology = replace(topology, owner=host.user)
-        data_paths = {f"{paths.code}/{path}" for path in data or ()}
+        data_paths = {
+            f"{paths.code}/{path}" for path, content in (data or {}).items() if content is not None
+        }
         code_entries = [
             replace(entry, mode=0o400, owner=host.user) if entry.path in data_paths else entry
             for entry in iter_folder_entries(paths.code, {**files, **(data or {})})
@@ -211,13 +214,15 @@ class DesiredHostState:
         return hashlib.sha256("\n".join(parts).encode()).hexdigest()
 
 
-def iter_folder_entries(folder: str, files: Mapping[str, bytes]) -> Iterator[HostFileEntry]:
-    """Yield root-owned entries for a folder and its files (path -> bytes), folders first."""
+def iter_folder_entries(folder: str, files: Mapping[str, bytes | None]) -> Iterator[HostFileEntry]:
+    """Yield root-owned entries for a folder and its files (None: a folder), folders first."""
     folders = {parent for path in files for parent in PurePosixPath(path).parents}
+    folders |= {PurePosixPath(path) for path, content in files.items() if content is None}
     for parent in sorted({PurePosixPath(), *folders}):
         yield HostFileEntry(str(PurePosixPath(folder) / parent), 0o755, "root", None)
     for path, content in files.items():
-        yield HostFileEntry(f"{folder}/{path}", 0o644, "root", content)
+        if content is not None:
+            yield HostFileEntry(f"{folder}/{path}", 0o644, "root", content)
 
 
 def _select_host_settings(config: Config, host: InventoryHost) -> Config:

@@ -28,7 +28,8 @@ class HostFacts:
         hierfl_version: the version of hierfl in the host's own interpreter; "": it has none.
         package_fingerprint: the fingerprint of the package that is installed in the venv.
         entries: path -> hash of the content, mode and owner, for the desired entries.
-        managed_files: the files in the folders of certificates and of the user's own code.
+        managed_files: the files in the folders of certificates and of the user's own code, and
+            the empty folders in the latter.
         stray_unit_files: unit files that should not exist.
         code_folders: the folders of code of the units on the host.
         topology: the text of its topology; "": it has none.

@@ -33,6 +33,7 @@ fi
 echo "$@" | xargs -r sha256sum 2>/dev/null | sed 's/^/hash /'
 echo "$@" | xargs -r stat -L -c 'entry %a %U %n' 2>/dev/null || true
 find "$config/certs" "$config/code" -type f -printf 'held %p\n' 2>/dev/null || true
+find "$config/code" -mindepth 1 -type d -empty -printf 'held %p\n' 2>/dev/null || true
 if [ -f "$config/topology.yaml" ]; then sed 's/^/topology /' "$config/topology.yaml"; fi
 
 for file in $unit_files; do

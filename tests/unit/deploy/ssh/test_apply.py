@@ -320,10 +320,14 @@ def test_data_and_keys_of_an_earlier_deployment_leave_the_code(host: InventoryHo
     code = {"study/nets.py": b""}
     earlier = code | {"study/certs/ca.key": b"1", "study/data/pi/x": b"2", "study/data/b/x": b"3"}
     remote = RemoteShell(host, None)
-    apply_desired_state(remote, DesiredHostState(CONFIG, host, earlier), print)
-    desired = DesiredHostState(CONFIG, host, code, data={"study/data/pi/x": b"2"})
+    apply_desired_state(
+        remote, DesiredHostState(CONFIG, host, earlier, data={"study/cat": None}), print
+    )
+    desired = DesiredHostState(
+        CONFIG, host, code, data={"study/data/pi/x": b"2", "study/dog": None}
+    )
     apply_desired_state(remote, desired, print)
     study = Path(host.paths.code, "study")
-    assert sorted(path.name for path in study.rglob("*")) == ["data", "nets.py", "pi", "x"]
+    assert sorted(path.name for path in study.rglob("*")) == ["data", "dog", "nets.py", "pi", "x"]
     own = study / "data/pi/x"
     assert (own.owner(), own.stat().st_mode & 0o777) == (host.user, 0o400)

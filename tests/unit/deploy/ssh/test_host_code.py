@@ -6,6 +6,8 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.deploy.ssh.fleet import HostFleet
+from hierfl.deploy.ssh.host_code import HostCode
+from hierfl.deploy.ssh.inventory import read_inventory
 
 FILES = {
     "ward/__init__.py": "",
@@ -72,3 +74,21 @@ def test_a_folder_of_several_hosts_devices_stays_here(capsys):
     assert list_holders(fleet, "rows of") == []
     fleet.print_desired_state(None, None, units=False)
     assert "put {name} into data.root" in capsys.readouterr().out
+
+
+def test_an_empty_class_folder_among_the_code_reaches_its_own_host():
+    Path("ward/data/east/b/resting").mkdir()
+    assert [
+        (state.host.name, entry.mode, entry.content)
+        for state in make_fleet().desired_states
+        for entry in state.entries
+        if entry.path.endswith("b/resting")
+    ] == [("far", 0o755, None)]
+
+
+def test_a_setting_of_the_server_app_is_named_since_devices_see_it():
+    app = "app={path: ward, node_config: {cloud: {db-password: marker, size: 3}}}"
+    config = load_config(None, [app, "edges=[{name: east, devices: [a, b]}]"])
+    hosts = read_inventory(Path("hosts.yaml"), config)
+    warning = HostCode(config, hosts, []).describe_other_files()[-1]
+    assert "Every host gets db-password of" in warning and "marker" not in warning

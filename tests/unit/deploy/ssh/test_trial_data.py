@@ -134,6 +134,7 @@ def test_a_broken_link_and_an_apps_shared_folder_are_named(capsys) -> None:
 
 
 @needs_root
+@pytest.mark.medium
 def test_a_copy_has_the_same_folders_even_if_they_are_empty(hierfl) -> None:
     def list_tree(top: Path) -> dict[Path, bool]:
         return {path.relative_to(top): path.is_dir() for path in top.rglob("*")}
