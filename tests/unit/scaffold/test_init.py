@@ -383,7 +383,17 @@ def test_names_of_columns_and_classes_stay_in_their_comments(
     Path("data/pi/log.csv").write_text(f"u,{name},label\n" + "".join(rows), encoding="utf-8")
     assert run("init", "garden", "--data", "data") == 0
     text = Path("garden/topology.yaml").read_text(encoding="utf-8")
-    keys = ["name", "task", "model", "data", "algorithm", "evaluate", "edges", "adapt"]
+    keys = [
+        "name",
+        "task",
+        "model",
+        "data",
+        "algorithm",
+        "evaluate",
+        "include_files",
+        "edges",
+        "adapt",
+    ]
     assert [*yaml.safe_load(text)] == keys
     assert text.count(ascii(line_break).strip("'")) == 4
     assert run("validate", "garden/topology.yaml") == 0
