@@ -48,7 +48,8 @@ _HIERFL_REQUIREMENT_PATTERN = re.compile(
 )
 
 _CODE_SUFFIXES = (".py", ".so", ".pyd")
-_VERSION_SUFFIXES = (".py", ".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
+_SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
+_VERSION_SUFFIXES = (".py", *_SETTINGS_SUFFIXES)
 _HIDDEN_SECRET_PATTERN = re.compile(r"\.(env(\..*)?|git|ssh|netrc|hierfl)")
 
 
@@ -197,6 +198,25 @@ def list_version_files(config: Config, folder: Path, modules: Collection[str]) -
     """
     bundle = _make_lister(config, folder, modules, _VERSION_SUFFIXES).list_modules(modules)
     return [*bundle.paths, *bundle.left_out]
+
+
+def list_loose_settings(code: UserCodeBundle) -> list[str]:
+    """Return the files of settings beside the modules, and one folder down, as in `configs`.
+
+    They travel only if `include_files` names them, but a run on this machine can read them.
+    """
+    if code.app_name or not code.sources:
+        return []
+    paths = []
+    for folder in (code.root, *code.root.glob("[!.]*/")):
+        with suppress(OSError):
+            names = os.listdir(folder)
+            if folder == code.root or not is_private_folder(folder, names):
+                files = (folder / name for name in names if name.endswith(_SETTINGS_SUFFIXES))
+                paths += [
+                    file for file in files if file.name[0] != "." and not is_private_file(file)
+                ]
+    return sorted(path.relative_to(code.root).as_posix() for path in paths)
 
 
 def list_user_source_files(config: Config) -> set[Path]:

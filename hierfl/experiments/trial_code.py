@@ -12,7 +12,11 @@ from pathlib import Path
 
 from hierfl.code_copy import CODE_COPY_VARIABLE, freeze_user_code
 from hierfl.config import Config
-from hierfl.config.project_files import list_project_files, list_user_source_files
+from hierfl.config.project_files import (
+    list_loose_settings,
+    list_project_files,
+    list_user_source_files,
+)
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.process import slurm
@@ -64,11 +68,15 @@ def warn_of_saved_files(configs: Iterable[Config]) -> Iterator[None]:
 
     On this machine the user's code opens them itself, so no copy can stand in for them.
     """
-    files: dict[str, Path] = {}
+    projects = set()
     for config in configs:
         with suppress(ConfigError):  # the trial reports what matters of it
-            code = list_project_files(config)
-            files |= {path: code.root / path for path in (*code.other_paths, *code.left_out)}
+            projects.add(list_project_files(config))
+    files = {
+        path: code.root / path
+        for code in projects
+        for path in (*code.other_paths, *code.left_out, *list_loose_settings(code))
+    }
     times = {path: _read_save_time(file) for path, file in files.items()}
     yield
     if saved := [path for path, file in files.items() if _read_save_time(file) != times[path]]:

@@ -90,6 +90,18 @@ def test_seeds_with_different_settings_are_not_averaged(capsys: pytest.CaptureFi
     assert "edited_width/sizes.json changed during" in capsys.readouterr().err
 
 
+def test_edited_settings_of_a_flat_project_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("configs").mkdir()
+    files = {"sizes.json": "32", "configs/net.yaml": "a: 1", "other.yaml": "edges: [{devices: 2}]"}
+    for name, text in files.items():
+        Path(name).write_text(text)
+        os.utime(name, (1, 1))
+    with warn_of_saved_files([plan_trial(1).config]):
+        for name in files:
+            Path(name).touch()
+    assert "warning: configs/net.yaml, sizes.json changed during" in capsys.readouterr().err
+
+
 def test_a_record_without_settings_matches_unchanged_code() -> None:
     write_settings("32")
     first = store_run(1)
