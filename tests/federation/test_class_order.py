@@ -26,6 +26,7 @@ def train(topology, out):
 
 @pytest.mark.parametrize("partition", ["own", "iid"])
 @pytest.mark.parametrize("form", ["labels", "classes", "wrapped"])
+@pytest.mark.some(2)
 def test_classes_keep_their_numbers_even_without_samples(tmp_path, caplog, partition, form):
     topology = make_topology(partition, form=form, absent=["run"]) | {"loss": {"balance": True}}
     answers = train(topology, tmp_path)
@@ -39,6 +40,7 @@ def test_classes_keep_their_numbers_even_without_samples(tmp_path, caplog, parti
 
 @pytest.mark.parametrize("privacy", [None, {"kind": "secure-sum"}])
 @pytest.mark.parametrize("form", ["labels", "classes"])
+@pytest.mark.some(2)
 def test_nodes_that_disagree_are_matched_by_name(tmp_path, caplog, form, privacy):
     nodes = {"a": {"classes": NAMES[1:]}, "b": {"classes": NAMES[::-1]}}
     topology = make_topology(form=form, nodes=nodes) | {"loss": {"balance": True}}
@@ -61,6 +63,7 @@ def test_a_node_without_names_trains_with_data_sets_that_have_them(tmp_path, cap
 
 @pytest.mark.parametrize("partition", ["own", "iid"])
 @pytest.mark.parametrize("task", ["classification", "tests.class_loaders:Mixup"])
+@pytest.mark.some(2)
 def test_a_model_needs_no_outputs_for_last_classes_without_samples(tmp_path, partition, task):
     topology = make_topology(partition, form="classes", absent=NAMES[2:]) | {"task": task}
     topology |= {"model": {topology["model"]: {"width": 2}}}

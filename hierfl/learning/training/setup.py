@@ -19,7 +19,7 @@ from hierfl.config.digest import HASH_HEX_DIGITS, ConfigDigest
 from hierfl.config.environment import EnvironmentFingerprint, SplitInfo
 from hierfl.config.types import get_spec_name
 from hierfl.config.user_modules import fingerprint_user_code
-from hierfl.datastats.class_order import drop_last_empty_classes, settle_classes
+from hierfl.datastats.class_order import settle_classes
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.fingerprints import summarize_split
@@ -115,16 +115,6 @@ def build_flat_model(config: Config, task: Task, facts: Facts) -> FlatModel:
         DataError: if the task cannot learn from these data.
         UserCodeError: if the user's code fails.
     """
-    try:
-        return _build_for_facts(config, task, facts)
-    except ConfigError:
-        # A model for the digits 0 and 1 of MNIST has two outputs, though the data set names ten.
-        if (narrower := drop_last_empty_classes(facts)) == facts:
-            raise
-    return _build_for_facts(config, task, narrower)
-
-
-def _build_for_facts(config: Config, task: Task, facts: Facts) -> FlatModel:
     _check_targets(task, facts)
     describe_unscaled_columns(config, facts)  # for its error; the cloud shows the warning
     _check_variation(task, facts)
