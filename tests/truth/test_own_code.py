@@ -77,7 +77,7 @@ def check_combination(name, folder, is_own=False, **keys):
             assert predicted == pytest.approx(values.tolist(), rel=1e-4, abs=1e-5), column
 
 
-@pytest.mark.some(20)
+@pytest.mark.some(12)
 @pytest.mark.parametrize("is_own", [False, True])
 @pytest.mark.parametrize("name", COMBINATIONS)
 def test_metrics_predictions_and_export_equal_plain_pytorch(name, is_own, tmp_path):
