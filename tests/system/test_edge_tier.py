@@ -180,7 +180,8 @@ def test_a_killed_node_repeats_its_round(name: str, tmp_path: Path) -> None:
     else:
         assert "restarts in" in (out / "logs" / f"{name}.log").read_text()
     assert json.loads((tmp_path / "results.json").read_text()) == calm
-    answers = json.loads((out / "summary.json").read_text())["messages_up"]
+    assert json.loads((out / "summary.json").read_text())["messages_up"] >= 4 * rounds
+    answers = int(re.findall(r"messages answered by (\d+)", printed)[-1])  # in the last process
     assert answers < 4 * rounds if name == "cloud" else answers >= 4 * rounds
 
 
