@@ -58,6 +58,7 @@ class _NodeServiceBuilder:
         self._nodes = list_process_nodes(project.config, name)
         self._settings: dict[str, str] = {}
         self._mounts: list[str] = []
+        self._targets: set[PurePosixPath] = set()
         self._topology_path = layout.TOPOLOGY_PATH
         self._overrides = project.overrides
         self._code_parts = project.files.list_code_parts(self._nodes)
@@ -90,6 +91,8 @@ class _NodeServiceBuilder:
             "volumes": [*self._mounts, f"{self._name}-state:/state"],
             **self._gateway_keys,
         }
+        if empty_folders := self._list_empty_folders():
+            service["tmpfs"] = empty_folders  # the host's own folders may be filled later
         if self._environment:
             service["environment"] = self._environment
         if self._config.app is not None:
@@ -242,6 +245,17 @@ class _NodeServiceBuilder:
             for part in self._code_parts
         }
 
+    def _list_empty_folders(self) -> list[str]:
+        """Return the places of the code's empty folders that no mount brings."""
+        roots = [layout.CODE_PATH, *([layout.WORK_PATH] if self._config.app else [])]
+        folders = self._project.files.code.list_empty_folders(self._nodes)
+        targets = (PurePosixPath(root, folder) for root in roots for folder in folders)
+        return [
+            escape_compose_value(str(target))
+            for target in targets
+            if self._targets.isdisjoint([target, *target.parents])
+        ]
+
     def _add_encoder(self) -> None:
         if self._role == "edge":
             return
@@ -269,6 +283,7 @@ class _NodeServiceBuilder:
         self._environment[UPLINK_VARIABLE] = uplink
 
     def _add_mount(self, formatted_source: str, target: str | PurePosixPath) -> None:
+        self._targets.add(PurePosixPath(target))
         self._mounts.append(f"{formatted_source}:{escape_compose_value(str(target))}:ro")
 
     def _mount(self, source: Path, target: str) -> None:

@@ -384,7 +384,7 @@ def test_a_container_reads_no_secret_of_a_project_that_is_its_data(project, tmp_
         )
         + "notify: echo MARK-notify\nsecurity: {certs: certs}\n",
     }
-    (project.folder / "study").mkdir()
+    (project.folder / "study/empty").mkdir(parents=True)
     for name, text in files.items():
         (project.folder / name).write_text(text)
     project.type(COMPOSE_IN_IMAGE, lambda text: text.replace("--page 127.0.0.1:8080 --stay", ""))
@@ -392,6 +392,7 @@ def test_a_container_reads_no_secret_of_a_project_that_is_its_data(project, tmp_
     with project.remove_afterwards():
         project.type("docker compose up -d")
         project.wait_for_log("a", "waiting for east")
+        assert project.execute("a", "ls", "-A", "/code/study").split() == ["__init__.py", "empty"]
         search = "grep -rlsE 'MARK-|PRIVATE KEY' /certs /code /data /settings /topology.yaml | sort"
         assert project.execute("a", "sh", "-c", search).split() == [
             "/certs/a.key",

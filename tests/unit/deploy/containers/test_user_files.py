@@ -74,10 +74,12 @@ def test_data_in_the_projects_folder_show_no_keys(by_variable, monkeypatch):
 def test_a_node_finds_only_its_own_data_in_the_code():
     touch("orchard/__init__.py", "orchard/data/a/cat/1.png", "orchard/data/b/cat/2.png")
     Path("orchard/data/a/dog").mkdir()
+    Path("orchard/plugins").mkdir()
     data = {"root": "orchard/data/{name}", "dataset": "orchard:load", "partition": {"kind": "own"}}
     services = render_services(data=data)
     own = {"__init__.py", "data/a/cat/1.png", "data/a/dog"}
     assert list_visible(services["a"], "/code/orchard") == own
+    assert services["a"]["tmpfs"] == ["/code/orchard/plugins"]
     assert list_visible(services["cloud"], "/code/orchard") == {"__init__.py"}
 
 
