@@ -1,7 +1,10 @@
-"""The cloud's rounds, one after the other.
+"""The cloud's strategy: periodic model averaging above the edges, with a quantized downlink.
 
-In round t the cloud sends base t to the edges, which run the round. From their reports the cloud
-computes the change of the global model, and encodes the change for the downlink.
+All nodes start round t from the same model, the base b. The cloud also keeps the residual e that
+the downlink's quantizer Q has not yet carried, so its unquantized model is b + e:
+
+    e <- e + aggregate(the edges' changes)      their weighted mean, or `cloud.strategy`
+    b <- b + Q(e),   e <- e - Q(e)              only Q(e) is sent, by default one bit per weight
 """
 
 from __future__ import annotations
@@ -11,10 +14,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import numpy as np
+from flwr.app import Message
 
 from hierfl.algorithms.schedule import LearningRateSchedule
-from hierfl.link.base_grid import BaseGrid
 from hierfl.link.traffic import FaultCounts
+from hierfl.rounds.aggregation import Aggregation, WeightedMean
 from hierfl.rounds.runner import RoundRunner
 from hierfl.rounds.state import RoundResult
 from hierfl.runs.node_recorder import NodeRecorder
@@ -29,13 +33,14 @@ class HierarchicalStrategy:
     """Hierarchical training with any algorithm of `hierfl.algorithms`.
 
     Attributes:
-        rounds: runs the rounds; its grid is the one that `start` is given.
+        rounds: exchanges the messages with the edges, and holds the model.
         schedule: the learning rate of each round, and how many rounds there are.
         on_round: called with each round's result.
         on_open: called when all nodes have a round's base.
         should_evaluate: whether devices evaluate the model after a round.
         should_stop: whether the training ends now, before its last round.
         nodes: writes nodes.csv; None: the run has no such file.
+        aggregation: makes one model of the edges' models.
         earlier_rounds: the number of rounds finished before this process began; not an argument.
     """
 
@@ -46,6 +51,7 @@ class HierarchicalStrategy:
     should_evaluate: Callable[[int], bool] = lambda round_: False
     should_stop: Callable[[], bool] = lambda: False
     nodes: NodeRecorder | None = None
+    aggregation: Aggregation = field(default_factory=WeightedMean)
     earlier_rounds: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -56,49 +62,44 @@ class HierarchicalStrategy:
         """The base model (the global model at a round's start) as a flat vector, float32[d]."""
         return self.rounds.state.base
 
-    def start(
-        self, grid: BaseGrid, *, num_rounds: int | None = None, timeout: float = 3600.0
-    ) -> None:
+    def start(self) -> None:
         """Run the rounds that remain; call `finish` afterwards to send out the final model.
-
-        Args:
-            grid: the edges.
-            num_rounds: the maximum number of rounds to run; None: all remaining rounds.
-            timeout: seconds after which a round waits only for a quorum.
 
         Raises:
             RunFailed: if fewer edges than the quorum send a valid report.
         """
-        algorithm = self.rounds.plan.algorithm
-        last = self.schedule.rounds
-        log.info(
-            "%s: %d rounds of %d steps, d = %d, %d edges",
-            type(algorithm).__name__,
-            last,
-            algorithm.settings.steps,
-            algorithm.layout.d,
-            len(grid.names),
-        )
-        if num_rounds is not None:
-            last = min(last, self.earlier_rounds + num_rounds)
-        for round_ in range(self.earlier_rounds + 1, last + 1):
-            if self.should_stop():
+        self._log_plan()
+        while self.rounds.state.round <= self.schedule.rounds and not self.should_stop():
+            if (result := self._run_round()) is None:
                 break
-            evaluates = self.should_evaluate(round_ - 1)
-            # The first base waits for the nodes to start, so rows begin after it, like `wall_s`.
-            if round_ > self.earlier_rounds + 1:
-                phase = (round_ - 1, EVALUATE_PHASE) if evaluates else (round_, TRAIN_PHASE)
-                self._enter_phase(*phase)
-            requests = self.rounds.open_round(self.schedule.compute_rate(round_), evaluates)
-            self.on_open()
-            if self.should_stop():  # devices evaluate a model when they receive it
-                break
-            self._enter_phase(round_, TRAIN_PHASE)
-            self.rounds.request_reports(requests, timeout)
-            result = self.rounds.close_round()
             if self.nodes is not None:  # first, so that the round's line has the energy
                 self.nodes.finish_phase()
             self.on_round(result)
+
+    def _run_round(self) -> RoundResult | None:
+        """Run the next round; return None if the training stops before its first step."""
+        rounds = self.rounds
+        state = rounds.state
+        aggregation = self.aggregation
+
+        # 1. Send the model.
+        aggregation.configure_round(state)
+        requests = self._send_model(state.round)
+        if self.should_stop():  # devices evaluate a model when they receive it
+            return None
+
+        # 2. Gather what the edges have trained with their devices' votes.
+        self._enter_phase(state.round, TRAIN_PHASE)
+        rounds.request_reports(requests, rounds.timeout)
+        reports = rounds.collect_reports(aggregation.needs_each_change)
+
+        # 3. Aggregate: the weighted mean, or a Flower strategy.
+        result = rounds.close_round(aggregation.aggregate(state, reports))
+        del reports  # the quantizer needs the memory of these vectors
+
+        # 4. Quantize the change for the downlink, and keep the error for the next round.
+        rounds.advance_base(rounds.round_start)
+        return result
 
     def finish(self) -> tuple[TierTraffic, FaultCounts]:
         """Send the final model to the edges; return the run's total traffic and fault counts."""
@@ -110,6 +111,28 @@ class HierarchicalStrategy:
         if self.nodes is not None:
             self.nodes.finish_phase()
         return counts
+
+    def _send_model(self, round_: int) -> list[Message]:
+        """Send a round's base to the edges; return the requests that start their training."""
+        evaluates = self.should_evaluate(round_ - 1)
+        # The first base waits for the nodes to start, so rows begin after it, like `wall_s`.
+        if round_ > self.earlier_rounds + 1:
+            phase = (round_ - 1, EVALUATE_PHASE) if evaluates else (round_, TRAIN_PHASE)
+            self._enter_phase(*phase)
+        requests = self.rounds.open_round(self.schedule.compute_rate(round_), evaluates)
+        self.on_open()
+        return requests
+
+    def _log_plan(self) -> None:
+        algorithm = self.rounds.plan.algorithm
+        log.info(
+            "%s: %d rounds of %d steps, d = %d, %d edges",
+            type(algorithm).__name__,
+            self.schedule.rounds,
+            algorithm.settings.steps,
+            algorithm.layout.d,
+            len(self.rounds.grid.names),
+        )
 
     def _enter_phase(self, round_: int, name: str) -> None:
         if self.nodes is not None:

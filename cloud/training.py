@@ -134,7 +134,7 @@ class CloudTraining:
         with ExitStack() as on_error, closing(self._evaluator):
             on_error.callback(self._latest_model.flush)
             self._restore_evaluations()
-            strategy.start(self._grid, timeout=self._config.round_timeout(CLOUD))
+            strategy.start()
             traffic, faults = strategy.finish()
             self._update_privacy_account(begins_round=False)
             self._evaluator.collect_device_evaluations(self._rounds)

@@ -46,6 +46,7 @@ from hierfl.protocol.vectors import (
     view_finite_vector,
 )
 from hierfl.rounds.adaptation import AdaptationPoller
+from hierfl.rounds.aggregation import WeightedMean
 from hierfl.rounds.follower import InnerNodeFollower, decode_whole_model
 from hierfl.rounds.placer import make_placer
 from hierfl.rounds.runner import RoundRunner
@@ -362,7 +363,9 @@ class RegionNode(InnerNodeFollower):
         end_round = self._to_checkpoint_round(self.start.round + 1)
         while True:
             rounds.request_reports(requests, rounds.timeout)
-            result = rounds.collect_reports()
+            result = rounds.close_round(
+                WeightedMean().aggregate(rounds.state, rounds.collect_reports())
+            )
             self._round_totals.add(result, self._names_below)
             if rounds.state.round == end_round:
                 away = DevicePlacement(away=result.away).to_text() if result.away else ""

@@ -168,7 +168,7 @@ def run_load_test_cloud(
         strategy = HierarchicalStrategy(
             rounds, make_lr_schedule(config), on_round, lambda: write_entry(base=rounds.state.round)
         )
-        strategy.start(grid, timeout=timeout)
+        strategy.start()
         traffic, faults = strategy.finish()
         checkpoints.mark_finished()
         payload = traffic.devices.up.payload + traffic.devices.down.payload

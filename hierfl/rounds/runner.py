@@ -15,7 +15,7 @@ p_q T / T_q with T = sum_q p_q T_q: each edge's mean step counts by its samples,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -45,7 +45,8 @@ from hierfl.protocol.quantities import (
     decode_quantities,
 )
 from hierfl.protocol.sample_weights import SampleWeights
-from hierfl.protocol.vectors import hash_model, vector_from_bytes
+from hierfl.protocol.vectors import hash_model
+from hierfl.rounds.aggregation import ChildResult, ModelUpdate, RoundReports
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory, GroupEvaluation
 from hierfl.rounds.placer import DevicePlacer
@@ -193,43 +194,47 @@ class RoundRunner:
             self.coordinator = self._place_and_send_base(lr, evaluate=False, is_retry=True)
             requests = self._make_round_requests(lr)
 
-    def close_round(self, replies: Iterable[Message] = ()) -> RoundResult:
-        """Aggregate the children's replies, and compute the model that starts the next round."""
-        result = self.collect_reports(replies)
-        self.advance_base(self.round_start)
-        return result
-
-    def collect_reports(self, replies: Iterable[Message] = ()) -> RoundResult:
-        """End the round: aggregate the children's training results into the next model change.
+    def collect_reports(self, with_each_change: bool = False) -> RoundReports:
+        """Decode the children's reports, and update the algorithm's state, such as corrections.
 
         Args:
-            replies: the children's replies to the messages that `open_round` returned; none if
-                `request_reports` has sent these messages.
-
-        Returns:
-            The round's loss, participation and traffic.
+            with_each_change: whether to compute `ChildResult.change`, a vector for each child.
 
         Raises:
             RunFailed: if there is no quorum any longer.
         """
+        self.coordinator.gather_reports((), self.timeout)
+        earlier_state = _copy_state(self.state.algorithm) if with_each_change else {}
+        mean = self._compute_change()
+        self.state.edges = mean.edges
+        changes = self._compute_each_change(earlier_state) if with_each_change else {}
+        shares = self._compute_shares()
+        examples = self._count_examples()
+        # A report counts each sample once in each step.
+        steps = 1 if self.sample_weights.equal else self.plan.algorithm.settings.steps
+        results = {
+            self.grid.names[node]: ChildResult(
+                shares[node], examples[node] / steps, report.loss, report.buffers, changes.get(node)
+            )
+            for node, report in self.coordinator.reports.items()
+        }
+        return RoundReports(results, mean.model)
+
+    def close_round(self, update: ModelUpdate) -> RoundResult:
+        """Update the unquantized model; return the round's loss, participation and traffic."""
         state = self.state
         at = self.round_start
         children = self.coordinator
-        children.gather_reports(replies, self.timeout)
-        change = self._compute_change()
         shares = self._compute_shares()
         reports = [(shares[node_id], report) for node_id, report in children.reports.items()]
-        buffers = np.zeros_like(state.buffers)
         names = self.grid.names
-        for share, report in reports:  # floats are added in the topology's order
-            buffers += np.float32(share) * vector_from_bytes(report.buffers, buffers.size)
         for node_id, report in children.reports.items():
             state.traffic_below[names[node_id]] = TierTraffic.from_list(report.traffic)
         traffic = sum(state.traffic_below.values(), self.count_own_traffic())
         # The change joins the downlink's error feedback; `advance_base` encodes the sum.
-        state.residual += change.model
-        state.buffers = buffers
-        state.edges = change.edges
+        state.residual += update.change
+        state.buffers = update.buffers
+        state.strategy_state = update.strategy_state
         state.round = at.round + 1
         self.grid.roster.handle(events.RoundClosed([names[one] for one in children.reports]))
         absent = self._list_absent_nodes()
@@ -243,7 +248,8 @@ class RoundRunner:
         state.last_result = RoundResult(
             absent=absent,
             away=away,
-            quantities=self._collect_quantities(reports, change),
+            quantities=self._collect_quantities(reports, update.change),
+            strategy_metrics=update.metrics,
             round=at.round,
             lr=float(at.lr),
             loss=sum(share * report.loss for share, report in reports),
@@ -256,7 +262,7 @@ class RoundRunner:
         return state.last_result
 
     def _collect_quantities(
-        self, reports: Sequence[tuple[float, Report]], change: Change
+        self, reports: Sequence[tuple[float, Report]], change: np.ndarray
     ) -> Quantities:
         """Return the means of the children's quantities by their shares, and the cloud's own."""
         weighted = ((share, decode_quantities(report.quantities)) for share, report in reports)
@@ -264,7 +270,7 @@ class RoundRunner:
         if self.node != CLOUD:
             return means
         algorithm = self.plan.algorithm
-        measured = algorithm.measure_cloud(self.state.algorithm, change.model, self.round_start)
+        measured = algorithm.measure_cloud(self.state.algorithm, change, self.round_start)
         return means | convert_quantities(measured, "measure_cloud")
 
     def _list_absent_nodes(self) -> list[str]:
@@ -280,26 +286,54 @@ class RoundRunner:
 
     def _compute_shares(self) -> dict[int, float]:
         """Return the children's shares p_q of the samples that took part; their sum is 1."""
+        counted = self._count_examples()
+        total = sum(counted.values())
+        return {node_id: examples / total for node_id, examples in counted.items()}
+
+    def _count_examples(self) -> dict[int, int]:
+        """Return the samples that count for each child that has reported, summed over the steps."""
         children = self.coordinator
         steps = self.plan.algorithm.settings.steps
         claimed = {node_id: report.examples for node_id, report in children.reports.items()}
         held = {node_id: ack.examples for node_id, ack in children.acks.items()}
         if self.placer is not None:  # the moment at which an edge was lost must not matter
             held = {node_id: held[node_id] for node_id in claimed}
-        counted = self.sample_weights.cap_examples(claimed, steps, held)
-        total = sum(counted.values())
-        return {node_id: examples / total for node_id, examples in counted.items()}
+        return self.sample_weights.cap_examples(claimed, steps, held)
+
+    def _compute_each_change(self, algorithm_state: State) -> dict[int, np.ndarray]:
+        """Return each child's change; their mean by the shares is that of `_compute_change`."""
+        reports = self.coordinator.reports
+        uplinks = self._get_region_uplinks()
+        shares = self._compute_shares()
+        edges = [node for node in reports if node not in uplinks]
+        edges_share = sum(shares[node] for node in edges)
+        mean_steps = sum(shares[node] / edges_share * reports[node].steps for node in edges)
+        changes = {}
+        for node, report in reports.items():
+            if node in uplinks:
+                changes[node] = uplinks[node].decode(report.report)
+                continue
+            changes[node] = _merge_edge_reports(
+                self.plan.algorithm,
+                _copy_state(algorithm_state),
+                self.state.base,
+                [WeightedReport(1.0, report.report, 1.0, report.steps)],
+                self.round_start,
+                mean_steps,
+            ).model
+        return changes
+
+    def _get_region_uplinks(self) -> dict[int, AnyCodec]:
+        """Return the codecs of the children that are regions, by node id."""
+        uplinks = self.plan.uplinks
+        return {node: uplinks[name] for node, name in self.grid.names.items() if name in uplinks}
 
     def _compute_change(self) -> Change:
         """Return the change of the model, without the reports that are malformed."""
         plan = self.plan
         state = self.state
         children = self.coordinator
-        uplinks = {
-            node_id: plan.uplinks[name]
-            for node_id, name in self.grid.names.items()
-            if name in plan.uplinks
-        }
+        uplinks = self._get_region_uplinks()
 
         def merge(reports: Mapping[int, WeightedReport], algorithm: State) -> Change:
             for node_id in reports.keys() - uplinks.keys():
@@ -326,7 +360,7 @@ class RoundRunner:
 
         def merge_single_report(node_id: int) -> Change:
             # This only tests whether a report is malformed, so it must not change the state.
-            copy = {name: array.copy() for name, array in state.algorithm.items()}
+            copy = _copy_state(state.algorithm)
             report = children.reports[node_id]
             return merge({node_id: WeightedReport(1.0, report.report, 1.0, report.steps)}, copy)
 
@@ -470,6 +504,10 @@ class RoundRunner:
         return children
 
 
+def _copy_state(state: State) -> State:
+    return {name: array.copy() for name, array in state.items()}
+
+
 def merge_reports(
     algorithm: Algorithm,
     uplinks: Mapping[int, AnyCodec],
@@ -516,12 +554,16 @@ def _merge_edge_reports(
     base: np.ndarray,
     reports: Sequence[WeightedReport],
     at: Step,
+    mean_steps: float = 0.0,
 ) -> Change:
-    """Return the algorithm's change, with the weight decay of a round's steps."""
+    """Return the algorithm's change, with the weight decay of a round's steps.
+
+    With `round_time`, `mean_steps` is T of the module's formula; 0: the mean over `reports`.
+    """
     settings = algorithm.settings
     steps: float = settings.steps
     if all(report.steps for report in reports):
-        steps = sum(report.share * report.steps for report in reports)
+        steps = mean_steps or sum(report.share * report.steps for report in reports)
         reports = [replace(one, share=one.share * steps / one.steps) for one in reports]
     change = algorithm.change(state, reports, at)
     if not settings.weight_decay:

@@ -22,6 +22,9 @@ from hierfl.telemetry.tier_traffic import TierTraffic
 _TRAFFIC_BELOW = "traffic_below/"
 _FAULTS_BELOW = "faults_below/"
 
+StrategyMetrics = dict[str, JsonValue]
+"""Numbers and lists of numbers by name; None stands for a number that is not finite."""
+
 
 @dataclass(frozen=True)
 class RoundResult:
@@ -39,6 +42,7 @@ class RoundResult:
         away: the edge of each device that took part at another edge than its own.
         absent: the nodes below that have not taken part; see `hierfl.runs.participation`.
         quantities: the numbers that the algorithm logs; see `Algorithm.measure_device`.
+        strategy_metrics: the metrics that `cloud.strategy` has returned.
     """
 
     round: int
@@ -52,6 +56,7 @@ class RoundResult:
     away: dict[str, str] = field(default_factory=dict)
     absent: list[str] = field(default_factory=list)
     quantities: dict[str, float | None] = field(default_factory=dict)
+    strategy_metrics: StrategyMetrics = field(default_factory=dict)
 
     @property
     def mean_steps(self) -> int:
@@ -61,7 +66,8 @@ class RoundResult:
     def to_json(self) -> dict[str, JsonValue]:
         """Return the result as a dictionary of JSON types."""
         values = {**asdict(self), "traffic": [*self.traffic.to_list()]}
-        for key in ("steps", "absent", "away", "quantities"):  # unknown to earlier releases
+        # Earlier releases do not know these keys.
+        for key in ("steps", "absent", "away", "quantities", "strategy_metrics"):
             if not values[key]:
                 del values[key]
         return values
@@ -106,6 +112,7 @@ class ParentState:
         traffic_below: by child, the traffic below that child as it last reported; so the bytes of a
             child that is absent or dead stay in the totals.
         faults_below: by child, the faults that it last reported.
+        strategy_state: the pickle of `cloud.strategy` after the last round; empty: there is none.
     """
 
     base: np.ndarray
@@ -125,6 +132,7 @@ class ParentState:
     traffic_below: dict[str, TierTraffic] = field(default_factory=dict)
     faults_below: dict[str, FaultCounts] = field(default_factory=dict)
     sends_model: bool = False
+    strategy_state: bytes = b""
 
     @classmethod
     def from_initial_model(
@@ -180,6 +188,8 @@ class ParentState:
             "traffic": [*traffic.to_list()],
             "faults": list(faults.to_list()),
         }
+        if self.strategy_state:
+            arrays["strategy"] = bytes_to_array(self.strategy_state)
         if self.sends_model:
             values["sends_model"] = True
         if self.missed_rounds:
@@ -209,7 +219,9 @@ class ParentState:
         placement = DevicePlacement.from_text(str(checkpoint.values.get("placement", "")))
         is_first = checkpoint.round <= 1 or (may_join_late and not checkpoint.values.get("last"))
         has_absences = "missed_rounds" in checkpoint.values
+        has_strategy = "strategy" in checkpoint.arrays
         return cls(
+            strategy_state=checkpoint.get_bytes("strategy") if has_strategy else b"",
             placement=placement,
             placement_serial=placement.serial,
             base=checkpoint.get_array("base", np.float32, flat),

@@ -122,11 +122,11 @@ def test_a_cloud_that_comes_back_gives_the_same_answer(tmp_path: Path) -> None:
     federation = toy([DC], targets=OPPOSED)
     first = strategy(federation, stop=2)
     with pytest.raises(KeyboardInterrupt):
-        first.start(federation.grid, num_rounds=3)
+        first.start()
     kept = RunCheckpoints(tmp_path, "cloud").read(2)
     assert kept is not None
     second = strategy(federation, stop=0, kept=kept)
-    second.start(federation.grid, num_rounds=2)
+    second.start()
     second.rounds.send_final_base()
     straight = toy([DC], targets=OPPOSED)
     straight.run()

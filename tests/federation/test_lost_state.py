@@ -84,7 +84,7 @@ class Federation:
 
     def run(self) -> tuple[str, FaultCounts]:
         strategy = self.strategy
-        strategy.start(self.grids[-1])
+        strategy.start()
         return hash_model(strategy.base), strategy.rounds.send_final_base()[1]
 
 

@@ -153,7 +153,7 @@ def run(
     base = np.linspace(-1, 1, layout.d, dtype=np.float32)
     state = ParentState.from_initial_model(plan.algorithm, base, np.zeros(0, np.float32))
     strategy = HierarchicalStrategy(cloud_rounds(config, plan, grid, state), schedule(config))
-    strategy.start(grid)
+    strategy.start()
     strategy.rounds.send_final_base()
     return hash_model(strategy.base), sum(node.restarts for node in nodes)
 

@@ -124,7 +124,7 @@ class Toy:
 
     def run(self) -> tuple[TwoWayTraffic, FaultCounts]:
         """Run all rounds; return the devices' traffic, and all faults."""
-        self.strategy.start(self.grid, timeout=self.config.quorum.round_timeout)
+        self.strategy.start()
         self.traffic, faults = self.strategy.finish()
         return self.traffic.devices, faults
 

@@ -50,7 +50,7 @@ class Simulator(logging.Handler):
         use_libyaml()
         logging.basicConfig(level=logging.INFO, handlers=[self], force=True)
         self._observe("edge.cluster.EdgeCluster._train_round", self._end_cluster_round)
-        self._observe("rounds.runner.RoundRunner.collect_reports", self._end_round)
+        self._observe("rounds.runner.RoundRunner.close_round", self._end_round)
         self._observe("clients.device.TrainingDevice.vote", self._end_vote)
         self._observe_summed_statistics()
         install_disk_faults(self._prepare_write)
