@@ -52,6 +52,7 @@ from hierfl.learning.training.setup import (
     compute_model_fingerprint,
     make_trainer,
 )
+from hierfl.learning.training.shared_classes import adopt_classes
 from hierfl.learning.training.shared_data import make_shared_data_trainers
 from hierfl.learning.training.trained_samples import TrainedSamples, check_held_out_samples
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -60,7 +61,9 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_keeper import ChannelKeeper
 from hierfl.link.client import LinkClient, serve_clients
 from hierfl.link.connections import ConnectionPool
+from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment_client import EnrolmentClient
+from hierfl.link.environment_query import query_environment
 from hierfl.link.failover_client import FailoverClient, make_failover_client
 from hierfl.link.options import ChildOptions, make_child_options, make_options_by_edge
 from hierfl.link.pause import read_model_hash
@@ -491,6 +494,9 @@ def _make_trainers(
     if not config.data.is_own:
         first = next(iter(upstream))
         shared = load_node_data(config, first)
+        if shared.shared_classes:
+            classes = _query_classes(config, upstream[first], identities[first])
+            shared = adopt_classes(shared, classes, first)
         environment = build_environment_fingerprint(config, shared)
         return make_shared_data_trainers(config, upstream, shared, first), environment
 
@@ -519,6 +525,20 @@ def _make_trainers(
     if not trainers:
         raise NodeSkipsRun("no device of this process takes part in this run")
     return trainers, build_environment_fingerprint(config)
+
+
+def _query_classes(config: Config, upstream: ChildOptions, identity: NodeIdentity | None) -> bytes:
+    """Return the cloud's order of a shared data set's classes; see `adopt_classes`."""
+    if config.failover is None:
+        common = query_environment(ParentConnector(**upstream))
+    else:
+        common = EdgeSearch(
+            make_options_by_edge(config, upstream, identity),
+            lambda edge, options: query_environment(ParentConnector(**options)),
+            lambda options: False,  # an edge that works answers at once
+            config.failover.after,
+        ).run()
+    return EnvironmentFingerprint.from_text(common).classes.encode()
 
 
 @contextmanager

@@ -38,6 +38,11 @@ from hierfl.learning.training.setup import (
     prepare_evaluation_samples,
     prepare_initial_model,
 )
+from hierfl.learning.training.shared_classes import (
+    adopt_classes,
+    encode_classes,
+    keep_start_classes,
+)
 from hierfl.learning.training.tasks import Task
 from hierfl.learning.training.trained_samples import check_held_out_samples
 from hierfl.learning.training.warm_start import InitialModel
@@ -135,22 +140,28 @@ class CloudInitialState:
         # A cloud that crashed after the enrolment but before its first checkpoint keeps its run id.
         run = resumed_run or enrolment_store.find_current_run() or uuid.uuid4().hex
         faults = FaultCounts(lost=int((out / RunFiles.LOST_METRICS).exists()))
-        enrolled = None if enrol is None else load_global_facts(enrolment_store.join_run(run))
-        facts = enrolled or (require_facts(data) if enrol is None else enrol(data))
+        stores_facts = enrol is not None or bool(data.shared_classes)
+        stored = load_global_facts(enrolment_store.join_run(run)) if stores_facts else None
+        if stored is not None:
+            data = adopt_classes(data, stored.to_bytes(with_profile=True), CLOUD)
+        elif not resumed_run:
+            data = keep_start_classes(config, data)
+        facts = require_facts(data) if enrol is None else stored or enrol(data)
         # A resumed run has its base in the checkpoints. With `repeat`, it must still find out
         # whether it can be compared with the last model.
         needs_former = config.repeat and config.start_from and config.start_from.exists()
         if resumed_run and not needs_former:
             config = config.model_copy(update={"start_from": None})
-        start = prepare_initial_model(config, data, facts, enrol is not None and enrolled is None)
+        start = prepare_initial_model(config, data, facts, enrol is not None and stored is None)
         model = start.model
         facts = start.facts
         plan = make_plan(config, model.layout, model.buffer_layout.d)
         test = prepare_evaluation_samples(config, data, facts)
-        if enrol is not None and enrolled is None:  # store only facts that yielded a model
+        if stores_facts and stored is None:  # store only facts that yielded a model
             save_global_facts(enrolment_store.open_run(run), run, facts)
         options = {**model.options, **list_kept_settings(config, out)}
         common = build_environment_fingerprint(config, data).with_model_options(options)
+        common = replace(common, classes=encode_classes(data).decode())
         former = FormerModel.from_initial_model(config, data, start)
         initial = cls(
             data.task, model, plan, test, store.join_run(run), run, faults, common, former
@@ -158,6 +169,8 @@ class CloudInitialState:
         if config.data.is_own:
             return initial
         warnings = (*data.data.remarks, *collect_class_warnings(config, {CLOUD: data}))
+        if order := describe_class_order(facts):
+            warnings += (order,)
         for record in trained_samples:
             record.save()
             warnings += (record.warning,) if record.warning else ()

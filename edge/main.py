@@ -13,6 +13,7 @@ from pathlib import Path
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
+from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.kept_settings import adopt_reader_settings
 from hierfl.edge.cluster import EdgeCluster
 from hierfl.edge.enrolment import enrol_cluster
@@ -97,6 +98,7 @@ class EdgeProcess(EdgeShell):
         # With personal parameters, only devices have complete models.
         self._keeps_model = keep and not config.personal
         self._tells_late_children = keep and not self._downstream["token"]
+        self._classes = b""  # the order of a shared data set's classes
         self._fingerprint = ""  # of the model; from the parent's welcome
         self._on_grid = on_grid
         self._upstream["model_holders"] = describe_held_model(config, name, self._model_folder)
@@ -193,6 +195,7 @@ class EdgeProcess(EdgeShell):
         """Join the parent's run; called after the first connection and after each reconnection."""
         self._config = adopt_reader_settings(self._config, welcome.common)
         self._fingerprint = welcome.model
+        self._classes = EnvironmentFingerprint.from_text(welcome.common).classes.encode()
         self._node.parent_revision = welcome.revision
         self._node.join_run(welcome.run)
         self._open_grid(welcome, welcome.max_frame, is_resumed=self._node.position[0] > 0)
@@ -214,7 +217,7 @@ class EdgeProcess(EdgeShell):
             saved = read_run_info(self._model_folder).get("model_sha256")
             if saved == hash_model(trained.weights) or not is_torch_installed():
                 return
-        save_edge_model(trained, self._config, facts, self._model_folder)
+        save_edge_model(trained, self._config, facts or self._classes, self._model_folder)
 
 
 def run(

@@ -72,7 +72,7 @@ def save_edge_model(trained: TrainedWeights, config: Config, facts: bytes, folde
     Args:
         trained: the model.
         config: the federation's resolved configuration.
-        facts: the serialized `Facts` of all nodes' data; b"": all nodes have the same data set.
+        facts: the serialized `Facts` of all nodes' data; of a shared data set, at most its classes.
         folder: the model folder, which is replaced.
     """
     write = "hierfl.learning.inference.node_model:save_edge_model"

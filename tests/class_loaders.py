@@ -35,6 +35,11 @@ def load(name, form="labels", classes=NAMES, absent=(), nodes=None):
     """Return data in one of several forms; `nodes` has other arguments for some nodes."""
     if name in (nodes or {}):
         return load(name, **{"form": form, "classes": classes, "absent": absent} | nodes[name])
+    if form == "ordered":  # the same rows for each order of the classes
+        classes = os.environ.get("CLASS_ORDER", "").split() or classes
+        inputs, targets = make_rows(NAMES)
+        rows = inputs, torch.tensor([classes.index(name) for name in NAMES])[targets]
+        return hierfl.Data(rows, rows, labels=classes)
     if form in ("labels", "numbers"):
         rows = [make_rows(classes, absent) for _ in range(2)]
         return hierfl.Data(*rows, labels=classes if form == "labels" else None)
@@ -45,6 +50,10 @@ def load(name, form="labels", classes=NAMES, absent=(), nodes=None):
         parts = ConcatDataset([Subset(Moves(classes[1:]), range(3, 30)), train])
         return DataLoader(Subset(parts, range(70, 0, -1))), Moves(classes[2:])
     return train, test
+
+
+def load_reversed_at_devices(name):
+    return load(name, "ordered", NAMES if name == "cloud" else NAMES[::-1])
 
 
 def build(width=4):

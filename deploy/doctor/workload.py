@@ -101,7 +101,8 @@ def check_workload(config: Config, nodes: Sequence[str]) -> Generator[DoctorFind
         name, folder, LOGS_AND_RESULTS_BYTES + MAX_CHECKPOINTS_ON_DISK * checkpoints
     )
     yield check_memory(name, estimate_memory_bytes(config, nodes, flat_model, node_data), free)
-    return "" if roles == {"edge"} or config.data.is_own else flat_model.fingerprint()
+    depends_on_cloud = config.data.is_own or (node_data is not None and node_data.shared_classes)
+    return "" if roles == {"edge"} or depends_on_cloud else flat_model.fingerprint()
 
 
 def check_compute_devices(config: Config, nodes: Iterable[str]) -> DoctorFinding:

@@ -45,12 +45,14 @@ from hierfl.learning.training.node_data import (
     compare_node_profiles,
     load_all_node_data,
     load_compatible_node_data,
+    require_facts,
 )
 from hierfl.learning.training.setup import (
     make_trainer,
     prepare_evaluation_samples,
     prepare_initial_model,
 )
+from hierfl.learning.training.shared_classes import keep_start_classes
 from hierfl.learning.training.shared_data import make_shared_data_trainers
 from hierfl.learning.training.trained_samples import check_held_out_samples
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -191,7 +193,9 @@ def run_with_loaded_data(
         record: called after each round of an edge.
         state: a folder for the devices' checkpoints, if they keep models or must undo rounds.
     """
-    data = data_by_node[CLOUD]
+    data = keep_start_classes(config, data_by_node[CLOUD])
+    if data.shared_classes:
+        facts = require_facts(data)
     start = prepare_initial_model(config, data, facts, config.data.is_own)
     model = start.model
     facts = start.facts

@@ -52,6 +52,7 @@ class EnvironmentFingerprint:
         packages: the versions of installed packages.
         tolerant: at the cloud, whether nodes with a different fingerprint may take part.
         partition: a hash of the result of `data.partition.function`; "": there is none.
+        classes: at the cloud, the order of a shared data set's `labels`, which the others adopt.
     """
 
     code: Mapping[str, str] = field(default_factory=dict)
@@ -60,6 +61,7 @@ class EnvironmentFingerprint:
     packages: Mapping[str, str] = field(default_factory=dict)
     tolerant: bool = False
     partition: str = ""
+    classes: str = ""
 
     def with_model_options(self, options: Mapping[str, str]) -> EnvironmentFingerprint:
         """Return a copy to which the options of a model are added."""

@@ -19,6 +19,7 @@ class ClassNumbering:
         is_partial: whether some of the nodes have only numbers.
         has_renumbered_parts: whether the data sets within a node disagree, and were given `names`.
         min_outputs: in the summary of all nodes, 1 + the highest number with samples; else 0.
+        is_ignored: whether a data set's `classes` serve only for warnings (`class_order: sorted`).
     """
 
     names: TupleOf[StrictText] = ()
@@ -26,6 +27,7 @@ class ClassNumbering:
     is_partial: bool = False
     has_renumbered_parts: bool = False
     min_outputs: JsonCount = 0
+    is_ignored: bool = False
 
 
 def find_common_order(*orders: Sequence[str]) -> tuple[str, ...]:
@@ -57,6 +59,7 @@ def merge_numberings(
             first.is_inferred and second.is_inferred,
             first.is_partial or second.is_partial,
             first.has_renumbered_parts or second.has_renumbered_parts,
+            is_ignored=first.is_ignored or second.is_ignored,
         )
     if (known := first or second) is None:
         return None

@@ -17,6 +17,11 @@ from hierfl.units import join_names
 
 MAX_SHOWN_CLASSES = 20
 
+MATCHED_BY_NUMBER_WARNING = (
+    "have different `classes`, which are matched by number, as up to hierfl 0.7.0, so one output "
+    "stands for several; to match them by name, begin a run with data.class_order: loader"
+)
+
 
 def settle_classes(config: Config, facts: Facts) -> Facts:
     """Return the summary of all nodes' data, with the loaders' order of classes if they agree."""
@@ -54,6 +59,8 @@ def describe_class_order(facts: Facts) -> str:
     numbering = facts.numbering
     if numbering is None:
         return ""
+    if numbering.is_ignored:
+        return "" if numbering.names else f"the nodes' data sets {MATCHED_BY_NUMBER_WARNING}"
     if numbering.is_partial:
         return (
             "some nodes do not name their classes, or have hierfl before 0.8.0, so their numbers "

@@ -527,7 +527,8 @@ def name_classes(facts: Facts, numbering: ClassNumbering | None = None) -> Facts
         facts: the summary.
         numbering: the names for a summary that has no numbering of its own.
     """
-    numbering = facts.numbering or numbering
+    if facts.numbering and not facts.numbering.is_ignored:
+        numbering = facts.numbering
     if facts.class_names or not numbering or not numbering.is_inferred or numbering.is_partial:
         return facts
     if facts.classes > len(numbering.names):
@@ -547,6 +548,8 @@ def align_classes(first: Facts, second: Facts) -> tuple[Facts, Facts]:
 
 def _have_other_numbers(first: Facts, second: Facts) -> bool:
     if first.numbering is None or second.numbering is None:
+        return False
+    if first.numbering.is_ignored or second.numbering.is_ignored:
         return False
     return not find_common_order(first.numbering.names, second.numbering.names)
 

@@ -340,16 +340,18 @@ class Welcome(_message.Message):
     def __init__(self, run: _Optional[str] = ..., node_id: _Optional[int] = ..., model: _Optional[str] = ..., max_frame: _Optional[int] = ..., revision: _Optional[int] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., asks_usage: _Optional[bool] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("code", "reason", "time", "padding")
+    __slots__ = ("code", "reason", "time", "padding", "common")
     CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     PADDING_FIELD_NUMBER: _ClassVar[int]
+    COMMON_FIELD_NUMBER: _ClassVar[int]
     code: Goodbye.Code
     reason: str
     time: float
     padding: bytes
-    def __init__(self, code: _Optional[_Union[Goodbye.Code, str]] = ..., reason: _Optional[str] = ..., time: _Optional[float] = ..., padding: _Optional[bytes] = ...) -> None: ...
+    common: str
+    def __init__(self, code: _Optional[_Union[Goodbye.Code, str]] = ..., reason: _Optional[str] = ..., time: _Optional[float] = ..., padding: _Optional[bytes] = ..., common: _Optional[str] = ...) -> None: ...
 
 class Goodbye(_message.Message):
     __slots__ = ("code", "reason", "best")

@@ -183,7 +183,8 @@ class ParentListener:
             for path, serve in servers.items():
                 attach = partial(self._serve_connection, serve)
                 methods[path] = grpc.stream_stream_rpc_method_handler(attach)
-            methods[frames.PROBE_METHOD] = grpc.unary_unary_rpc_method_handler(self._handle_probe)
+            probe = partial(self._handle_probe, run)
+            methods[frames.PROBE_METHOD] = grpc.unary_unary_rpc_method_handler(probe)
         if self.admission.joining is not None:
             methods[joining.ENTER_METHOD] = make_entry_handler(self._handle_join)
         for path, handler in [*methods.items()]:
@@ -279,8 +280,10 @@ class ParentListener:
             await context.abort(grpc.StatusCode.UNAVAILABLE, frames.RELEASED)
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "a run is going on")
 
-    async def _handle_probe(self, hello: bytes, context: CallContext) -> bytes:
-        """Tell `hierfl doctor` whether a stream with this hello would be admitted."""
+    async def _handle_probe(
+        self, run: StreamHandler | GoodbyeChooser, hello: bytes, context: CallContext
+    ) -> bytes:
+        """Tell a child or `hierfl doctor` whether a stream with this hello would be admitted."""
         code = pb.Goodbye.UNSPECIFIED
         reason = ""
         padding = b""
@@ -288,12 +291,16 @@ class ParentListener:
             if len(hello) <= MAX_PADDED_PROBE_BYTES:
                 padding = frames.parse_protobuf(pb.Frame, hello, "a frame").padding
         try:
-            self.admission.check_stream(hello, context.auth_context())
+            sender, child = self.admission.check_stream(hello, context.auth_context())
+            if sender.instance and not isinstance(run, StreamHandler):  # the doctor has no instance
+                code, reason = run(child)
         except AdmissionRefused as refusal:
             await asyncio.sleep(REFUSAL_DELAY_S)
             code = refusal.code
             reason = str(refusal)
         verdict = pb.Verdict(code=code, reason=reason, time=time.time(), padding=padding)
+        if not code:
+            verdict.common = self.admission.common
         return verdict.SerializeToString()
 
     async def _handle_join(self, entry: pb.Entry, context: CallContext) -> pb.Place:

@@ -72,9 +72,33 @@ def test_a_model_needs_no_outputs_for_last_classes_without_samples(tmp_path, par
     assert list(hierfl.load_model(tmp_path).predict(3 * torch.eye(4)[:2])) == NAMES[:2]
 
 
-def test_start_from_keeps_its_order_unless_told_otherwise(tmp_path, caplog):
-    train(make_topology(), tmp_path / "first")
-    topology = make_topology(classes=NAMES[::-1]) | {"start_from": str(tmp_path / "first")}
+def test_nodes_that_share_data_take_the_clouds_order(tmp_path, caplog):
+    topology = make_topology("dirichlet", form="ordered")
+    train(topology, tmp_path / "equal")
+    topology = make_topology("dirichlet", form="ordered", nodes={"b": {"classes": NAMES[::-1]}})
+    train(topology, tmp_path / "other")
+    assert "b: its classes are renumbered, in the order 0 'walk'" in caplog.text
+    assert len({file.read_bytes() for file in tmp_path.glob("*/model.safetensors")}) == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "warns"),
+    [({}, False), ({"nodes": {"a": {"classes": NAMES[::-1]}}}, True), ({"form": "parts"}, True)],
+)
+def test_sorted_runs_warn_of_classes_that_share_a_number(tmp_path, caplog, options, warns):
+    topology = make_topology(**{"form": "classes"} | options)
+    topology["data"]["class_order"] = "sorted"
+    train(topology, tmp_path)
+    assert hierfl.load_model(tmp_path).facts.labels == (0, 1, 2, 3)
+    assert ("matched by number" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("partition", ["own", "iid"])
+def test_start_from_keeps_its_order_unless_told_otherwise(tmp_path, caplog, partition):
+    train(make_topology(partition), tmp_path / "first")
+    topology = make_topology(partition, classes=NAMES[::-1]) | {
+        "start_from": str(tmp_path / "first")
+    }
     topology["algorithm"]["lr"] = 1e-6
     assert train(topology, tmp_path / "kept") == [0, 1, 2, 3]
     assert "set data.class_order: loader" in caplog.text

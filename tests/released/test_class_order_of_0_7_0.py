@@ -9,10 +9,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import torch
 import yaml
 
+import hierfl
 from tests import class_loaders
-from tests.class_loaders import make_topology, read_answers
+from tests.class_loaders import NAMES, make_topology, read_answers
 from tests.ports import reserve_address
 from tests.released.history import unpack_release
 from tests.system.harness import LIMIT_S, wait_until
@@ -36,9 +38,9 @@ def start(tmp_path, tmp_path_factory, monkeypatch):
     shutil.copy(class_loaders.__file__, "moves.py")
     with ExitStack() as stack, Path("log").open("a") as log:
 
-        def start_command(command, is_old=False):
+        def start_command(command, is_old=False, order=()):
             arguments = [former if is_old else sys.executable, "-m", "hierfl", *command.split()]
-            env = os.environ | {"PYTHONPATH": ""}
+            env = os.environ | {"PYTHONPATH": "", "CLASS_ORDER": " ".join(order)}
             process = subprocess.Popen(arguments, stdout=log, stderr=log, env=env)
             stack.enter_context(process)
             stack.callback(process.kill)
@@ -47,11 +49,11 @@ def start(tmp_path, tmp_path_factory, monkeypatch):
         yield start_command
 
 
-def write_topology(partition, **options):
+def write_topology(partition, settings=None, **options):
     topology = make_topology(partition, "moves", **options) | {"runtime": "process"}
     topology["cloud"] = {"address": reserve_address()}
     topology["edges"] = [{"name": "east", "address": reserve_address(), "devices": ["a", "b"]}]
-    Path("tree.yaml").write_text(yaml.safe_dump(topology))
+    Path("tree.yaml").write_text(yaml.safe_dump(topology | (settings or {})))
 
 
 def read_log():
@@ -71,8 +73,9 @@ def start_nodes(start, old, options=""):
         "cloud": "cloud tree.yaml --out run",
     }
     return [
-        start(command, is_old=True) if name == old else start(f"{command} {options}")
+        start(command if name == old else f"{command} {options}", name == old, order)
         for name, command in commands.items()
+        for order in [NAMES if name == "cloud" else NAMES[::-1]]  # only for the form `ordered`
     ]
 
 
@@ -122,3 +125,60 @@ def test_stored_runs_keep_their_order(start, partition):
     assert [read_answers(Path(name)) for name in ("old", "next", "new")] == [SORTED, SORTED, KEPT]
     assert start("evaluate new", is_old=True).wait(LIMIT_S) != 0
     assert "has format 7" in read_log()
+
+
+@pytest.mark.parametrize(("old", "answers"), [("", KEPT), ("cloud", SORTED)])
+def test_nodes_that_share_data_take_the_clouds_order(start, old, answers):
+    write_topology("iid", form="ordered")
+    finish(*start_nodes(start, old))
+    for folder in map(Path, ("run", "state/a.model", "state/east.model")):
+        assert read_answers(folder) == answers
+        assert list(hierfl.load_model(folder).predict(3 * torch.eye(4))) == NAMES
+    assert "a: its classes are renumbered" in read_log()
+
+
+def test_a_resumed_run_keeps_its_order_if_the_loaders_has_changed(start):
+    write_topology("iid", form="ordered")
+    process = start("run tree.yaml --out run --set algorithm.rounds=30")
+    metrics = Path("run/metrics.jsonl")
+    wait_until(lambda: metrics.exists() and metrics.read_text().count("\n") > 1)
+    process.terminate()
+    assert process.wait(LIMIT_S) != 0
+    finish(start("run --resume --out run", order=NAMES[::-1]))
+    assert list(hierfl.load_model("run").facts.labels) == NAMES
+    assert read_answers(Path("run")) == KEPT
+
+
+@pytest.mark.parametrize(("partition", "answers"), [("iid", KEPT), ("own", SORTED)])
+@pytest.mark.parametrize("feature", ["failover", "secure-sum"])
+def test_orders_differ_with_other_features(start, partition, answers, feature):
+    if feature == "failover":  # west never starts
+        clusters = {"east": ["a", "b"], "west": ["c"]}
+        settings = {"failover": {"after": 3}}
+    else:
+        clusters = {"east": ["a", "b", "c"]}
+        settings = {"privacy": {"kind": feature}}
+    settings["edges"] = [
+        {"name": name, "address": reserve_address(), "devices": devices}
+        for name, devices in clusters.items()
+    ]
+    write_topology(partition, settings, form="ordered")
+    finish(start("device tree.yaml --name c --state state"), *start_nodes(start, ""))
+    assert read_answers(Path("run")) == read_answers(Path("state/c.model")) == answers
+
+
+@pytest.mark.parametrize(("partition", "is_old"), [("own", True), ("iid", True), ("iid", False)])
+def test_repeated_runs_keep_their_order(start, partition, is_old):
+    write_topology(partition, {"repeat": {"every": "1s", "accept_worse": True}}, form="ordered")
+
+    def list_runs():
+        return {file.parent.resolve() for file in Path("runs").glob("*/model.json")}
+
+    for options in ({"is_old": is_old}, {"order": NAMES[::-1]}):
+        needed = len(list_runs()) + (2 if list_runs() else 1)
+        process = start("run tree.yaml --out runs", **options)
+        wait_until(lambda needed=needed: len(list_runs()) >= needed)
+        process.terminate()
+        process.wait(LIMIT_S)
+    for folder in list_runs():
+        assert read_answers(folder) == (SORTED if is_old else KEPT)

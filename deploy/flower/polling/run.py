@@ -53,6 +53,7 @@ from hierfl.file_names import NodeFiles
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.learning.training.node_data import NodeData, load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
+from hierfl.learning.training.shared_classes import adopt_classes
 from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
@@ -95,6 +96,8 @@ def run_polling_cloud(
             config, folder, collect_all_facts if config.data.is_own else None
         )
         facts = initial.task.facts.to_bytes() if config.data.is_own else b""
+        if initial.environment.classes:  # whole, since devices up to 0.7.0 use all that they get
+            facts = initial.task.facts.to_bytes(with_profile=True)
         print(_format_duration_warning(config, edges.round_trip_s), flush=True)
         with edges.open_tunnel(config_yaml, initial.run_id, facts) as tunnel:
             train_on_grid(config, folder, state, initial, tunnel)
@@ -240,6 +243,7 @@ def _answer_as_device(node: FlowerNode, config: Config, request: pb.Tunnelled) -
     data = load_node_data(config, node.name) if ledger is None else ledger.load_data(node.name)
     if not request.frame:  # a request for the data summary
         return require_facts(data).to_bytes(request.reads_profile)
+    data = adopt_classes(data, request.facts)
     facts = Facts.from_bytes(request.facts) if request.facts else require_facts(data)
     trainer = make_trainer(config, node.name, data, facts)
     model = trainer.model

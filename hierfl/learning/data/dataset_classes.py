@@ -16,6 +16,7 @@ import numpy.typing as npt
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
 from hierfl.datastats.class_numbering import ClassNumbering, find_common_order
+from hierfl.datastats.class_order import MATCHED_BY_NUMBER_WARNING
 from hierfl.datastats.facts import MAX_LABELS, MAX_NAME_CHARS, Facts
 from hierfl.datastats.name_matching import normalize_nfc
 from hierfl.errors import DataError
@@ -26,12 +27,15 @@ from hierfl.learning.runtime.seeding import seeded_rng
 ClassNames = tuple[str, ...]
 
 
-def match_dataset_classes(given: Data, data: Data) -> tuple[Data, ClassNumbering]:
+def match_dataset_classes(
+    given: Data, data: Data, by_number: bool = False
+) -> tuple[Data, ClassNumbering]:
     """Return data whose parts number their classes alike, and that numbering, which may be empty.
 
     Args:
         given: the result of the user's loader.
         data: the result of `convert_loader_results` for it.
+        by_number: whether the numbers stay, and the names serve only for warnings.
     """
     parts = {
         key: _list_part_classes(split)
@@ -44,7 +48,10 @@ def match_dataset_classes(given: Data, data: Data) -> tuple[Data, ClassNumbering
     if data.labels is not None and tuple(data.labels) not in orders:
         return data, ClassNumbering()  # the user's names replace those of the data sets
     if common := find_common_order(*orders):
-        return data, ClassNumbering(common)
+        return data, ClassNumbering(common, is_ignored=by_number)
+    if by_number:
+        remark = f"its data sets {MATCHED_BY_NUMBER_WARNING}"
+        return replace(data, remarks=(*data.remarks, remark)), ClassNumbering()
     every = {name for names in orders for name in names}
     complete = (names for names in (tuple(data.labels or ()), *orders) if {*names} == every)
     order = next(complete, tuple(sorted(every)))
@@ -82,9 +89,9 @@ def add_numbering(facts: Facts, labels: Sequence[str] | None, classes: ClassNumb
         fits = facts.target_shape == () and 0 < facts.classes <= len(names)
     if not fits or len(names) > MAX_LABELS:
         return facts
-    return replace(
-        facts, numbering=replace(classes, names=names, is_inferred=not facts.class_names)
-    )
+    if facts.class_names:
+        return replace(facts, numbering=replace(classes, names=names, is_ignored=False))
+    return replace(facts, numbering=replace(classes, is_inferred=not classes.is_ignored))
 
 
 def _list_part_classes(dataset: Any) -> list[ClassNames]:

@@ -126,7 +126,12 @@ def load_samples_from_path(
             data, choose_sample_form(run.task, targets), None, has_own_method(run.task, "loss")
         )
         data, classes = read_dataset_classes(config, run.task, data, converted)
-        if classes.names and data.labels is None and run.facts.class_names:
+        if (
+            classes.names
+            and not classes.is_ignored
+            and data.labels is None
+            and run.facts.class_names
+        ):
             data = replace(data, labels=classes.names)
     data = convert_to_samples(config, data, run.facts)
     samples = data.train if data.test is None else data.test

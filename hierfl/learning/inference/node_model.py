@@ -15,7 +15,9 @@ from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSample
 from hierfl.learning.inference.alarm_calibration import calibrate_device
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.weights_file import to_safetensors
+from hierfl.learning.training.node_data import load_node_data, require_facts, uses_builtin_dataset
 from hierfl.learning.training.setup import build_flat_model, load_task_and_facts
+from hierfl.learning.training.shared_classes import adopt_classes
 from hierfl.learning.training.tasks import make_task
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.protocol.vectors import hash_model
@@ -80,7 +82,7 @@ def save_edge_model(
     Args:
         folder: the folder, which is replaced.
         config: the configuration.
-        facts: the facts about all nodes' data; b"": all nodes have the same data set.
+        facts: the facts about all nodes' data; for a shared data set, see `adopt_classes`.
         rounds: see `save_device_model`.
         weights: the parameters, float32[d].
         buffers: the buffers, float32[b].
@@ -89,8 +91,11 @@ def save_edge_model(
         HierflError: see `save_device_model`; also if the model cannot be built here.
     """
     task = make_task(config)
-    parsed_facts = Facts.from_bytes(facts) if facts else None
-    model = build_flat_model(config, task, parsed_facts or load_task_and_facts(config)[1])
+    if config.data.is_own or uses_builtin_dataset(config):
+        run_facts = Facts.from_bytes(facts) if facts else load_task_and_facts(config)[1]
+    else:
+        run_facts = require_facts(adopt_classes(load_node_data(config), facts))
+    model = build_flat_model(config, task, run_facts)
     model.use(weights)
     model.set_buffers(buffers)
     _write_node_model(folder, config, model, task.facts, rounds, {})

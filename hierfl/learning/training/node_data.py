@@ -118,6 +118,8 @@ class NodeData:
             from 0, int64 [n]. Only groups are independent of each other. None: they are unknown.
         noise_key: with differential privacy, identifies the noise in `facts`; "": there is none.
         sample_hashes: with `repeat.when`, a device's `hash_timed_samples`; else None.
+        shared_classes: if the cloud decides the order of a shared data set's `Data.labels`, those
+            with samples, sorted; else ().
     """
 
     task: Task
@@ -132,6 +134,7 @@ class NodeData:
     held_out_groups: Integers | None = None
     noise_key: str = ""
     sample_hashes: Hashes | None = None
+    shared_classes: tuple[str, ...] = ()
 
     def count_samples_before_split(self) -> int:
         """Return the number of training samples with those that are held out or lie in a gap."""
@@ -314,10 +317,9 @@ def read_dataset_classes(
     config: Config, task: Task, given: Data, data: Data
 ) -> tuple[Data, ClassNumbering]:
     """Return `match_dataset_classes` if the run takes names from data sets."""
-    takes_names = task.targets in ("classes", "auto") and config.data.class_order != "sorted"
-    if takes_names and _has_own_loader(config, task):
-        return match_dataset_classes(given, data)
-    return data, ClassNumbering()
+    if task.targets not in ("classes", "auto") or not _has_own_loader(config, task):
+        return data, ClassNumbering()
+    return match_dataset_classes(given, data, by_number=config.data.class_order == "sorted")
 
 
 def _keep_class_numbers(
@@ -327,7 +329,9 @@ def _keep_class_numbers(
     facts = add_numbering(require_facts(loaded), labels, classes)
     if facts.numbering is not None and facts.numbering.is_inferred:
         loaded = replace(loaded, data=replace(loaded.data, labels=classes.names))
-    return replace(loaded, facts=facts if config.data.is_own else settle_classes(config, facts))
+    if config.data.is_own or config.data.class_order == "sorted" or facts.numbering is None:
+        return replace(loaded, facts=facts)
+    return replace(loaded, facts=settle_classes(config, facts), shared_classes=facts.class_names)
 
 
 def restrict_remarks(config: Config, name: str, remarks: tuple[str, ...]) -> tuple[str, ...]:
@@ -726,12 +730,20 @@ def partition_node_data(config: Config, data: NodeData) -> dict[str, SampleIndic
     labels = np.zeros(len(samples), np.int64)
     if settings.kind == "function":
         with suppress(DataError):  # the function can also divide samples without classes
-            labels = read_class_labels(samples)
+            labels = _read_cloud_class_numbers(data)
         return partition_by_function(settings.function, labels, tree, config.seed)
     if settings.kind not in ("iid", "unbalanced"):
-        labels = read_class_labels(samples)
+        labels = _read_cloud_class_numbers(data)
     options = settings.model_dump(exclude={"kind"})
     return partition_samples(labels, tree, settings.kind, seed=config.seed, **options)
+
+
+def _read_cloud_class_numbers(data: NodeData) -> Integers:
+    """Return the training samples' classes as the cloud's loader numbers them, for equal shares."""
+    labels = read_class_labels(data.require_train_samples())
+    if data.shared_classes and (numbering := require_facts(data).numbering):
+        labels = make_class_mapper(data.data.labels, numbering.names)(torch.tensor(labels)).numpy()
+    return labels
 
 
 def require_facts(data: NodeData) -> Facts:

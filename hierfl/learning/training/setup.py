@@ -207,7 +207,7 @@ def compute_model_fingerprint(config: Config, model: FlatModel, facts: Facts) ->
     names = facts.class_names
     if facts.numbering is None or facts.numbering.is_inferred or list(names) == sorted(names):
         return model.fingerprint()
-    # Nodes that share a data set do not enrol, and releases up to 0.7.0 sort these classes.
+    # Devices up to release 0.7.0 sort these classes, and such edges do not tell the cloud's order.
     tensors = ConfigDigest.from_text(model.fingerprint())
     assert tensors is not None
     order = hashlib.sha256(repr(names).encode()).hexdigest()[:HASH_HEX_DIGITS]

@@ -21,6 +21,7 @@ from hierfl.learning.training.node_data import (
     require_facts,
 )
 from hierfl.learning.training.setup import make_trainer, summarize_splits
+from hierfl.learning.training.shared_classes import adopt_classes, encode_classes
 from hierfl.learning.training.tasks import make_task
 from hierfl.learning.training.trainer import DeviceTrainer
 
@@ -52,9 +53,14 @@ def make_shared_data_trainers(
             for name in names
         }
     common = EnvironmentFingerprint(data=summarize_splits(data))
+    classes = encode_classes(data)
     trainers = {}
     for name in names:
-        own = data if name == loaded_by else load_node_data(config, name)
+        own = (
+            data
+            if name == loaded_by
+            else adopt_classes(load_node_data(config, name), classes, name)
+        )
         fingerprint = common if own is data else EnvironmentFingerprint(data=summarize_splits(own))
         if common.describe_difference(fingerprint, name):
             _report_other_samples(config, name, loaded_by)
@@ -70,7 +76,6 @@ def _report_other_samples(config: Config, name: str, loaded_by: str) -> None:
         raise DataError(
             problem,
             "If each device has its own samples, set data.partition: {kind: own}.\n"
-            "If only the order of their labels differs, set data.class_order: sorted.\n"
             "If devices change the common ones on purpose, set allow_differences: true.",
         )
     log.warning("%s", problem)

@@ -15,6 +15,7 @@ from hierfl.deploy.flower.invitation import FlowerNode, JoinInvitation
 from hierfl.deploy.flower.polling import grid, run, run_monitor
 from hierfl.deploy.flower.settings import read_discovery_settings
 from hierfl.errors import RunFailed
+from tests.class_loaders import read_answers
 from tests.system.harness import summary
 from tests.unit.cloud.test_exporters import collector, points
 from tests.unit.conftest import Run
@@ -114,6 +115,22 @@ def test_the_bits_are_those_of_the_direct_run(
     assert hierfl("run", *tree, *sets, "--out", tmp_path / "direct").code == 0
     shas = {summary(tmp_path / out)["model_sha256"] for out in ("run", "direct")}
     assert len(shas) == 1
+
+
+@pytest.mark.medium
+def test_devices_take_the_clouds_order_of_classes(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    edges = Edges(monkeypatch, tmp_path / "home")
+    keys = {
+        "model": "tests.class_loaders:build",
+        "data.dataset": "tests.class_loaders:load_reversed_at_devices",
+        "algorithm.lr": 0.3,
+    }
+    cloud(tmp_path / "run", **keys)
+    for ended in edges.runs.values():
+        ended.result(LIMIT_S)
+    assert read_answers(tmp_path / "run") == [0, 1, 2, 3]
 
 
 @pytest.mark.medium
