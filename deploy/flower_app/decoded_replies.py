@@ -24,7 +24,6 @@ from hierfl.deploy.flower_app.shared_grid import (
     rank_replies,
     recorded_call,
 )
-from hierfl.deploy.flower_app.strategy_calls import intercept_methods
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.link.exchange import (
     MessageExchange,
@@ -32,6 +31,7 @@ from hierfl.link.exchange import (
     is_missing_reply,
     resolve_message_ids,
 )
+from hierfl.link.flower_patches import intercept_methods
 
 GridMethod = Callable[..., Any]
 

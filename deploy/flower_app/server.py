@@ -55,7 +55,7 @@ from hierfl.deploy.flower_app.stored_compression import keep_stored_compression
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
-from hierfl.flower.batching import BatchingGrid
+from hierfl.flower.batching import BatchingGrid, enable_batching
 from hierfl.flower.compression.formats import (
     Compressor,
     exempt_arrays,
@@ -293,6 +293,7 @@ def _make_app_grid(config: Config, app: ServerApp, grid: Grid) -> Grid:
         grid = CompressedGrid(grid, make_compressor())
     if not is_legacy_app(app):
         return grid
+    enable_batching()
     if not isinstance(inner, ServerAppGrid):
         return BatchingGrid(grid)
     inner.prefer_relay()

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from functools import wraps
 from inspect import signature
 from typing import Any, Protocol
 
@@ -31,6 +30,7 @@ from hierfl.flower.strategy_checks import (
     unwrap_strategy,
 )
 from hierfl.link.flower_compat import OlderStrategy
+from hierfl.link.flower_patches import intercept_methods, intercept_strategy_start
 
 StrategyMethod = Callable[..., Any]
 
@@ -118,7 +118,7 @@ class StrategyInterceptor:
         with (
             intercept_methods(Strategy, wrappers | {"start": self._intercept_start}),
             intercept_methods(OlderStrategy, wrappers | {"evaluate": self._intercept_evaluate}),
-            self._intercept_inherited_start(),
+            intercept_strategy_start(self._intercept_inherited_start),
         ):
             yield
 
@@ -219,24 +219,15 @@ class StrategyInterceptor:
         call.arguments["evaluate_fn"] = evaluate_fn
         return method(*call.args, **call.kwargs)
 
-    @contextmanager
-    def _intercept_inherited_start(self) -> Iterator[None]:
+    def _intercept_inherited_start(
+        self, method: StrategyMethod, strategy: Strategy, *args: Any, **kwargs: Any
+    ) -> Any:
         """Also intercept `super().start`, to which a subclass may pass its own `evaluate_fn`."""
-        inherited = Strategy.start
-
-        @wraps(inherited)
-        def start(strategy: Strategy, *args: Any, **kwargs: Any) -> Any:
-            self._looping_strategy = strategy
-            try:
-                return self._intercept_start(inherited.__get__(strategy), strategy, *args, **kwargs)
-            finally:
-                self._looping_strategy = None
-
-        Strategy.start = start  # type: ignore[assignment, method-assign]
+        self._looping_strategy = strategy
         try:
-            yield
+            return self._intercept_start(method, strategy, *args, **kwargs)
         finally:
-            Strategy.start = inherited  # type: ignore[method-assign]
+            self._looping_strategy = None
 
     def _intercept_evaluate(
         self, method: StrategyMethod, strategy: Any, server_round: int, *args: Any, **kwargs: Any
@@ -269,34 +260,3 @@ def _lacks_numeric_model(message: Message) -> bool:
     return model is None or (
         bool(model) and all(one.dtype in ("", "uint8") for one in model.values())
     )
-
-
-@contextmanager
-def intercept_methods(base: type, wrappers: Mapping[str, StrategyMethod]) -> Iterator[None]:
-    """Intercept calls of some methods on all instances of a class and of its subclasses.
-
-    Only `__getattribute__` of the base class is replaced. Calls through `super()` bypass it, so
-    an overridden method is intercepted only once.
-
-    Args:
-        base: the class.
-        wrappers: method name -> the function that is called instead, with the bound method, the
-            instance and the arguments.
-    """
-
-    def get_attribute(instance: object, name: str) -> Any:
-        attribute = object.__getattribute__(instance, name)
-        if name not in wrappers or name in vars(instance) or not callable(attribute):
-            return attribute
-
-        @wraps(attribute)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            return wrappers[name](attribute, instance, *args, **kwargs)
-
-        return call
-
-    base.__getattribute__ = get_attribute  # type: ignore[assignment, method-assign]
-    try:
-        yield
-    finally:
-        del base.__getattribute__

@@ -911,7 +911,7 @@ hierfl.deploy.stock_app.strategy_calls:OF_METRICS hierfl.deploy.flower_app.strat
 hierfl.deploy.stock_app.strategy_calls:OF_MODELS hierfl.deploy.flower_app.strategy_calls:AVERAGED_MODELS_WARNING
 hierfl.deploy.stock_app.strategy_calls:SELECTING hierfl.flower.strategy_checks:NON_AVERAGING_STRATEGIES
 hierfl.deploy.stock_app.strategy_calls:StrategyCalls hierfl.deploy.flower_app.strategy_calls:StrategyInterceptor
-hierfl.deploy.stock_app.strategy_calls:wrapped hierfl.deploy.flower_app.strategy_calls:intercept_methods
+hierfl.deploy.stock_app.strategy_calls:wrapped hierfl.link.flower_patches:intercept_methods
 hierfl.deploy.testbed.build:IPV6 hierfl.deploy.testbed.build:IPV6_INTERFACES_FILE
 hierfl.deploy.testbed.build:LEAST_QUEUE hierfl.deploy.testbed.shaping:MIN_QUEUE_BYTES
 hierfl.deploy.testbed.build:NEEDED_BY hierfl.deploy.testbed.shaping:LINK_KEYS_BY_QDISC

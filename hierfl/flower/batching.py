@@ -30,6 +30,7 @@ from hierfl.link.flower_compat import (
     older_records,
     older_server,
 )
+from hierfl.link.flower_patches import patch_older_server
 
 flower_log = logging.getLogger("flwr")  # the log that apps and scripts show
 
@@ -44,6 +45,8 @@ _round_needs_only_mean = ContextVar("round_needs_only_mean", default=False)
 
 class BatchingGrid(GridWrapper):
     """The grid behind the `GridClientProxy` of all clients of an older server. Thread-safe.
+
+    The server sends batches only after `enable_batching`.
 
     Args:
         grid: sends the messages.
@@ -63,7 +66,6 @@ class BatchingGrid(GridWrapper):
         self.compressors: list[Compressor] = []  # that of `start_compressing`, if it is in use
         self._lock = threading.Lock()
         self._unsent: list[Message] = []
-        _adapt_older_server()
 
     def start_compressing(self, compressor: Compressor) -> None:
         """Compress the models of all further messages, unless they are compressed already."""
@@ -144,22 +146,44 @@ def _restore_types(result: Any) -> Any:
 
 
 @cache
-def _adapt_older_server() -> None:
-    """Patch Flower's older server, which has no hook; this affects only a `BatchingGrid`."""
-    module: Any = older_server
-    server_class = module.Server
-    flower_fit_round = server_class.fit_round
-    flower_disconnect = server_class.disconnect_all_clients
+def enable_batching() -> None:
+    """Make Flower's older server send batches to the clients of a `BatchingGrid`."""
+    patch_older_server(
+        fit_round=_wrap_fit_round,
+        disconnect_all_clients=_wrap_disconnect,
+        fit_clients=partial(
+            _batch_calls,
+            message_type="train",
+            to_content=older_records.fitins_to_recorddict,
+            to_result=partial(older_records.recorddict_to_fitres, keep_input=False),
+        ),
+        evaluate_clients=partial(
+            _batch_calls,
+            message_type="evaluate",
+            to_content=older_records.evaluateins_to_recorddict,
+            to_result=older_records.recorddict_to_evaluateres,
+        ),
+    )
+
+
+def _wrap_fit_round(flower_fit_round: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a `fit_round` that tells the grid whether edges may average the round's models."""
 
     @wraps(flower_fit_round)
     def fit_round(server: Any, *args: Any, **kwargs: Any) -> Any:
         # A subclass could look at the results, which this method returns.
-        is_known = type(server) is server_class and needs_only_mean(server.strategy)
+        is_known = type(server) is older_server.Server and needs_only_mean(server.strategy)
         token = _round_needs_only_mean.set(is_known)
         try:
             return flower_fit_round(server, *args, **kwargs)
         finally:
             _round_needs_only_mean.reset(token)
+
+    return fit_round
+
+
+def _wrap_disconnect(flower_disconnect: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a `disconnect_all_clients` that first logs what compression has saved."""
 
     @wraps(flower_disconnect)
     def disconnect_all_clients(server: Any, *args: Any, **kwargs: Any) -> Any:
@@ -167,20 +191,7 @@ def _adapt_older_server() -> None:
             server.strategy.log_compression()
         return flower_disconnect(server, *args, **kwargs)
 
-    server_class.fit_round = fit_round
-    server_class.disconnect_all_clients = disconnect_all_clients
-    module.fit_clients = _batch_calls(
-        module.fit_clients,
-        "train",
-        older_records.fitins_to_recorddict,
-        partial(older_records.recorddict_to_fitres, keep_input=False),
-    )
-    module.evaluate_clients = _batch_calls(
-        module.evaluate_clients,
-        "evaluate",
-        older_records.evaluateins_to_recorddict,
-        older_records.recorddict_to_evaluateres,
-    )
+    return disconnect_all_clients
 
 
 def _batch_calls(

@@ -36,7 +36,6 @@ from hierfl.link.loop import CallInbox, GridLoop
 from hierfl.link.network_meter import NetworkMeter
 from hierfl.link.roster import ChildRecord, ChildRoster, ExclusionLevel
 from hierfl.link.steps import StepExchange, StepRound, StepTransport
-from hierfl.link.strategy_loop import adapt_strategy_start
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership.pacing import ExchangePace
 from hierfl.membership.states import MemberStanding
@@ -76,7 +75,7 @@ class BaseGrid(Grid, StepTransport):
     """
 
     wakes_on_reply = True
-    """`send_and_receive` returns as soon as the last reply is there; see `adapt_strategy_start`."""
+    """`send_and_receive` returns as soon as the last reply is there; see `strategy_loop`."""
 
     def __init__(
         self, roster: ChildRoster, loop: GridLoop | None = None, inbox: CallInbox | None = None
@@ -92,7 +91,6 @@ class BaseGrid(Grid, StepTransport):
         self.exchange = StepExchange(loop or self._inbox, self, roster, self._inbox.now)
         self._run: Run | None = None
         self._pushed = PushedMessages()
-        adapt_strategy_start()
 
     # -- Flower's Grid ---------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from hierfl.link.admission import REFUSAL_DELAY_S, AdmissionRefused, CallContext
 from hierfl.link.base_grid import BaseGrid, MessageBatch
 from hierfl.link.channel_options import MAX_FRAME_BYTES
 from hierfl.link.enrolment import EnrolmentServer
+from hierfl.link.flower_patches import patch_strategy_start
 from hierfl.link.frames import FrameOutbox, WireFrame
 from hierfl.link.listener import CallServer, ListenerOptions, ParentListener
 from hierfl.link.loop import LinkLoop
@@ -103,7 +104,8 @@ class LinkGrid(BaseGrid, StreamHandler):
         """Listen, and return the address with the port that was bound.
 
         Args:
-            model: fingerprint of the model; a child with another one is refused.
+            model: fingerprint of the model; a child with another one is refused. Without one, the
+                grid serves Flower code, and `Strategy.start` is patched to wait instead of polling.
             run: the run's identifier; by default a new one.
             max_frame: the longest frame that is accepted, in bytes.
             common: the cloud's `EnvironmentFingerprint.to_text`, with which children are compared.
@@ -111,6 +113,8 @@ class LinkGrid(BaseGrid, StreamHandler):
         Raises:
             LinkError: if the address cannot be bound now.
         """
+        if not model:
+            patch_strategy_start()
         run = run or uuid.uuid4().hex
         self._make_welcome = partial(
             frames.encode_welcome, run=run, model=model, max_frame=max_frame, common=common

@@ -6,7 +6,7 @@ milliseconds. It also aggregates the replies in the order of their arrival, whic
 rounding from run to run.
 
 A grid cannot mend this alone: its `pull_messages` must not wait, since asynchronous training relies
-on that, and Flower has no hook for the loop. So this one method of Flower is wrapped.
+on that, and Flower has no hook for the loop. So `flower_patches` installs this wrapper.
 """
 
 from __future__ import annotations
@@ -23,15 +23,12 @@ from flwr.serverapp.strategy import Strategy
 from hierfl.link.exchange import is_missing_reply, make_missing_reply
 
 
-def adapt_strategy_start() -> None:
-    """Patch Flower's `Strategy.start`, once, so that it waits for replies instead of polling.
+def make_waiting_start(flower_start: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap Flower's `Strategy.start`, so that it waits for replies instead of polling.
 
     The wrapper changes only calls with a grid whose attribute `wakes_on_reply` is true. Loops that
     users write, also as the `start` of a subclass, are not changed.
     """
-    flower_start = Strategy.start
-    if getattr(flower_start, "is_adapted", False):
-        return
     parameters = signature(flower_start)
 
     @wraps(flower_start)
@@ -45,8 +42,7 @@ def adapt_strategy_start() -> None:
             arguments["grid"] = _GridInLoop(grid, arguments["timeout"])
         return flower_start(*call.args, **call.kwargs)
 
-    start.is_adapted = True  # type: ignore[attr-defined]
-    Strategy.start = start  # type: ignore[method-assign]
+    return start
 
 
 class _GridInLoop:

@@ -12,7 +12,7 @@ from typing import Any
 from flwr.app import Message
 
 from hierfl.errors import ConfigError
-from hierfl.flower.batching import BatchingGrid, ScriptClientProxy
+from hierfl.flower.batching import BatchingGrid, ScriptClientProxy, enable_batching
 from hierfl.flower.compression.report import report_compression
 from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import CLUSTER_MEAN_KEY
@@ -97,6 +97,7 @@ class ScriptRounds:
 
     def run(self, config: Any) -> Any:
         """Run all rounds of a `ServerConfig`, and return Flower's `History`."""
+        enable_batching()
         self._update_clients()
         try:
             with (

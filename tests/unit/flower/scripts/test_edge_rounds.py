@@ -13,7 +13,7 @@ from flwr.serverapp import strategy as current
 
 import hierfl.flower as fl
 from hierfl.errors import ConfigError
-from hierfl.flower.batching import BatchingGrid
+from hierfl.flower.batching import enable_batching
 from hierfl.flower.edges.cluster import EdgeSettings
 from hierfl.flower.scripts.edge import ScriptEdge
 from hierfl.flower.scripts.open_grid import OpenGrid
@@ -201,7 +201,7 @@ def test_a_hung_client_is_asked_once_by_a_server_that_calls_the_proxies(place, m
             calls = [pool.submit(one.fit, ins, timeout, 1) for one, ins in client_instructions]
         return [(None, call.result()) for call in calls if not call.exception()], []
 
-    BatchingGrid(None)  # patches Flower for good, which must happen first
+    enable_batching()  # patches Flower for good, which must happen first
     monkeypatch.setattr("flwr.server.server.fit_clients", call_each)
     hung = Client(2, hangs_until=threading.Event())
     cluster = [Client(0), Client(1), *([hung] if place == "edge" else [])]

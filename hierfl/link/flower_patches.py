@@ -1,0 +1,108 @@
+"""Every change that hierfl makes to Flower's classes and modules, and why Flower needs it.
+
+Only processes that run a user's ServerApp, script or training loop are patched. The nodes of a
+federation that votes are not. docs/flower-rules.md has the same list for users.
+
+`Strategy.start`
+    From Flower 1.43 on, this loop sleeps between polls, and aggregates replies in the order of
+    their arrival. A grid cannot mend that, and the loop has no hook; see `strategy_loop`.
+`__getattribute__` of both `Strategy` classes
+    A ServerApp creates its strategy itself, and Flower never shows it to the grid. But edges
+    depend on the kind of strategy, and the run's files need its metrics.
+`Server.fit_round`, `Server.disconnect_all_clients`, `fit_clients` and `evaluate_clients`
+    The older server calls each client from a thread of its own, whereas edges, quorums and
+    compression need a round's messages together. It also tells a strategy nothing of the end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any
+
+from flwr.serverapp.strategy import Strategy
+
+from hierfl.link.flower_compat import older_server
+from hierfl.link.strategy_loop import make_waiting_start
+
+MethodWrapper = Callable[..., Any]
+"""Is called instead of a method, with the bound method, the instance and the arguments."""
+
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+_start_wrappers: list[MethodWrapper] = []
+
+
+def patch_strategy_start() -> None:
+    """Make Flower's `Strategy.start` wait for replies on hierfl's grids, until the process ends."""
+    if getattr(Strategy.start, "is_adapted", False):
+        return
+    waiting_start = make_waiting_start(Strategy.start)
+
+    @wraps(waiting_start)
+    def start(self: Strategy, *args: Any, **kwargs: Any) -> Any:
+        if _start_wrappers:
+            return _start_wrappers[-1](waiting_start.__get__(self), self, *args, **kwargs)
+        return waiting_start(self, *args, **kwargs)
+
+    start.is_adapted = True  # type: ignore[attr-defined]
+    Strategy.start = start  # type: ignore[method-assign]
+
+
+@contextmanager
+def intercept_strategy_start(wrapper: MethodWrapper) -> Iterator[None]:
+    """Within the block, pass each call of Flower's own loop to `wrapper`, also `super().start`."""
+    patch_strategy_start()
+    _start_wrappers.append(wrapper)
+    try:
+        yield
+    finally:
+        _start_wrappers.remove(wrapper)
+
+
+@contextmanager
+def intercept_methods(base: type, wrappers: Mapping[str, MethodWrapper]) -> Iterator[None]:
+    """Intercept calls of some methods on all instances of a class and of its subclasses.
+
+    Only `__getattribute__` of the base class is replaced. Calls through `super()` bypass it, so
+    an overridden method is intercepted only once.
+
+    Args:
+        base: the class.
+        wrappers: method name -> the function that is called instead, with the bound method, the
+            instance and the arguments.
+    """
+
+    def get_attribute(instance: object, name: str) -> Any:
+        attribute = object.__getattribute__(instance, name)
+        if name not in wrappers or name in vars(instance) or not callable(attribute):
+            return attribute
+
+        @wraps(attribute)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return wrappers[name](attribute, instance, *args, **kwargs)
+
+        return call
+
+    base.__getattribute__ = get_attribute  # type: ignore[assignment, method-assign]
+    try:
+        yield
+    finally:
+        del base.__getattribute__
+
+
+def patch_older_server(
+    *,
+    fit_round: Decorator,
+    disconnect_all_clients: Decorator,
+    fit_clients: Decorator,
+    evaluate_clients: Decorator,
+) -> None:
+    """Decorate the functions of these names in Flower's older server, until the process ends."""
+    module: Any = older_server
+    server = module.Server
+    server.fit_round = fit_round(server.fit_round)
+    server.disconnect_all_clients = disconnect_all_clients(server.disconnect_all_clients)
+    module.fit_clients = fit_clients(module.fit_clients)
+    module.evaluate_clients = evaluate_clients(module.evaluate_clients)
