@@ -13,7 +13,7 @@ from hierfl.algorithms.outvoted_classes import describe_outvoted_children
 from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
 from hierfl.cloud.observers import LinkEventAdapter
 from hierfl.config import CLOUD, Config
-from hierfl.config.digest import shared_config_values
+from hierfl.config.digest import collect_run_values
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.kept_settings import list_kept_settings
 from hierfl.datastats.class_order import describe_class_order, settle_classes
@@ -134,7 +134,7 @@ class CloudInitialState:
         """
         data = load_node_data(config)
         trained_samples = check_held_out_samples(config, {CLOUD: data}, out / RunFiles.CHECKPOINTS)
-        store = CheckpointStore(out / RunFiles.CHECKPOINTS, CLOUD, shared_config_values(config))
+        store = CheckpointStore(out / RunFiles.CHECKPOINTS, CLOUD, collect_run_values(config))
         enrolment_store = store.make_sibling_store("enrolment")
         resumed_run = store.find_current_run()
         # A cloud that crashed after the enrolment but before its first checkpoint keeps its run id.

@@ -70,6 +70,7 @@ class RoundMetrics:
         missed_rounds: by node, the rounds so far from which it was absent; not in the file.
         quantities: the numbers that the algorithm logs, by name; None if there are none.
         network_bytes: the IP bytes so far; see `Summary`.
+        strategy_metrics: what `cloud.strategy` has returned, by name; None if nothing.
     """
 
     round: int
@@ -93,6 +94,7 @@ class RoundMetrics:
     quantities: Figures | None = None
     split: Mapping[str, int] | None = None
     network_bytes: ByLink | None = None
+    strategy_metrics: Mapping[str, Any] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the round's entry of metrics.jsonl as a dict, without the fields that are None.

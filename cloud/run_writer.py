@@ -157,6 +157,7 @@ class RunWriter:
             quorum=result.voters,
             away=result.away or None,
             quantities=result.quantities or None,
+            strategy_metrics=result.strategy_metrics or None,
             absent=[name for name in result.absent if name in missed] or None,
             missed_rounds=missed or None,
             wire=read_interface_counters(),

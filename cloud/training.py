@@ -18,6 +18,7 @@ from hierfl.algorithms.schedule import LearningRateSchedule
 from hierfl.checkpoint.store import RunCheckpoints
 from hierfl.cloud.adaptation import adapt_on_devices
 from hierfl.cloud.evaluation import ModelEvaluation, ModelEvaluator
+from hierfl.cloud.flower_strategy.aggregation import FlowerAggregation
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.latest_model import LatestModelWriter
 from hierfl.cloud.metrics import Figures
@@ -35,6 +36,7 @@ from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.accelerator import to_host
 from hierfl.planning.plan import collect_config_notes, make_lr_schedule
 from hierfl.protocol.sample_weights import SampleWeights
+from hierfl.rounds.aggregation import Aggregation, WeightedMean
 from hierfl.rounds.outcome import NO_IMPROVEMENT_ROUND
 from hierfl.rounds.placer import make_placer
 from hierfl.rounds.runner import ParentStateWriter, RoundRunner
@@ -80,6 +82,7 @@ class CloudTraining:
         self._adapt = partial(adapt_on_devices, config, initial.task, grid, view)
         self._checkpoints = initial.checkpoints
         self._state = _restore_parent_state(config, initial)
+        aggregation = _choose_aggregation(config, initial, self._state, view)
         # What Flower's own messages cost on the network is not known here.
         has_own_links = grid.meter is not None or isinstance(grid, MemoryGrid)
         network = NetworkAccount(config, grid.meter) if has_own_links else None
@@ -114,6 +117,7 @@ class CloudTraining:
             should_evaluate=self._evaluator.is_evaluated_by_devices,
             should_stop=lambda: bool(self._selection.stop_reason),
             nodes=nodes,
+            aggregation=aggregation,
         )
         for line in collect_config_notes(config, initial.model.steepness):
             log.info("%s", line)
@@ -239,6 +243,21 @@ def _plan_former_evaluation(config: Config, initial: CloudInitialState, out: Pat
         log.warning("the last model is replaced without a comparison: %s", initial.former.obstacle)
         return None
     return file
+
+
+def _choose_aggregation(
+    config: Config, initial: CloudInitialState, state: ParentState, view: View
+) -> Aggregation:
+    """Return the weighted mean, or `cloud.strategy` as it was at the start of the state's round."""
+    if config.cloud.strategy is None:
+        return WeightedMean()
+    return FlowerAggregation(
+        config,
+        initial.model,
+        initial.plan.algorithm,
+        lambda line: view.handle(Waiting(f"warning: {line}")),
+        state.strategy_state,
+    )
 
 
 def _choose_schedule(

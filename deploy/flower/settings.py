@@ -80,7 +80,7 @@ TOPOLOGY_KEY = "topology"
 
 _FORBIDDEN_TOPOLOGY_KEYS = {
     "edges": "the nodes are discovered on the SuperLink",
-    "cloud": "set link-address",
+    "cloud": "set link-address; only cloud.strategy belongs here",
     "security": "set certs and security.insecure",
     "runtime": "each node is a process",
     "machines": "the nodes are discovered on the SuperLink",
@@ -144,7 +144,9 @@ def build_topology(run_config: Mapping[str, RunConfigValue], nodes: Mapping[str,
     Raises:
         ConfigError: if a key or a value is wrong.
     """
-    return make_config(_nest_topology_keys(run_config) | dict(nodes), _CONFIG_SOURCE_NAME)
+    tree = _nest_topology_keys(run_config)
+    cloud = tree.get("cloud", {}) | nodes.get("cloud", {})
+    return make_config({**tree, **nodes, "cloud": cloud}, _CONFIG_SOURCE_NAME)
 
 
 _CONFIG_SOURCE_NAME = "the run config"
@@ -164,10 +166,11 @@ def _nest_topology_keys(run_config: Mapping[str, RunConfigValue]) -> dict[str, A
     given = parse_yaml(str(run_config.get(TOPOLOGY_KEY, "")), TOPOLOGY_KEY) or {}
     if not isinstance(given, dict):
         raise ConfigError(TOPOLOGY_KEY, f"should be keys of a topology, got {given!r:.80}")
+    has_only_strategy = isinstance(given.get("cloud"), dict) and [*given["cloud"]] == ["strategy"]
     refused = [
         f"{TOPOLOGY_KEY}: {key}: cannot be set here: {reason}"
         for key, reason in _FORBIDDEN_TOPOLOGY_KEYS.items()
-        if key in given
+        if key in given and not (key == "cloud" and has_only_strategy)
     ]
     if refused:
         raise ConfigError("", "\n".join(refused))

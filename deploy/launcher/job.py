@@ -23,7 +23,7 @@ from pathlib import Path
 
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split_address
-from hierfl.config.digest import compute_config_digest
+from hierfl.config.digest import hash_run_values
 from hierfl.config.hosts import can_use_any_gpu, list_process_nodes, list_process_roles
 from hierfl.deploy.launcher.supervisor import NodePlacement
 from hierfl.errors import ConfigError, DataError, RunFailed
@@ -75,7 +75,7 @@ def write_job_marker(config: Config, out: Path) -> None:
 
 
 def _format_job_marker(config: Config) -> bytes:
-    return f"{slurm.get_job_id()} {compute_config_digest(config).hex}\n".encode()
+    return f"{slurm.get_job_id()} {hash_run_values(config)}\n".encode()
 
 
 # -- who runs where --------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hierfl.config import CLOUD, Config
-from hierfl.config.digest import compute_config_digest
+from hierfl.config.digest import hash_run_values
 from hierfl.config.hosts import list_process_nodes
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.process.program import SERVICE_VARIABLE
@@ -74,9 +74,7 @@ def get_cloud_run_folder(config: Config, host: InventoryHost) -> str:
     because each run starts from the model of the previous run.
     """
     folder = f"{host.paths.state}/runs/{config.name}"
-    return (
-        folder if config.repeat is not None else f"{folder}-{compute_config_digest(config).hex[:8]}"
-    )
+    return folder if config.repeat is not None else f"{folder}-{hash_run_values(config)[:8]}"
 
 
 def render_unit_file(role: str, config: Config, host: InventoryHost, python: str) -> str:

@@ -145,6 +145,7 @@ def run(
         HierflError: if the run fails.
     """
     from hierfl.cloud.exporters.factory import add_exporters
+    from hierfl.cloud.flower_strategy.loading import use_strategy_object
     from hierfl.cloud.views.factory import open_api_view
     from hierfl.cloud.views.state import RunState
     from hierfl.deploy.launcher.job import find_requeued_run
@@ -152,8 +153,12 @@ def run(
     from hierfl.preflight.command_conflicts import load_with_all_conflicts
     from hierfl.runs.host_record import check_same_place
 
+    strategy: object = None
+
     def load() -> Config:
+        nonlocal strategy
         given_topology = convert_to_topology(topology)
+        strategy = given_topology.given_strategy
         if runtime is not None or hosts is not None:
             given_topology = given_topology.replace(f"runtime={runtime or 'process'}")
         return resolve_config(given_topology.config)
@@ -182,7 +187,8 @@ def run(
             add_exporters(state, run_folder)
         if progress:
             state.add_views(open_api_view(state, run_folder))
-        _run_federation(config, run_folder, state)
+        with use_strategy_object(strategy):
+            _run_federation(config, run_folder, state)
     return load_run(run_folder)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.config import Config
+from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.read import apply_set_options, make_config, parse_yaml, read_raw_config
 from hierfl.config.renamed_keys import override_keys
 from hierfl.config.secrets import write_topology_file
@@ -24,10 +25,11 @@ class Topology:
         sets: `key=value` texts, as for `--set`.
         keys: the keys of a topology file as mappings, lists and scalars, or as your own classes and
             functions; they replace those of `path`. Without `path` and `edges`, it is the default
-            federation: 2 edges with 3 devices each.
+            federation: 2 edges with 3 devices each. `cloud.strategy` may also be an object.
 
     Attributes:
         config: the checked configuration.
+        given_strategy: the value of `cloud.strategy` in `keys`, before an object was pickled.
 
     Raises:
         ConfigError: if keys or values are wrong; the message names all of them.
@@ -41,6 +43,8 @@ class Topology:
     2
     """
 
+    given_strategy: object = None  # topologies that earlier releases have pickled lack it
+
     def __init__(
         self,
         path: Path | str | Mapping[str, Any] | None = None,
@@ -51,6 +55,8 @@ class Topology:
         if isinstance(path, Mapping):
             keys = override_keys(path, keys)
             path = None
+        cloud = keys.get("cloud")
+        self.given_strategy = cloud.get("strategy") if isinstance(cloud, Mapping) else None
         file_keys = read_raw_config(Path(path) if path is not None else None)
         self._tree = override_keys(file_keys, _convert_to_yaml_value(keys))
         if path is not None:
@@ -71,7 +77,10 @@ class Topology:
         Raises:
             ConfigError: if keys or values are wrong.
         """
-        return Topology(sets=[*texts, *sets], **override_keys(self._tree, keys))
+        changed = Topology(sets=[*texts, *sets], **override_keys(self._tree, keys))
+        if "cloud" not in keys:
+            changed.given_strategy = self.given_strategy
+        return changed
 
     def to_yaml(self) -> str:
         """Return the topology as YAML with all keys."""
@@ -166,4 +175,8 @@ def _convert_to_yaml_value(value: Any, key: str = "") -> Any:
     if hasattr(value, "tolist"):  # of NumPy and PyTorch, also single numbers
         return value.tolist()
     is_code = callable(value) or not isinstance(value, str | int | float | date | Iterable | None)
+    if is_code and key == STRATEGY_KEY and not callable(value):
+        from hierfl.cloud.flower_strategy.loading import convert_strategy_to_spec
+
+        return convert_strategy_to_spec(value)
     return get_import_reference(value, key) if is_code else value

@@ -236,10 +236,11 @@ def validate(topology: TopologyArgument, sets: OverridesOption = []) -> None:  #
         print(describe_app_topology(config))
         return
     configure_torch()
+    from hierfl.cloud.flower_strategy.aggregation import try_strategy
     from hierfl.config.boards import list_boards
     from hierfl.preflight.describe import print_config_summary
 
-    print_config_summary(config, sys.stdout)
+    print_config_summary(config, sys.stdout, try_strategy)
     if boards := list_boards(config.tree):
         check_data_files(config, boards)
 

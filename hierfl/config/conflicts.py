@@ -116,6 +116,7 @@ CONFLICTS: dict[str, list[Conflict]] = {
             _not_built(feature, f.APP, "the Flower app defines it")
             for feature in (*map(f.make_key_feature, KEYS_REPLACED_BY_APP), f.EDGE_UPLINK)
         ),
+        _impossible(f.make_key_feature("cloud.strategy"), f.APP, "the ServerApp has the strategy"),
         _not_built(f.MEMORY, f.APP, "a Flower app needs real links"),
         _impossible(
             f.RELAYING_EDGES,

@@ -10,6 +10,7 @@ from typing import Any
 
 from hierfl.config.dotted_keys import flatten_to_dotted_keys
 from hierfl.config.formats import drop_unused_new_keys
+from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.renamed_keys import list_key_names
 from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
@@ -116,11 +117,26 @@ def shared_config_values(config: Config) -> dict[str, Any]:
     return flatten_to_dotted_keys(tree, in_lists=False)
 
 
+def collect_run_values(config: Config) -> dict[str, Any]:
+    """Return the values that a resumed run must keep: the shared ones, and `cloud.strategy`."""
+    values = shared_config_values(config)
+    if config.cloud.strategy is not None:
+        values[STRATEGY_KEY] = config.cloud.model_dump(mode="json")["strategy"]
+    return values
+
+
+def hash_run_values(config: Config) -> str:
+    """Return one SHA-256 of `collect_run_values`, in hex."""
+    return _hash_values(collect_run_values(config)).hex
+
+
 def compute_config_digest(config: Config) -> ConfigDigest:
     """Hash the values of a resolved configuration that must be equal at all nodes."""
-    return ConfigDigest(
-        {key: _hash_value(value) for key, value in shared_config_values(config).items()}
-    )
+    return _hash_values(shared_config_values(config))
+
+
+def _hash_values(values: Mapping[str, Any]) -> ConfigDigest:
+    return ConfigDigest({key: _hash_value(value) for key, value in values.items()})
 
 
 def describe_digest_difference(theirs: str, ours: str) -> str:

@@ -38,6 +38,10 @@ def build_json_schema() -> dict[str, Any]:
         ],
     }
     keys["model"]["anyOf"] = [{"type": "string"}, {"type": "object"}]
+    definitions["Cloud"]["properties"]["strategy"]["anyOf"] = [
+        *keys["model"]["anyOf"],
+        {"type": "null"},
+    ]
     keys["app"] = _allow_also_type("string", keys["app"])
     keys["format"] = {
         "type": "integer",

@@ -14,9 +14,19 @@ from pydantic import (
 )
 
 from hierfl.config.sections import Uplink
-from hierfl.config.types import Address, ConfigSection, Int, NodeName, NodeNames, NonEmptyText
+from hierfl.config.types import (
+    Address,
+    ConfigSection,
+    Int,
+    NameWithOptions,
+    NodeName,
+    NodeNames,
+    NonEmptyText,
+)
 from hierfl.config.validators import check_not_empty, make_validation_error
 from hierfl.limits import MAX_EDGE_DEVICES
+
+STRATEGY_KEY = "cloud.strategy"
 
 ANY_DEVICE_COUNT = 100
 """The number of devices that `devices: any` stands for."""
@@ -42,18 +52,23 @@ class Cloud(ConfigSection):
             all are needed.
         least: `hierfl run` starts only this number of edges, the first ones; the others may join.
             Without `min_edges`, it is also the number that a run needs.
+        strategy: the Flower strategy that aggregates the edges' models: one of
+            `flwr.serverapp.strategy`, or your own, `module:class`; with options: `{FedAvgM:
+            {server_momentum: 0.5}}`; null: their weighted mean. Only the cloud needs it.
     """
 
     address: Address = "127.0.0.1:0"
     min_edges: Annotated[Int, Field(ge=1)] | None = None
     least: Annotated[Int, Field(ge=1)] | None = None
+    strategy: NameWithOptions | None = None
 
     @model_serializer(mode="wrap")
-    def _omit_unset_minimum(self, plain: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Omit `min_edges` unless it is set, since nodes of 0.1.0 refuse unknown keys."""
+    def _omit_unset_keys(self, plain: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Omit later keys unless they are set, since nodes of 0.1.0 refuse unknown keys."""
         values: dict[str, Any] = plain(self)
-        if self.min_edges is None:
-            values.pop("min_edges", None)
+        for key in ("min_edges", "strategy"):
+            if getattr(self, key) is None:
+                values.pop(key, None)
         return values
 
 

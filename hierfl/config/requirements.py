@@ -13,6 +13,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from hierfl.config.project_files import UserCodeBundle, list_project_files
 from hierfl.config.schema import Config
+from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.config.sections import MetricExporters
 from hierfl.config.user_modules import iter_module_references
 from hierfl.errors import ConfigError
@@ -126,6 +127,8 @@ def find_requirements(
         ConfigError: if one of the user's modules is missing, or has a syntax error.
     """
     rules = list_extra_rules(config, roles)
+    if "cloud" not in roles:  # other nodes need not have the code of its strategy
+        config = drop_cloud_secrets(config)
     encoder = get_pretrained_name(config) if {*roles} & {*ROLES_WITH_DATA} else None
     return TopologyRequirements(tuple(rules), code or list_project_files(config), encoder)
 
@@ -141,7 +144,7 @@ def needs_torch(config: Config, roles: Collection[str], code: Iterable[bytes]) -
     if config.app is not None:
         return any(b"torch" in content for content in code)
     sections = {key.partition(".")[0] for _, key in iter_module_references(config)}
-    edges_run_own_code = bool(sections - {"task", "model", "data"})
+    edges_run_own_code = bool(sections - {"task", "model", "data", "cloud"})
     return edges_run_own_code or not {*roles}.isdisjoint(ROLES_WITH_DATA)
 
 

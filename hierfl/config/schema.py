@@ -252,11 +252,13 @@ class Config(FormerConfigKeys):
         """Return the YAML that is sent to other nodes, which may run the previous release.
 
         Args:
-            includes_cloud: whether the cloud reads it too, and so needs `nodes_csv`.
+            includes_cloud: whether the cloud reads it too, and so needs its own keys.
         """
         tree = convert_for_nodes(self._to_raw_config())
         if includes_cloud and self.nodes_csv:
             tree["nodes_csv"] = True
+        if not includes_cloud:
+            tree["cloud"].pop("strategy", None)
         return _dump_yaml(tree)
 
     def to_first_yaml(self) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.schema import Config
 from hierfl.redaction import HIDDEN, hide_value_secrets
 
@@ -61,9 +62,8 @@ def write_topology_file(config: Config, file: Path, text: str) -> None:
 
 def drop_cloud_secrets(config: Config) -> Config:
     """Return a configuration for other nodes, without the secrets that only the cloud uses."""
-    return replace_config_values(
-        config, {"notify": None, "metrics.mlflow": None, "metrics.otlp": None}
-    )
+    keys = ("notify", "metrics.mlflow", "metrics.otlp", STRATEGY_KEY)  # its options may be logins
+    return replace_config_values(config, dict.fromkeys(keys))
 
 
 def hide_credentials(value: Any, key: str = "") -> Any:

@@ -17,6 +17,7 @@ from pathlib import Path
 from hierfl.code_copy import read_user_file
 from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.environment import EnvironmentFingerprint
+from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.schema import Config
 from hierfl.config.types import get_spec_name
 from hierfl.loader import get_search_folders
@@ -42,6 +43,7 @@ def iter_module_references(config: Config) -> Iterator[tuple[str, str]]:
         "mobility": config.mobility if isinstance(config.mobility, str) else None,
         "channel.kind": config.channel.kind if config.channel else None,
         "faults.attack": config.faults.attack,
+        STRATEGY_KEY: get_spec_name(config.cloud.strategy or ""),
         "downlink.codec": config.downlink.codec,
         "uplink.codec": config.uplink.codec,
         **{f"{key}.uplink.codec": node.uplink.codec for key, _, _, node in config.tree.inner},
@@ -117,7 +119,8 @@ def fingerprint_user_code(
     """Return the hashes of the user's modules and the package versions, for nodes to compare.
 
     With `partition: own`, the module of `data.dataset` counts only if another key names it or its
-    module imports it: each site has its own way to load its data.
+    module imports it: each site has its own way to load its data. The same holds for
+    `cloud.strategy`, which only the cloud runs.
 
     Args:
         config: the configuration.
@@ -128,7 +131,7 @@ def fingerprint_user_code(
     modules = []
     for module, module_key in iter_module_references(config):
         loads_own_data = module_key == "data.dataset" and config.data.is_own
-        if key not in ("", module_key) or loads_own_data:
+        if key not in ("", module_key) or loads_own_data or module_key == STRATEGY_KEY:
             continue
         try:
             modules.append((find_import_root(module), module))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import IO
 
 from rich.console import Console, RenderableType
@@ -215,14 +215,21 @@ def make_console(file: IO[str]) -> Console:
     return Console(file=file, width=None if file.isatty() else width, highlight=False)
 
 
-def print_config_summary(config: Config, file: IO[str]) -> None:
+def print_config_summary(
+    config: Config,
+    file: IO[str],
+    check_cloud: Callable[[Config, FlatModel], list[str]] = lambda config, model: [],
+) -> None:
     """Print the tree of nodes and the traffic of a resolved configuration.
+
+    `check_cloud` returns further warnings, from code that this package cannot import.
 
     Raises:
         HierflError: see `check_runtime` and `perform_dry_run`.
     """
     check_runtime(config)
     dry_run_result = perform_dry_run(config)
+    cloud_warnings = check_cloud(config, dry_run_result.model)
     layout = dry_run_result.model.layout
     buffers = dry_run_result.model.buffer_layout.d
     traffic = forecast_traffic(
@@ -286,7 +293,7 @@ def print_config_summary(config: Config, file: IO[str]) -> None:
             print_line(line)
         for line in describe_conversions(dry_run_result.trainer.task):
             print_line(line)
-    for remark in dry_run_result.data_warnings:
+    for remark in (*dry_run_result.data_warnings, *cloud_warnings):
         warn(remark)
     for names in group_similar_names(
         {name for one in dry_run_result.sample_counts.values() for name in one.classes}

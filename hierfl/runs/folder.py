@@ -16,7 +16,7 @@ from pathlib import Path
 from hierfl.checkpoint.store import make_private_folder
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split_address
-from hierfl.config.digest import shared_config_values
+from hierfl.config.digest import collect_run_values
 from hierfl.config.formats import RawConfig, make_app_run_header
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.secrets import choose_file_mode, protect_topology_file
@@ -151,7 +151,7 @@ def change_run_config(
             given = format_shell_command(f"start_from={format_inline_value(str(folder))}")
             raise ConfigError(ROUNDS_KEY, problem, f"Start a new run from its model: --set {given}")
         before, now = (
-            {**shared_config_values(one), "runtime": one.runtime} for one in (config, changed)
+            {**collect_run_values(one), "runtime": one.runtime} for one in (config, changed)
         )
         if others := describe_differences(
             {**before, ROUNDS_KEY: rounds}, {**now, ROUNDS_KEY: rounds}
@@ -400,10 +400,8 @@ def is_run_finished(config: Config, folder: Path) -> bool:
 
 
 def describe_config_changes(config: Config, file: Path) -> list[str]:
-    """Return how a configuration differs from that of a run, in keys that all nodes must share."""
-    return describe_differences(
-        shared_config_values(load_config(file)), shared_config_values(config)
-    )
+    """Return how a configuration differs from that of a run, in keys that a run must keep."""
+    return describe_differences(collect_run_values(load_config(file)), collect_run_values(config))
 
 
 STATE_LOCK_TIMEOUT_S = 10.0

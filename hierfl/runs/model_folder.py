@@ -18,7 +18,7 @@ from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
 from hierfl.config.formats import make_model_header, may_have_own_loader
 from hierfl.config.project_files import list_project_files
-from hierfl.config.secrets import hide_credentials
+from hierfl.config.secrets import drop_cloud_secrets, hide_credentials
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
@@ -144,7 +144,7 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
         HierflError: if the folder cannot be written; an existing folder is then unchanged.
     """
     new = folder.with_name(f"{folder.name}.new")
-    code = list_project_files(config)
+    code = list_project_files(drop_cloud_secrets(config))  # only the cloud has its strategy's code
     contents = code.read_files()
     try:
         shutil.rmtree(new, ignore_errors=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.config import Config, load_config
-from hierfl.config.digest import shared_config_values
+from hierfl.config.digest import collect_run_values
 from hierfl.config.run_times import compute_next_start, get_period_s
 from hierfl.config.sections import Repeat
 from hierfl.config.stored_reading import inherit_reader_settings
@@ -222,11 +222,9 @@ def format_run_history(folder: Path) -> list[str]:
 
 
 def _has_same_config(config: Config, run: Path) -> bool:
-    """Return whether a stored run matches `config` in all keys that nodes must share."""
+    """Return whether a stored run matches `config` in all keys that a run must keep."""
     try:
-        return shared_config_values(load_config(run / RunFiles.CONFIG)) == shared_config_values(
-            config
-        )
+        return collect_run_values(load_config(run / RunFiles.CONFIG)) == collect_run_values(config)
     except HierflError:  # config.yaml is incomplete
         return False
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
 from hierfl.config import CLOUD, Config
-from hierfl.config.digest import shared_config_values
+from hierfl.config.digest import collect_run_values
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.redaction import hide_value_secrets
@@ -54,7 +54,7 @@ def check_resumable(
     checkpoint = files.read(max(files.list_valid_rounds()))
     assert checkpoint is not None
     stored_values = dict(checkpoint.config)
-    current_values = shared_config_values(config)
+    current_values = collect_run_values(config)
     # More rounds are no conflict: `change_run_config` may have extended the run.
     if stored_values.get(ROUNDS_KEY, 0) < current_values.get(ROUNDS_KEY, 0):
         stored_values[ROUNDS_KEY] = current_values[ROUNDS_KEY]
@@ -96,7 +96,7 @@ def describe_differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> l
 
 
 def _format_value(values: Mapping[str, Any], key: str) -> str:
-    return json.dumps(values[key]) if key in values else "absent"
+    return json.dumps(values[key], sort_keys=True) if key in values else "absent"
 
 
 def _find_lost_nodes(

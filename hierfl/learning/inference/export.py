@@ -22,7 +22,7 @@ from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.paths import COMMON_MODEL_FOLDER
 from hierfl.config.project_files import list_project_files
 from hierfl.config.read import read_config
-from hierfl.config.secrets import hide_credentials
+from hierfl.config.secrets import drop_cloud_secrets, hide_credentials
 from hierfl.errors import ConfigError, HierflError, format_pip_command
 from hierfl.file_names import RunFiles
 from hierfl.learning.data.preprocessing import fill_with_mean
@@ -202,7 +202,7 @@ def _restore_data_root(config: Config, folder: Path) -> Config:
 
 def _announce_contents(config: Config) -> None:
     """Name the files besides code that a model folder gets, and the secrets that it lacks."""
-    for line in list_project_files(config).describe_other_files(to_nodes=False):
+    for line in list_project_files(drop_cloud_secrets(config)).describe_other_files(to_nodes=False):
         print(line, flush=True)
     settings = config.model_dump(mode="json", include={"model": True, "data": {"dataset"}})
     if hide_credentials(settings) != settings:

@@ -1,0 +1,1 @@
+"""`cloud.strategy`: a Flower strategy aggregates the models of edges that vote."""

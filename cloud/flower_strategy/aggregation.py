@@ -1,0 +1,216 @@
+"""Lets a Flower strategy aggregate the models of the cloud's children."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import cast
+
+import numpy as np
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp import Grid
+
+from hierfl.algorithms.base import Algorithm
+from hierfl.cloud.flower_strategy.checks import check_requests, describe_strategy_limits
+from hierfl.cloud.flower_strategy.loading import load_strategy, report_strategy_errors
+from hierfl.cloud.flower_strategy.node_list import NodeList
+from hierfl.cloud.flower_strategy.pickling import (
+    find_unstorable_parts,
+    pickle_strategy,
+    unpickle_strategy,
+)
+from hierfl.cloud.flower_strategy.records import ModelRecords
+from hierfl.config import CLOUD, Config
+from hierfl.config.nodes import STRATEGY_KEY
+from hierfl.errors import ConfigError
+from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY, cap_min_nodes
+from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.link.base_grid import DEFAULT_RUN_ID
+from hierfl.link.flower_compat import ensure_task_identity
+from hierfl.numerics.rng import make_keyed_generator
+from hierfl.planning.plan import make_plan
+from hierfl.protocol.vectors import vector_from_bytes
+from hierfl.rounds.aggregation import Aggregation, ChildResult, ModelUpdate, RoundReports
+from hierfl.rounds.state import ParentState
+from hierfl.runs.strict_json import nan_to_none
+from hierfl.units import format_count, join_names
+
+_REPLY_HINT = (
+    'A reply has the model, ["edge"]["name"], and the metrics num-examples and train_loss; the '
+    "loss is missing with `privacy` or `report_loss: false`."
+)
+
+
+class FlowerAggregation(Aggregation):
+    """Shows a strategy each edge or region as a client that has trained the global model.
+
+    The strategy's messages never leave the cloud. Each gets a reply with the global model plus the
+    child's change. That model is the unquantized one: a strategy with its own copy, like FedAvgM,
+    would otherwise take the downlink's error for an update.
+
+    Args:
+        config: the resolved configuration, with `cloud.strategy`.
+        model: gives the names of the tensors, and the values of those that are not trained.
+        algorithm: the run's algorithm.
+        warn: called once with each warning.
+        stored: `ParentState.strategy_state` of a resumed run.
+
+    Raises:
+        ConfigError: from any method, if the strategy fails or asks for something impossible.
+    """
+
+    needs_each_change = True
+
+    def __init__(
+        self,
+        config: Config,
+        model: FlatModel,
+        algorithm: Algorithm,
+        warn: Callable[[str], None],
+        stored: bytes = b"",
+    ) -> None:
+        assert config.cloud.strategy is not None
+        self._config = config
+        self._show_warning = warn
+        self._warnings: set[str] = set()
+        self._records = ModelRecords(model)
+        self._children = dict(enumerate(config.tree.children[CLOUD], start=1))
+        self._requests: dict[int, Message] = {}
+        self._has_checkpoints = config.runtime != "memory"
+        self._unstorable: list[str] | None = None
+        with self._call_strategy("__init__", 0):
+            self._strategy = load_strategy(config.cloud.strategy)
+        if stored:
+            hint = "Resume with the code and the packages with which the run began."
+            with report_strategy_errors("restoring its state", hint):
+                self._strategy = unpickle_strategy(stored, self._strategy)
+        self._warn(*describe_strategy_limits(self._strategy, algorithm))
+
+    def configure_round(self, state: ParentState) -> None:
+        """Call the strategy's `configure_train`, and check its messages."""
+        if lowered := cap_min_nodes(self._strategy, len(self._children)):
+            self._warn(
+                f"{', '.join(lowered)}: lowered to the cloud's "
+                f"{format_count(len(self._children), 'edge')}; `cloud.min_edges` and "
+                "`quorum.edges` say how many a round needs"
+            )
+        model = self._records.make_record(state.base + state.residual, state.buffers)
+        grid = cast(Grid, NodeList(self._children))
+        with self._call_strategy("configure_train", state.round):
+            given = ArrayRecord(dict(model))  # the strategy may change this record
+            requests = [*self._strategy.configure_train(state.round, given, ConfigRecord(), grid)]
+            warnings = check_requests(requests, model, self._children)
+        if not requests and state.round == 1:
+            raise ConfigError(
+                STRATEGY_KEY,
+                "configure_train made no messages, so the strategy would get no replies",
+                "Make one for each node, as FedAvg does with fraction_train: 1.",
+            )
+        self._warn(*warnings)
+        self._requests = {request.metadata.dst_node_id: request for request in requests}
+        if self._has_checkpoints and self._unstorable is None:
+            self._check_storage()
+
+    def aggregate(self, state: ParentState, reports: RoundReports) -> ModelUpdate:
+        """Call the strategy's `aggregate_train` with the replies in the topology's order."""
+        if not _is_mean_of_changes(reports):
+            self._warn("it replaces the way in which `algorithm.name` combines several edges")
+        weights = state.base + state.residual
+        replies = [
+            self._make_reply(node_id, reports.children[name], weights, state.buffers.size)
+            for node_id, name in self._children.items()
+            if node_id in self._requests and name in reports.children
+        ]
+        self._requests = {}
+        with self._call_strategy("aggregate_train", state.round, _REPLY_HINT):
+            arrays, returned_metrics = self._strategy.aggregate_train(state.round, replies)
+            metrics = nan_to_none(dict(MetricRecord(dict(returned_metrics or {}))))
+            if arrays is None:
+                self._warn(f"round {state.round} is lost: aggregate_train returned no model")
+                new_weights = weights
+                buffers = state.buffers
+            else:
+                new_weights, buffers = self._records.read_record(arrays)
+                self._warn(*self._records.describe_problems(arrays))
+        return ModelUpdate(new_weights - weights, buffers, metrics, self._store_strategy())
+
+    def _make_reply(
+        self, node_id: int, child: ChildResult, weights: np.ndarray, buffer_size: int
+    ) -> Message:
+        assert child.change is not None
+        request = self._requests[node_id]
+        examples = int(child.examples) if child.examples.is_integer() else child.examples
+        metrics = MetricRecord({DEFAULT_WEIGHT_KEY: examples})
+        if self._config.report_loss:
+            metrics["train_loss"] = child.loss
+        buffers = vector_from_bytes(child.buffers, buffer_size)
+        model_key = next(iter(request.content.array_records), "arrays")
+        content = RecordDict()
+        content[model_key] = self._records.make_record(weights + child.change, buffers)
+        content["metrics"] = metrics
+        content["edge"] = ConfigRecord({"name": self._children[node_id]})
+        return Message(content, reply_to=request)
+
+    def _store_strategy(self) -> bytes:
+        """Return the strategy's state for the next checkpoint."""
+        if not self._has_checkpoints:
+            return b""
+        try:
+            return pickle_strategy(self._strategy, self._unstorable or ())
+        except Exception:  # any round can give the strategy a new attribute
+            return pickle_strategy(self._strategy, self._check_storage())
+
+    def _check_storage(self) -> list[str]:
+        """Return the parts of the strategy that checkpoints leave out, and warn of them."""
+        unstorable = find_unstorable_parts(self._strategy)
+        self._unstorable = unstorable
+        if unstorable:
+            self._warn(
+                f"a part of its state cannot be stored ({join_names(unstorable)}), so a "
+                "resumed run makes it anew and may end with another model; define __getstate__ and "
+                "__setstate__ for pickle"
+            )
+        return unstorable
+
+    @contextmanager
+    def _call_strategy(self, method: str, round_: int, hint: str | None = None) -> Iterator[None]:
+        """Seed the global generators, with which Flower samples nodes, and report errors."""
+        generator = make_keyed_generator(self._config.seed, CLOUD, round_, 0, method)
+        with (
+            seeded_rng(int(generator.integers(1 << 63)), user_code=True),
+            report_strategy_errors(f"{method} in round {round_}", hint),
+        ):
+            yield
+
+    def _warn(self, *warnings: str) -> None:
+        for warning in warnings:
+            if warning not in self._warnings:
+                self._warnings.add(warning)
+                self._show_warning(f"{STRATEGY_KEY}: {warning}")
+
+
+def try_strategy(config: Config, model: FlatModel) -> list[str]:
+    """Return the warnings that `cloud.strategy` would cause before a run trains.
+
+    Raises:
+        ConfigError: if the run would refuse the strategy.
+    """
+    warnings: list[str] = []
+    if config.cloud.strategy is not None:
+        ensure_task_identity(DEFAULT_RUN_ID)
+        algorithm = make_plan(config, model.layout, model.buffer_layout.d).algorithm
+        state = ParentState.from_initial_model(algorithm, model.weights, model.buffers())
+        FlowerAggregation(config, model, algorithm, warnings.append).configure_round(state)
+    return warnings
+
+
+def _is_mean_of_changes(reports: RoundReports) -> bool:
+    """Return whether the algorithm averages the edges, as all built-in ones do."""
+    difference = reports.mean_change.copy()
+    scale = 0.0
+    for child in reports.children.values():
+        assert child.change is not None
+        difference -= np.float32(child.share) * child.change
+        scale += child.share * float(np.linalg.norm(child.change))
+    return bool(np.linalg.norm(difference) <= 1e-3 * scale)

@@ -1,0 +1,137 @@
+"""Makes the strategy that `cloud.strategy` names, and turns an object into a value of that key."""
+
+from __future__ import annotations
+
+import base64
+import inspect
+import pickle
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+
+from flwr.serverapp import strategy as flower_strategies
+from flwr.serverapp.strategy import Strategy
+
+from hierfl.cloud.flower_strategy.pickling import find_unstorable_parts, pickle_strategy
+from hierfl.config.nodes import STRATEGY_KEY
+from hierfl.config.types import NameWithOptions, get_spec_name, get_spec_options
+from hierfl.errors import ConfigError, HierflError
+from hierfl.link.flower_compat import OlderStrategy
+from hierfl.loader import import_object
+from hierfl.units import join_names
+
+PICKLE_OPTION = "pickled_object"
+"""The only option of a strategy that was given as an object: its pickle, in Base64."""
+
+_given_object: ContextVar[object] = ContextVar("given_strategy", default=None)
+
+
+def load_strategy(spec: NameWithOptions) -> Strategy:
+    """Return the strategy for a value of `cloud.strategy`.
+
+    Raises:
+        ConfigError: if there is no such strategy, or it cannot be made with these options.
+    """
+    name = get_spec_name(spec)
+    options = get_spec_options(spec)
+    with report_strategy_errors(name):
+        if PICKLE_OPTION not in options:
+            return _require_strategy(_find_factory(name)(**options))
+        # An object that an earlier run has changed is not what the topology describes.
+        with suppress(ConfigError):
+            if convert_strategy_to_spec(given := _given_object.get()) == spec:
+                return _require_strategy(given)
+        if ":" in name:
+            import_object(name, STRATEGY_KEY)  # pickle does not search the topology's folder
+        return _require_strategy(pickle.loads(base64.b64decode(options[PICKLE_OPTION])))
+
+
+def convert_strategy_to_spec(given: object) -> NameWithOptions:
+    """Return the value of `cloud.strategy` from which any process can make a copy of an object.
+
+    Raises:
+        ConfigError: if the object is no strategy, or cannot be pickled.
+    """
+    strategy = _require_strategy(given)
+    kind = type(strategy)
+    if unstorable := find_unstorable_parts(strategy):
+        raise ConfigError(
+            STRATEGY_KEY,
+            f"the object cannot be stored with the run: pickle fails for {join_names(unstorable)}",
+            "Give the class or function that makes it, with options as {name: {option: value}}.",
+        )
+    # The name puts the user's module among the project's files; a script's class is in the pickle.
+    needs_module = kind.__module__.partition(".")[0] not in ("flwr", "__main__")
+    name = kind.__name__
+    if needs_module and "<locals>" not in kind.__qualname__:
+        name = f"{kind.__module__}:{kind.__qualname__}"
+    return {name: {PICKLE_OPTION: base64.b64encode(pickle_strategy(strategy)).decode()}}
+
+
+@contextmanager
+def use_strategy_object(strategy: object) -> Iterator[None]:
+    """Within the block, let `load_strategy` return this object in place of an equal copy."""
+    token = _given_object.set(strategy)
+    try:
+        yield
+    finally:
+        _given_object.reset(token)
+
+
+@contextmanager
+def report_strategy_errors(action: str, hint: str | None = None) -> Iterator[None]:
+    """Turn an exception of a strategy's code into a ConfigError with its file and line."""
+    try:
+        yield
+    except HierflError:
+        raise
+    except Exception as error:
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        problem = f"{action} failed: {type(error).__name__}: {error}"
+        if frame.filename != __file__:
+            problem += f'\n  File "{frame.filename}", line {frame.lineno}'
+        raise ConfigError(STRATEGY_KEY, problem, hint) from error
+
+
+def _find_factory(name: str) -> Callable[..., Any]:
+    if ":" in name:
+        factory: Callable[..., Any] = import_object(name, STRATEGY_KEY)
+        if not callable(factory):  # one object would carry its state from run to run
+            raise ConfigError(
+                STRATEGY_KEY,
+                f"{name} is an object of the class {type(factory).__name__}",
+                "Name the class, or a function that returns the strategy.",
+            )
+        return factory
+    known = {
+        known_name: kind
+        for known_name, kind in inspect.getmembers(flower_strategies, inspect.isclass)
+        if issubclass(kind, Strategy) and not inspect.isabstract(kind)
+    }
+    if name not in known:
+        raise ConfigError(
+            STRATEGY_KEY,
+            f"flwr.serverapp.strategy has no strategy {name!r}",
+            f"Give your own as module:class, or one of {', '.join(known)}.",
+        )
+    return known[name]
+
+
+def _require_strategy(given: object) -> Strategy:
+    name = type(given).__name__
+    if isinstance(given, flower_strategies.FedXgbBagging | flower_strategies.FedXgbCyclic):
+        raise ConfigError(
+            STRATEGY_KEY, f"{name} joins trees, not weights", "Run its app with the key `app`."
+        )
+    if isinstance(given, Strategy):
+        return given
+    is_older = isinstance(given, OlderStrategy)
+    raise ConfigError(
+        STRATEGY_KEY,
+        f"{name} has Flower's older interface, flwr.server.strategy"
+        if is_older
+        else f"got an object of the class {name}, which is no Flower strategy",
+        "Use or subclass a strategy of flwr.serverapp.strategy, with the method aggregate_train.",
+    )

@@ -1,0 +1,42 @@
+"""A cloud with a Flower strategy is killed, and ends with the model of an undisturbed run."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.system.harness import ENVIRONMENT, LIMIT_S, TINY_DATA, hierfl, metrics, summary
+
+pytestmark = pytest.mark.system
+
+AFTER_ROUND_3 = "hierfl.cloud.training:CloudTraining._on_round_trained@3:after"
+"""The strategy has aggregated this round, but no checkpoint has the result yet."""
+
+
+@pytest.mark.slow(cases=2)
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        "{FedAvgM: {server_momentum: 0.5}}",
+        "FedMedian",
+        "tests.federation.strategy_project:DecayingAdam",
+    ],
+)
+def test_the_demo_survives_a_killed_cloud(strategy: str, tmp_path: Path) -> None:
+    sets = [*TINY_DATA, "model=mlp", "algorithm.rounds=5", f"cloud.strategy={strategy}"]
+    calm = tmp_path / "calm"
+    done = hierfl("run", *(f"--set={key}" for key in (*sets, "runtime=memory")), f"--out={calm}")
+    assert done.returncode == 0, done.stderr
+    killed = tmp_path / "killed"
+    script = Path(__file__).with_name("sabotaged_run.py")
+    command = [sys.executable, script, killed, "cloud", AFTER_ROUND_3, "cloud", "restart=always"]
+    subprocess.run([*command, *sets], timeout=LIMIT_S, env=ENVIRONMENT, check=True)
+    assert summary(killed)["faults"]["restarts"] == 1
+    assert summary(killed)["model_sha256"] == summary(calm)["model_sha256"]
+    returned = [[line["strategy_metrics"] for line in metrics(run)] for run in (killed, calm)]
+    assert returned[0] == returned[1]
+    replayed = hierfl("replay", str(killed))
+    assert replayed.returncode == 0, replayed.stderr
