@@ -43,6 +43,7 @@ nav:
       - Using the model: predict.md
       - Watching a run: watching.md
       - Experiments: experiments.md
+      - A Flower strategy at the cloud: strategies.md
       - Hooks: hooks.md
       - Your machines: deploy.md
       - Containers: containers.md
