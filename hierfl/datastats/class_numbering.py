@@ -49,7 +49,7 @@ def merge_numberings(
     """Return the numbering of two groups of nodes together.
 
     Args:
-        first: that of one group; None: its loaders do not tell, or its release is before 0.8.0.
+        first: that of one group; None: its loaders do not tell, or its release is up to 0.7.0.
         second: that of the other group.
         by_name: whether the groups' classes are matched by their names, and not by numbers.
     """

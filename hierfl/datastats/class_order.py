@@ -63,7 +63,7 @@ def describe_class_order(facts: Facts) -> str:
         return "" if numbering.names else f"the nodes' data sets {MATCHED_BY_NUMBER_WARNING}"
     if numbering.is_partial:
         return (
-            "some nodes do not name their classes, or have hierfl before 0.8.0, so their numbers "
+            "some nodes do not name their classes, or have hierfl up to 0.7.0, so their numbers "
             f"are assumed to have the order of the others: {format_order(numbering.names)}"
         )
     is_kept = find_common_order(numbering.names, facts.class_names)
@@ -76,7 +76,7 @@ def describe_class_order(facts: Facts) -> str:
         return f"{order}, as in earlier runs; to keep your numbers, set data.class_order: loader"
     return (
         f"{order}, since the nodes do not agree on their numbers; to keep yours, give all nodes "
-        "the same class folders or Data(labels=...), and hierfl 0.8.0 or later"
+        "the same class folders or Data(labels=...), and a release after 0.7.0"
     )
 
 
@@ -86,7 +86,7 @@ def describe_own_class_order(name: str, own: Facts, merged: Facts) -> list[str]:
         return []
     if not merged.class_names and merged.numbering is None:
         return [
-            f"{name}: a node or run of hierfl before 0.8.0 matches the classes by number, so all "
+            f"{name}: a node or run of hierfl up to 0.7.0 matches the classes by number, so all "
             f"nodes need the order {format_order(own.numbering.names)}"
         ]
     if not merged.class_names or find_common_order(own.numbering.names, merged.class_names):
