@@ -92,7 +92,9 @@ def check_requests(
                 "Change the model in aggregate_train. For models that differ between devices, set "
                 "`personal` or `adapt`.",
             )
-        for record in (*content.config_records.values(), *content.metric_records.values()):
+        for record in content.values():
+            if isinstance(record, ArrayRecord):
+                continue
             for setting, remedy in _REMEDIES_BY_REFUSED_SETTING.items():
                 if record.get(setting):
                     problem = f"it sends {setting} to clients, but devices run no ClientApp"
