@@ -44,6 +44,15 @@ def get_search_folders() -> list[Path]:
     return [*dict.fromkeys([*_SEARCH_FOLDERS, Path.cwd()])]
 
 
+def extend_import_path(folder: Path | None = None) -> None:
+    """Make the user's modules importable; see `import_object` for `folder` and the order."""
+    activate_code_copy()
+    for search_folder in [folder] if folder else get_search_folders():
+        if str(search_folder) not in sys.path:
+            sys.path.insert(0 if folder else len(sys.path), str(search_folder))
+            importlib.invalidate_caches()
+
+
 def import_object(reference: str, config_key: str, folder: Path | None = None) -> Any:
     """Import the object that `reference` names, e.g. `my_package.nets:build`.
 
@@ -70,11 +79,7 @@ def import_object(reference: str, config_key: str, folder: Path | None = None) -
             f"{folder or 'the current directory'} or installed.",
         )
     _check_module_name(module_name, attribute, config_key)
-    activate_code_copy()
-    for search_folder in search_folders:
-        if str(search_folder) not in sys.path:
-            sys.path.insert(0 if folder else len(sys.path), str(search_folder))
-            importlib.invalidate_caches()
+    extend_import_path(folder)
     imported_modules.add(module_name)  # first, since a module that fails has run, too
     target: Any = _import_module(module_name, reference, config_key, search_folders)
     for part in attribute.split("."):

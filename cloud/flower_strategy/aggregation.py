@@ -30,6 +30,7 @@ from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.numerics.rng import make_keyed_generator
 from hierfl.planning.plan import make_plan
+from hierfl.process.flower_log import silence_flower_log
 from hierfl.protocol.vectors import vector_from_bytes
 from hierfl.rounds.aggregation import Aggregation, ChildResult, ModelUpdate, RoundReports
 from hierfl.rounds.state import ParentState
@@ -198,6 +199,7 @@ def try_strategy(config: Config, model: FlatModel) -> list[str]:
     """
     warnings: list[str] = []
     if config.cloud.strategy is not None:
+        silence_flower_log()
         ensure_task_identity(DEFAULT_RUN_ID)
         algorithm = make_plan(config, model.layout, model.buffer_layout.d).algorithm
         state = ParentState.from_initial_model(algorithm, model.weights, model.buffers())

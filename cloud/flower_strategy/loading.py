@@ -19,7 +19,7 @@ from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.types import NameWithOptions, get_spec_name, get_spec_options
 from hierfl.errors import ConfigError, HierflError
 from hierfl.link.flower_compat import OlderStrategy
-from hierfl.loader import import_object
+from hierfl.loader import extend_import_path, import_object, imported_modules
 from hierfl.units import join_names
 
 PICKLE_OPTION = "pickled_object"
@@ -43,8 +43,8 @@ def load_strategy(spec: NameWithOptions) -> Strategy:
         with suppress(ConfigError):
             if convert_strategy_to_spec(given := _given_object.get()) == spec:
                 return _require_strategy(given)
-        if ":" in name:
-            import_object(name, STRATEGY_KEY)  # pickle does not search the topology's folder
+        extend_import_path()  # the pickle can name any of the user's modules
+        imported_modules.add(name)  # so that the process ends as it does after any user's code
         return _require_strategy(pickle.loads(base64.b64decode(options[PICKLE_OPTION])))
 
 

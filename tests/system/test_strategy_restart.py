@@ -40,3 +40,26 @@ def test_the_demo_survives_a_killed_cloud(strategy: str, tmp_path: Path) -> None
     assert returned[0] == returned[1]
     replayed = hierfl("replay", str(killed))
     assert replayed.returncode == 0, replayed.stderr
+
+
+SCRIPT_WITH_OBJECT = """
+import sys, hierfl, counting
+from flwr.serverapp.strategy import FedAdam
+
+class InScript(FedAdam):
+    pass
+
+strategy = InScript(train_metrics_aggr_fn=counting.count_replies)
+hierfl.run(hierfl.Topology(sets=sys.argv[1:], cloud={"strategy": strategy}), out="run")
+"""
+
+
+@pytest.mark.slow
+def test_a_scripts_object_reaches_the_clouds_process_and_a_replay(tmp_path: Path) -> None:
+    (tmp_path / "counting.py").write_text("def count_replies(rs, key): return {'n': len(rs)}")
+    (tmp_path / "script.py").write_text(SCRIPT_WITH_OBJECT)
+    command = [sys.executable, "script.py", *TINY_DATA, "model=mlp", "algorithm.rounds=2"]
+    subprocess.run(command, cwd=tmp_path, timeout=LIMIT_S, env=ENVIRONMENT, check=True)
+    assert metrics(tmp_path / "run")[-1]["strategy_metrics"] == {"n": 2}
+    replayed = hierfl("replay", "run", cwd=tmp_path)
+    assert replayed.returncode == 0, replayed.stderr
