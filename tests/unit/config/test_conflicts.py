@@ -66,6 +66,7 @@ CSV_VALUES = {
 CSV_WINDOWS = ["data.dataset.csv.encoding=null", "data.window=3"]
 
 SETTINGS = {
+    "`cloud.strategy`": ["cloud.strategy=FedMedian"],
     "`app`": ["app=some-app"],
     "`seed`": ["seed=2"],
     "`task`": ["task=regression"],
