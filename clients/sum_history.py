@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -74,10 +75,12 @@ class MaskedSumHistory:
             return
         try:
             if is_first:
-                replace_file(self._file, "".join(self._lines).encode(), mode=0o600, durable=False)
+                replace_file(self._file, "".join(self._lines).encode(), mode=0o600)
             else:
                 with self._file.open("a", encoding="utf-8") as file:
                     file.write(self._lines[-1])
+                    file.flush()
+                    os.fsync(file.fileno())
         except OSError as error:
             raise CheckpointError(f"cannot write {self._file}: {error.strerror}") from error
 
