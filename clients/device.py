@@ -328,6 +328,7 @@ class TrainingDevice(RoundFollower):
 
         Raises:
             PayloadError: if a decision is malformed or missing.
+            CheckpointError: if the round's checkpoint could not be synced.
         """
         step = request.step
         decisions = request.decisions
@@ -411,6 +412,8 @@ class TrainingDevice(RoundFollower):
         ballot = self.replica.compute_ballot(
             self._make_step(step), self._has_round_time or step == self._max_steps
         )
+        if step == self._max_steps:
+            self._wait_for_checkpoint()
         if not self.config.report_loss:
             ballot.ClearField("loss")
         return ballot

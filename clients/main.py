@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.checkpoint.sync_rule import can_sync_in_background
 from hierfl.clients.adaptation import AdaptationWorker, complete_fetched_model
 from hierfl.clients.device import TrainingDevice, make_device_app
 from hierfl.clients.edge_gate import EdgeGate
@@ -162,7 +163,12 @@ class DeviceProcess:
         self._prepare_trainers()
         for name, trainer in self._trainers.items():
             plan = make_plan(config, trainer.model.layout, trainer.model.buffer_layout.d)
-            store = CheckpointStore(self._state_folder, name, shared_config_values(config))
+            store = CheckpointStore(
+                self._state_folder,
+                name,
+                shared_config_values(config),
+                can_sync_in_background(config, name),
+            )
             self._devices[name] = TrainingDevice(
                 name, config, plan, trainer, store, self._ledgers.get(name)
             )

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from hierfl.algorithms.outvoted_classes import describe_outvoted_children
 from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
+from hierfl.checkpoint.sync_rule import can_sync_in_background
 from hierfl.cloud.observers import LinkEventAdapter
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import collect_run_values
@@ -134,7 +135,12 @@ class CloudInitialState:
         """
         data = load_node_data(config)
         trained_samples = check_held_out_samples(config, {CLOUD: data}, out / RunFiles.CHECKPOINTS)
-        store = CheckpointStore(out / RunFiles.CHECKPOINTS, CLOUD, collect_run_values(config))
+        store = CheckpointStore(
+            out / RunFiles.CHECKPOINTS,
+            CLOUD,
+            collect_run_values(config),
+            can_sync_in_background(config, CLOUD),
+        )
         enrolment_store = store.make_sibling_store("enrolment")
         resumed_run = store.find_current_run()
         # A cloud that crashed after the enrolment but before its first checkpoint keeps its run id.

@@ -28,6 +28,7 @@ from hierfl.cloud.selection import ModelSelection, find_former_metrics_file
 from hierfl.cloud.strategy import HierarchicalStrategy
 from hierfl.cloud.views.base import View, Waiting
 from hierfl.config import CLOUD, Config
+from hierfl.file_names import RunFiles
 from hierfl.learning.data.noisy_facts import describe_unscaled_columns
 from hierfl.learning.training.conversion_notes import describe_model_warnings
 from hierfl.link.base_grid import BaseGrid
@@ -81,6 +82,8 @@ class CloudTraining:
         self._grid = grid
         self._adapt = partial(adapt_on_devices, config, initial.task, grid, view)
         self._checkpoints = initial.checkpoints
+        if self._checkpoints is not None:  # the lines decide the best model, and when to stop
+            self._checkpoints.log_files = [out / RunFiles.METRICS]
         self._state = _restore_parent_state(config, initial)
         aggregation = _choose_aggregation(config, initial, self._state, view)
         # What Flower's own messages cost on the network is not known here.
@@ -137,8 +140,12 @@ class CloudTraining:
         # The evaluator closes first: its thread uses the model object that is needed for saving.
         with ExitStack() as on_error, closing(self._evaluator):
             on_error.callback(self._latest_model.flush)
+            if self._checkpoints is not None:
+                on_error.callback(self._checkpoints.wait_until_synced)
             self._restore_evaluations()
             strategy.start()
+            if self._checkpoints is not None:  # nodes may leave once they have the final model
+                self._checkpoints.make_next_write_wait()
             traffic, faults = strategy.finish()
             self._update_privacy_account(begins_round=False)
             self._evaluator.collect_device_evaluations(self._rounds)

@@ -20,6 +20,7 @@ from hierfl.algorithms.opening import get_round_opening
 from hierfl.algorithms.schedule import decode_learning_rate
 from hierfl.checkpoint.state import Checkpoint, bytes_to_array, prefix_state_arrays
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.checkpoint.sync_rule import can_sync_in_background
 from hierfl.codecs import add_decoded
 from hierfl.config import CLOUD, Config
 from hierfl.edge.device_selection import DeviceSelector
@@ -112,6 +113,9 @@ class EdgeCluster(InnerNodeFollower):
         self.disk_failure = ""
         self.on_disk_failure: Callable[[], None] = lambda: None
         self._min_devices = count_round_members(config, name)
+        # A device that has lost a round's checkpoint needs the decisions of the one before, too.
+        recovery_rounds = 2 if store and can_sync_in_background(config, name) else 1
+        self._recovery_steps = recovery_rounds * config.algorithm.most_steps
         self._has_trained = False  # whether steps have changed the state since the round's start
         self._masked_sums = MaskedSumCollector(config, name, grid) if config.is_masked else None
         sum_masked = self._masked_sums.sum_adaptations if self._masked_sums else None
@@ -429,7 +433,7 @@ class EdgeCluster(InnerNodeFollower):
             max_examples=MAX_DEVICE_EXAMPLES,
             sample_weights=self._sample_weights,
             recovery_bytes=4 * algorithm.layout.d
-            + config.algorithm.most_steps * algorithm.decision_size(len(names)),
+            + self._recovery_steps * algorithm.decision_size(len(names)),
             resting=names.keys() - {placed[position] for position in sampled},
             children_build_model=True,
             is_region_model=config.tree.parent_of(self.start.node) != CLOUD,

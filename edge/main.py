@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.checkpoint.sync_rule import can_sync_in_background
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.environment import EnvironmentFingerprint
@@ -127,7 +128,12 @@ class EdgeProcess(EdgeShell):
             self._name,
             self._grid,
             self._send_progress,
-            CheckpointStore(self._state_folder, self._name, shared_config_values(self._config)),
+            CheckpointStore(
+                self._state_folder,
+                self._name,
+                shared_config_values(self._config),
+                can_sync_in_background(self._config, self._name),
+            ),
             StepRecordWriter(self._state_folder, self._name).write_round,
             self._resources.enter_context(ThreadExecutor(self._grid)),
         )

@@ -4,6 +4,10 @@ Each checkpoint is a file NAME.ROUND.state with a checksum, written atomically a
 disk. The last two are kept, so that a node can go back by one round if its parent or a child has
 to, and the one of the best model. The cloud also keeps those whose models it has not evaluated yet.
 
+A checkpoint can be synced in the background, while its round runs. It gets its name only then, so a
+crash before that leaves the two earlier ones. A node calls `wait_until_synced` before its last
+answer of the round: no node is then ever more than one round ahead of another's disk.
+
 An unfinished run can be resumed later, even if the node took part in other runs since. The
 checkpoints of a finished run are removed when the node joins another run.
 """
@@ -12,17 +16,25 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from contextlib import suppress
+import threading
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from hierfl.checkpoint.state import Checkpoint, JsonValue, read_checkpoint, serialize_checkpoint
 from hierfl.errors import CheckpointError, HierflError, IncompatibleReleaseError, PayloadError
 from hierfl.file_names import NodeFiles
-from hierfl.process.replace_file import replace_file
-from hierfl.process.retry import retry_temporary_errors
+from hierfl.process.replace_file import (
+    rename_path,
+    replace_file,
+    sync_file,
+    sync_folder,
+    write_new_file,
+)
+from hierfl.process.retry import TEMPORARY_ERRORS, retry_temporary_errors
 
 log = logging.getLogger(__name__)
 
@@ -41,10 +53,12 @@ class RunCheckpoints:
         name: the node's name.
         run: the run's identifier; None: do not check it.
         config: see `Checkpoint`.
+        syncs_in_background: whether `write` may return before the checkpoint is on the disk.
 
     Attributes:
         pinned_rounds: the rounds whose checkpoints are never pruned; the best model's round is
             first.
+        log_files: files that a restart needs too; they are synced before checkpoints are pruned.
     """
 
     def __init__(
@@ -53,48 +67,150 @@ class RunCheckpoints:
         name: str,
         run: str | None = None,
         config: Mapping[str, JsonValue] | None = None,
+        syncs_in_background: bool = False,
     ) -> None:
         self._folder = folder
         self._name = name
         self._run = run
         self._config = config or {}
         self.pinned_rounds: Sequence[int] = ()
+        self.log_files: Sequence[Path] = ()
         # Cached, since listing is slow if many devices share the folder.
         self._written_rounds: list[int] | None = None
         self._has_failed = False
+        self._syncs_in_background = syncs_in_background
+        self._next_write_waits = True
+        self._sync_thread: threading.Thread | None = None
+        self._sync_error: Exception | None = None
 
     def write(self, checkpoint: Checkpoint, needed: int | None = None) -> None:
         """Write a checkpoint, and remove those that are not needed any more.
+
+        Only a checkpoint that follows the last one written is synced in the background.
 
         Args:
             checkpoint: the checkpoint.
             needed: see `prune`; by default the last two are kept.
 
         Raises:
-            CheckpointError: if this fails; earlier checkpoints are unchanged.
+            CheckpointError: if this or the last sync fails; earlier checkpoints are unchanged.
         """
+        self.wait_until_synced()
         parts = serialize_checkpoint(replace(checkpoint, config=self._config, node=self._name))
-        path = self.get_path(checkpoint.round)
+        round_ = checkpoint.round
+        needed = round_ if needed is None else needed
+        path = self.get_path(round_)
+        if self._written_rounds is None:
+            self._written_rounds = self.list_rounds()
+        is_next = self._written_rounds[-1:] == [round_ - 1]
+        waits = self._next_write_waits or not (self._syncs_in_background and is_next)
+        self._next_write_waits = False
+        with self._convert_write_errors(path):
+            self._retry_write(partial(self._write_partial_file, parts, path, waits), path)
+        if waits:
+            self._commit_partial_file(round_, needed)
+            return
+        thread = threading.Thread(target=self._sync_and_commit, args=(round_, needed), name="sync")
         try:
-            if self._has_failed:  # a disk that stays full must not hold up every round
-                self._write(parts, path)
-            else:
-                retry_temporary_errors(lambda: self._write(parts, path), f"write {path}")
-            self._has_failed = False
+            thread.start()
+            self._sync_thread = thread
+        except RuntimeError:  # the process may have no more threads
+            self._sync_and_commit(round_, needed)
+
+    def make_next_write_wait(self) -> None:
+        """Let the next `write` return only when its checkpoint is on the disk."""
+        self._next_write_waits = True
+
+    def wait_until_synced(self) -> None:
+        """Wait until the last checkpoint is on the disk.
+
+        Raises:
+            CheckpointError: once, if it could not be synced; earlier checkpoints are unchanged.
+        """
+        self._join_sync_thread()
+        if (error := self._sync_error) is not None:
+            self._sync_error = None
+            raise error
+
+    def _join_sync_thread(self) -> None:
+        if self._sync_thread is not None:
+            self._sync_thread.join()
+
+    def _write_partial_file(
+        self, parts: Sequence[bytes | memoryview], path: Path, durable: bool
+    ) -> None:
+        make_private_folder(self._folder)
+        _move_aside_if_folder(path)
+        _move_aside_if_folder(self._partial_path)
+        try:
+            write_new_file(self._partial_path, *parts, durable=durable, mode=0o600)
+        except OSError:
+            self._discard_partial_file()  # other nodes may need the space while this one waits
+            raise
+
+    def _sync_and_commit(self, round_: int, needed: int) -> None:
+        path = self.get_path(round_)
+        try:
+            with self._convert_write_errors(path):
+                self._sync_partial_file(path)
+            self._commit_partial_file(round_, needed)
+        except Exception as error:
+            self._sync_error = error
+
+    def _sync_partial_file(self, path: Path) -> None:
+        try:
+            sync_file(self._partial_path)
         except OSError as error:
-            self._has_failed = True
+            if error.errno not in TEMPORARY_ERRORS:
+                raise
+            # A second fsync can succeed without writing anything, so the file is written again.
+            # Its content is read back, since the node's arrays have changed in the meantime.
+            try:
+                with self._retry_write(
+                    partial(_open_regular_file, self._partial_path), path
+                ) as file:
+                    parts = serialize_checkpoint(read_checkpoint(file))
+            except CheckpointError:
+                raise error from None
+            self._retry_write(partial(self._write_partial_file, parts, path, True), path)
+
+    def _commit_partial_file(self, round_: int, needed: int) -> None:
+        """Make the synced file the checkpoint of a round, and remove those that it replaces."""
+        for log_file in self.log_files:
+            with self._convert_write_errors(log_file), suppress(FileNotFoundError):
+                self._retry_write(partial(sync_file, log_file), log_file)
+        path = self.get_path(round_)
+        with self._convert_write_errors(path):
+            self._retry_write(partial(rename_path, self._partial_path, path), path)
+            self._retry_write(partial(sync_folder, self._folder), path)
+        self._has_failed = False
+        before = self._written_rounds or []
+        # Later checkpoints are stale if the node has gone back. Old files are removed only now, so
+        # that a crash always leaves a valid checkpoint.
+        self._remove(self.get_path(later) for later in before if later > round_)
+        self._written_rounds = [*(earlier for earlier in before if earlier < round_), round_]
+        self._prune_rounds(self._written_rounds, needed)
+
+    def _retry_write(self, write: Callable[[], T], path: Path) -> T:
+        # A disk that stays full must not hold up every round.
+        return write() if self._has_failed else retry_temporary_errors(write, f"write {path}")
+
+    @contextmanager
+    def _convert_write_errors(self, path: Path) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self._has_failed = self._next_write_waits = True
+            self._discard_partial_file()
             raise CheckpointError(
                 f"cannot write {path}: {error.strerror}",
                 "Free disk space or repair the folder, and start again: the last valid checkpoint "
                 "is kept.",
             ) from error
-        before = self.list_rounds() if self._written_rounds is None else self._written_rounds
-        # Later checkpoints are stale if the node has gone back. Old files are removed only now, so
-        # that a crash always leaves a valid checkpoint.
-        self._remove(self.get_path(round_) for round_ in before if round_ > checkpoint.round)
-        self._written_rounds = [round_ for round_ in before if round_ < checkpoint.round]
-        self._written_rounds.append(checkpoint.round)
-        self.prune(checkpoint.round if needed is None else needed)
+
+    def _discard_partial_file(self) -> None:
+        with suppress(OSError):
+            self._partial_path.unlink()
 
     def prune(self, needed: int) -> None:
         """Remove the checkpoints before round `needed`, except the last two and pinned rounds.
@@ -102,17 +218,14 @@ class RunCheckpoints:
         Raises:
             CheckpointError: if this fails.
         """
-        rounds = self.list_rounds() if self._written_rounds is None else self._written_rounds
+        self._join_sync_thread()
+        self._prune_rounds(self._written_rounds or self.list_rounds(), needed)
+
+    def _prune_rounds(self, rounds: Sequence[int], needed: int) -> None:
         first = min([needed, *(round_ + 1 - RECENT_CHECKPOINTS_KEPT for round_ in rounds[-1:])])
         left = [round_ for round_ in rounds if round_ >= first or round_ in self.pinned_rounds]
         self._remove(self.get_path(round_) for round_ in rounds if round_ not in left)
         self._written_rounds = left
-
-    def _write(self, parts: Sequence[bytes | memoryview], path: Path) -> None:
-        make_private_folder(self._folder)
-        _move_aside_if_folder(path)
-        _move_aside_if_folder(self._partial_path)
-        replace_file(path, *parts, temporary=self._partial_path, mode=0o600)
 
     def read(self, round_: int) -> Checkpoint | None:
         """Return the checkpoint of a round, or None if there is no valid one.
@@ -171,6 +284,7 @@ class RunCheckpoints:
         return found
 
     def _load(self, round_: int, arrays: Container[str] | None = None) -> Checkpoint:
+        self._join_sync_thread()
         with _open_regular_file(self.get_path(round_)) as file:
             checkpoint = read_checkpoint(file, arrays)
         if checkpoint.node != self._name:
@@ -183,6 +297,7 @@ class RunCheckpoints:
 
     def list_rounds(self) -> list[int]:
         """Return the rounds with a checkpoint, valid or not, in order."""
+        self._join_sync_thread()
         pattern = NodeFiles(self._folder, self._name).checkpoint_pattern
         try:
             names = [entry.name for entry in self._folder.iterdir()]
@@ -263,6 +378,7 @@ class RunCheckpoints:
 
     def write_notes(self, checkpoint: Checkpoint) -> None:
         """Write a cache of recomputable results to `notes_path`; unsynced, and may fail."""
+        self._join_sync_thread()  # it uses the same temporary file
         parts = serialize_checkpoint(replace(checkpoint, node=self._name))
         with suppress(OSError):
             replace_file(
@@ -299,14 +415,20 @@ class CheckpointStore:
         folder: the state folder, which other nodes may use too.
         name: the node's name.
         config: see `Checkpoint`.
+        syncs_in_background: see `RunCheckpoints` and `can_sync_in_background`.
     """
 
     def __init__(
-        self, folder: Path, name: str, config: Mapping[str, JsonValue] | None = None
+        self,
+        folder: Path,
+        name: str,
+        config: Mapping[str, JsonValue] | None = None,
+        syncs_in_background: bool = False,
     ) -> None:
         self._folder = folder
         self._name = name
         self._config = config
+        self._syncs_in_background = syncs_in_background
 
     def make_sibling_store(self, part: str) -> CheckpointStore:
         """Return a store for another part of the node's state."""
@@ -321,7 +443,9 @@ class CheckpointStore:
         # The id comes from a peer and becomes a folder name, so it must not contain a path.
         if not _RUN_ID_PATTERN.fullmatch(run):
             raise PayloadError(f"{run!r:.80} as a run's identifier")
-        return RunCheckpoints(self._folder / run, self._name, run, self._config)
+        return RunCheckpoints(
+            self._folder / run, self._name, run, self._config, self._syncs_in_background
+        )
 
     def list_runs(self) -> list[str]:
         """Return the runs with checkpoints, valid or not, newest first."""

@@ -42,21 +42,30 @@ def replace_file(
     """
     temporary = temporary or path.with_name(f"{path.name}.part")
     try:
-        temporary.unlink(missing_ok=True)
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        with os.fdopen(descriptor, "wb") as file:
-            file.writelines(data)
-            if durable:
-                # Sync before the rename, or a power failure could leave an empty file in place.
-                file.flush()
-                os.fsync(file.fileno())
+        # Sync before the rename, or a power failure could leave an empty file in place.
+        write_new_file(temporary, *data, durable=durable, mode=mode)
         rename_path(temporary, path)
         if durable:
-            _sync_folder(path.parent)
+            sync_folder(path.parent)
     except OSError:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)  # free the space if the disk is full
         raise
+
+
+def write_new_file(path: Path, *data: bytes | memoryview, durable: bool, mode: int) -> None:
+    """Remove a file if it exists, and write it anew; see `replace_file` for the arguments.
+
+    Raises:
+        OSError: if this fails; a part of the file may be left.
+    """
+    path.unlink(missing_ok=True)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    with os.fdopen(descriptor, "wb") as file:
+        file.writelines(data)
+        if durable:
+            file.flush()
+            os.fsync(file.fileno())
 
 
 def rename_path(old: Path, new: Path) -> None:
@@ -98,7 +107,7 @@ def replace_folder(folder: Path, new: Path) -> None:
             rename_path(new, folder)
         finally:
             restore_folder(folder)
-    _sync_folder(folder.parent)
+    sync_folder(folder.parent)
     for replaced in (new, former):
         shutil.rmtree(replaced, ignore_errors=True)
 
@@ -117,10 +126,15 @@ def sync_files(folder: Path, pattern: str = "*") -> None:
         OSError: if the disk fails.
     """
     for path in filter(Path.is_file, folder.glob(pattern)):
-        with path.open("r+b") as file:  # Windows syncs only files that are open for writing
-            os.fsync(file.fileno())
-    _sync_folder(folder)
-    _sync_folder(folder.parent)
+        sync_file(path)
+    sync_folder(folder)
+    sync_folder(folder.parent)
+
+
+def sync_file(path: Path) -> None:
+    """Let a file's content survive a power failure; raise OSError if the disk fails."""
+    with path.open("r+b") as file:  # Windows syncs only files that are open for writing
+        os.fsync(file.fileno())
 
 
 def _get_former_path(folder: Path) -> Path:
@@ -135,7 +149,7 @@ def _exchange_paths(one: Path, other: Path) -> bool:
     )
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
     """Sync a folder, so that a rename survives a power failure. Windows cannot open folders."""
     if sys.platform == "win32":
         return

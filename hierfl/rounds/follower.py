@@ -23,7 +23,7 @@ from hierfl.algorithms.base import Step
 from hierfl.algorithms.schedule import decode_learning_rate
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
-from hierfl.errors import TooFewMembers
+from hierfl.errors import CheckpointError, TooFewMembers
 from hierfl.link.frames import PROTOCOL_REVISION, REVISION_ACCEPTS_PRIVACY
 from hierfl.numerics.layout import Layout
 from hierfl.protocol.messages import (
@@ -120,7 +120,7 @@ class RoundFollower(ABC):
     # -- the run ---------------------------------------------------------------------------------
 
     def join_run(self, run: str) -> None:
-        """Join a run, from its last checkpoint if there is one; do nothing if already joined.
+        """Join a run, from its last checkpoint if there is one; call this at each connection.
 
         Raises:
             PayloadError: if `run` is not a valid identifier.
@@ -130,6 +130,8 @@ class RoundFollower(ABC):
             self._unwritten = None
             self._checkpoints = self._store.join_run(run)
             self._checkpoints.restore_last(self._resume_from_checkpoint)
+        # A parent that was restarted may lack the decisions with which this node repeats a round.
+        self._make_next_write_wait()
 
     def finish_run(self) -> None:
         """Mark the run as finished in the checkpoints; see `RunCheckpoints.mark_finished`."""
@@ -189,6 +191,7 @@ class RoundFollower(ABC):
         # The base after the last round is the final model; its learning rate is 0.
         check_round_and_step(round_, self._total_rounds + 1)
         lr = decode_learning_rate(base.lr)
+        self._wait_for_checkpoint()
         if self._unwritten is not None:
             # While this fails, the node asks for no model. Then it goes on as after a restart.
             self._write_checkpoint(self._unwritten)
@@ -197,6 +200,8 @@ class RoundFollower(ABC):
         self.pin_best_round(base.best)
         self._references = base.references
         self._has_final_base = not lr or round_ > self._total_rounds
+        if self._has_final_base or base.rests:  # the acknowledgement is the round's last answer
+            self._make_next_write_wait()
         has_lost_state = False
         # After a restart or a reconnection, the parent repeats a base that the node has had. A
         # change must not be applied twice, so the node stays or returns to its checkpoint.
@@ -264,10 +269,28 @@ class RoundFollower(ABC):
             CheckpointError: if this fails.
         """
         if self._checkpoints is not None:
+            self._wait_for_checkpoint()
             self._checkpoints.pinned_rounds = self._list_pinned_rounds()
             self._unwritten = checkpoint
             self._checkpoints.write(checkpoint)
             self._unwritten = None
+
+    def _make_next_write_wait(self) -> None:
+        if self._checkpoints is not None:
+            self._checkpoints.make_next_write_wait()
+
+    def _wait_for_checkpoint(self) -> None:
+        """Wait until the round's checkpoint is on the disk, before the parent can end the round.
+
+        Raises:
+            CheckpointError: if it could not be synced; the node then goes on as after a restart.
+        """
+        if self._checkpoints is not None:
+            try:
+                self._checkpoints.wait_until_synced()
+            except CheckpointError:
+                self._checkpoints.restore_last(self._restore_checkpoint)
+                raise
 
     def _list_pinned_rounds(self) -> list[int]:
         """Return the checkpoints to keep: the best, and the last, which may become the best."""
@@ -364,6 +387,7 @@ class InnerNodeFollower(RoundFollower):
 
         Raises:
             PayloadError: if `parent_opening` is malformed.
+            CheckpointError: if the round's checkpoint could not be synced.
             RunFailed: if too many children fail for the quorum.
         """
         check_round_and_step(round_, self._total_rounds)
@@ -375,6 +399,7 @@ class InnerNodeFollower(RoundFollower):
                 self._ack = self._sync_children(evaluate=False)
             self._is_ready = False
             self._report = self._train_round(parent_opening)
+            self._wait_for_checkpoint()
         return self._report
 
     @property

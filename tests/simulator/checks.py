@@ -84,16 +84,27 @@ class Referee:
     # -- safety ----------------------------------------------------------------------------------
 
     def note_cluster_round(self, edge: EdgeCluster) -> None:
-        """Remember whose ballots an edge has counted."""
+        """Remember whose ballots an edge has counted, and whom it has not sampled."""
         voters = {child.name for child in edge._grid.roster if child.voter.has_voted}
-        self._voters[edge.start.node, edge.start.round, edge._coordinator.hash] = voters
+        voters |= {
+            edge._grid.names[node_id]
+            for node_id in edge._coordinator.resting
+            if self._config.algorithm.participation < 1
+        }
+        self._voters[
+            self._make_round_key(edge.start.node, edge.start.round, edge._coordinator.hash)
+        ] = voters
+
+    def _make_round_key(self, edge: str, round_: int, base_hash: str) -> tuple[str, int, str]:
+        # With overlap, an edge does not start from its parent's base.
+        return edge, round_, "" if self._config.overlap.rounds else base_hash
 
     def check_round(self, parent: RoundRunner, result: RoundResult) -> None:
         """Check a round that the cloud or a region has ended."""
         self._scheduler.note(parent.node, f"ends round {result.round}, absent: {result.absent}")
         votes = Counter[str]()
         for edge in result.voters.keys() & self._tree.clusters.keys():
-            key = (edge, result.round, parent.coordinator.hash)
+            key = self._make_round_key(edge, result.round, parent.coordinator.hash)
             self._require(key in self._voters, f"replicas: {edge} has trained another model")
             votes.update(self._voters.get(key, ()))
         for edge in self._tree.children[parent.node]:
@@ -144,6 +155,11 @@ class Referee:
         lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
         if [line["round"] for line in lines] != [*range(1, self._rounds + 1)]:
             raise Violation("summary: metrics.jsonl does not have each round once")
+        if (
+            self.federation.schedule.must_keep_hash
+            and _read_json(run / "summary.json")["faults"]["lost"]
+        ):
+            raise Violation("state: a node has lost its state")
         absences = Counter(name for line in lines for name in line.get("absent") or ())
         if absences != Counter(_read_json(run / "summary.json").get("missed_rounds")):
             raise Violation(f"summary: missed_rounds is not {dict(absences)}")
@@ -331,6 +347,8 @@ class Referee:
         must_finish = self._machines if has_recovered else schedule.must_finish
         for name, machine in self._machines.items():
             needs_model = machine.exit_code == 0 or name in must_finish
+            if self._config.overlap.rounds and name in self._tree.devices:
+                needs_model = False  # it ends with its cluster's model
             if needs_model and not self._has_final_model(name, name not in must_finish):
                 raise Violation(f"model: {name} lacks it, and its exit code is {machine.exit_code}")
             if needs_model and self._config.adapt and name in self._tree.devices:

@@ -1,4 +1,4 @@
-"""Lets the writes of simulated nodes fail, whichever function of Python makes them."""
+"""Lets the writes of simulated nodes fail or get lost, whichever function makes them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,47 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 _CHANGES = frozenset(["open", "os.mkdir", "os.rename", "os.remove", "os.rmdir"])
+
+
+class SyncedFiles:
+    """What a disk keeps in a power cut: only the synced contents and names of files.
+
+    Removals take effect at once, which is the worse case. So do changes of folders.
+    """
+
+    def __init__(self) -> None:
+        self._contents: dict[int, bytes] = {}  # by inode
+        self._inodes: dict[int, dict[str, int]] = {}  # by the folder's inode, and name
+
+    def sync(self, descriptor: int, wait: Callable[[], None]) -> None:
+        """Keep a file or folder as it is now, unless the process ends during `wait`."""
+        path = Path(f"/proc/self/fd/{descriptor}")
+        inode = path.stat().st_ino
+        if path.is_dir():
+            inodes = {entry.name: entry.inode() for entry in os.scandir(path)}
+            wait()
+            self._inodes[inode] = inodes
+        else:
+            content = path.read_bytes()
+            wait()
+            self._contents[inode] = content
+
+    def drop_unsynced_writes(self, folder: Path) -> None:
+        """Leave in a folder what a power cut leaves."""
+        for path in [*filter(Path.is_file, folder.rglob("*"))]:
+            inodes = self._inodes.get(path.parent.stat().st_ino, {})
+            if path.name not in inodes:
+                path.unlink()
+                continue
+            content = self._contents.get(inodes[path.name], b"")
+            if content != path.read_bytes():
+                path.write_bytes(content)
+            inodes[path.name] = path.stat().st_ino
+            self._contents[inodes[path.name]] = content
 
 
 def install_disk_faults(find_fault: Callable[[str], str]) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 from hierfl.cli import roles
 from hierfl.cli.run_context import RESTART_EXIT_CODE
 from hierfl.errors import ConfigError, HierflError
+from tests.simulator.disks import SyncedFiles
 from tests.simulator.network import Network
 from tests.simulator.nodes import run_command
 from tests.simulator.rpc import route_grpc
@@ -86,6 +87,7 @@ class Federation:
         self.changed_at = 0.0
         self.open_faults = 0
         self.on_process_end: Callable[[Machine], None] = lambda machine: None
+        self._synced_files = SyncedFiles()
         self._rounds = count()
         self._pids = count(2)
         self._pauses = Counter[Process]()
@@ -118,6 +120,15 @@ class Federation:
         machine = self.machines.get(getattr(self.scheduler.process, "name", ""))
         is_broken = machine and machine.disk_faults and path.startswith(str(machine.folder))
         return machine.disk_faults[-1] if is_broken else ""
+
+    def sync_file(self, descriptor: int) -> None:
+        """Stand in for `os.fsync` in the running process."""
+
+        def wait() -> None:
+            if seconds := self.schedule.sync_s.get(self.scheduler.process.name):
+                SYSTEM.sleep(seconds)
+
+        self._synced_files.sync(descriptor, wait)
 
     # -- processes -------------------------------------------------------------------------------
 
@@ -202,6 +213,8 @@ class Federation:
             self._end_process(machine)
         if fault.kind == "pause":
             process.is_paused = True
+        elif fault.kind == "power cut":
+            self._synced_files.drop_unsynced_writes(machine.folder)
         elif fault.kind == "lost disk":
             shutil.rmtree(machine.folder, ignore_errors=True)
             machine.lost_disks += 1

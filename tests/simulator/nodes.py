@@ -179,7 +179,6 @@ def detach_from_machine() -> None:
         "edge.trained_model.run_in_subprocess": lambda name, *args: resolve_name(name)(*args),
     }.items():
         replace_attribute(f"hierfl.{reference}", value)
-    os.fsync = do_nothing
     time.process_time = lambda: 0.0  # replies carry it, and a seed must repeat their bytes
     os.getpid = lambda: getattr(SYSTEM.scheduler.process, "pid", 1)
     socket.socket.connect = socket.socket.bind = refuse_socket

@@ -18,6 +18,9 @@ DISK_FAULT_KINDS = ("full disk", "read-only disk")
 FIRST_LONG_SEED = 10_000
 """From this seed on, all faults are repaired, and the federation goes on long after that."""
 
+FIRST_CARD_SEED = 100_000
+"""From this seed on, some disks sync slowly, and power cuts must not change the hash."""
+
 _KEEP_BEST = {"keep_best": True, "prefer_best": True}
 
 
@@ -57,6 +60,7 @@ class Schedule:
         rounds: those of each run.
         nights: the number of runs, with `repeat`.
         step_s: the time that a device needs for a ballot.
+        sync_s: the time that an fsync takes, by node; none at other nodes.
     """
 
     topology: dict[str, Any]
@@ -71,6 +75,7 @@ class Schedule:
     rounds: int = ROUNDS
     nights: int = 2
     step_s: float = 0.0
+    sync_s: dict[str, float] = field(default_factory=dict)
 
 
 def make_edge(name: str, devices: int, **keys: Any) -> dict[str, Any]:
@@ -88,6 +93,8 @@ def iter_links(parent: str, node: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 def draw_schedule(seed: int) -> Schedule:
     """Return the schedule of a seed."""
+    if seed >= FIRST_CARD_SEED:
+        return _draw_card_schedule(seed)
     if seed >= FIRST_LONG_SEED:
         return _draw_long_schedule(seed)
     draw = random.Random(seed)
@@ -131,6 +138,44 @@ def _draw_long_schedule(seed: int) -> Schedule:
             node = "cloud" if kind in ("kill", "power cut") and draw.random() < 0.3 else node
             faults.append(Fault(kind, node, lasts_s, first, delay_s, parent * (kind == "cut")))
     return replace(schedule, faults=faults)
+
+
+def _draw_card_schedule(seed: int) -> Schedule:
+    """Return a run that needs all nodes, in which one, some or all of them lose their power."""
+    draw = random.Random(seed)
+    edges = [make_edge("east", 2), make_edge("west", 1)]
+    # With such small batches, one device's momentum changes the decisions.
+    algorithm = {"lr": 0.3, "batch_size": 1, "edge_steps": draw.choice([1, 3, 8])}
+    region = {"name": "region", "edges": edges, "rounds": draw.choice([1, 2, 3])}
+    features = [
+        {},
+        {"edges": [region]},
+        {"overlap": {"rounds": 1}, "data": {"partition": {"kind": "iid"}}},
+        {"evaluate": _KEEP_BEST, "algorithm": {**algorithm, "name": "ef-lion"}},
+        {"algorithm": {**algorithm, "participation": 0.5}},
+        {"algorithm": {**algorithm, "name": "dc-hier-signsgd"}},
+        {"algorithm": {**algorithm, "name": "hier-sgd"}},
+        {"edges": [make_edge("east", 3)], "privacy": {"kind": "secure-sum"}, "weights": "equal"},
+    ]
+    topology = {"edges": edges, "algorithm": algorithm, **features[seed % len(features)]}
+    nodes = ["cloud", *(child for child, _ in iter_links("cloud", topology))]
+    sync_s = {node: draw.choice([0, 0.05, 0.5, 2]) for node in nodes}
+    faults = []
+    for after_round in draw.sample(range(1, 6), draw.choice([1, 2, 3])):
+        delay_s = round(draw.uniform(0, draw.choice([1, 5])), 3)
+        kind = draw.choice(["power cut", "power cut", "kill"])
+        for node in draw.sample(nodes, draw.choice([1, 2, len(nodes)])):
+            faults.append(Fault(kind, node, draw.choice([1, 3, 15]), after_round, delay_s))
+    return Schedule(
+        topology,
+        faults,
+        seed,
+        is_deployed=True,
+        must_finish=(*nodes,),
+        must_keep_hash=True,
+        rounds=5,
+        sync_s=sync_s,
+    )
 
 
 def _draw_project_keys(draw: random.Random, topology: dict[str, Any]) -> dict[str, Any]:
@@ -242,7 +287,36 @@ def _make_bad_card(kind: str, device: str, **keys: Any) -> Schedule:
     return Schedule(topology, [fault], must_finish=(device,), rounds=9, step_s=5)
 
 
+def _make_slow_card(slow_node: str, is_cut_everywhere: bool, **algorithm: Any) -> Schedule:
+    """Return a power cut while a node syncs, which takes longer than the steps of a round."""
+    topology = {
+        "edges": _TWO_EDGES[:1],
+        "algorithm": {"lr": 0.3, "batch_size": 1, "edge_steps": 8, **algorithm},
+    }
+    nodes = ("cloud", "east", "e1", "e2")
+    cut_nodes = nodes if is_cut_everywhere else [slow_node]
+    faults = [Fault("power cut", node, 3, after_round=3, delay_s=0.5) for node in cut_nodes]
+    return Schedule(
+        topology,
+        faults,
+        delay_s=0.002,
+        must_finish=nodes,
+        must_keep_hash=True,
+        rounds=6,
+        sync_s={slow_node: 2},
+    )
+
+
 NAMED_SCHEDULES = {
+    **{
+        f"{node}-loses-power-in-a-sync": _make_slow_card(node, False)
+        for node in ("cloud", "east", "e1")
+    },
+    **{
+        f"all-lose-power-while-{node}-syncs": _make_slow_card(node, True)
+        for node in ("cloud", "east", "e1")
+    },
+    "resting-device-loses-power": _make_slow_card("e1", False, participation=0.5),
     "late-cloud": _make_late_cloud(data={"partition": {"kind": "iid"}}),
     "late-cloud-with-own-data": _make_late_cloud(),
     "full-card": _make_bad_card("full disk", "e2", failover={"after": 10}),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 import tempfile
 import traceback
@@ -54,6 +55,7 @@ class Simulator(logging.Handler):
         self._observe("clients.device.TrainingDevice.vote", self._end_vote)
         self._observe_summed_statistics()
         install_disk_faults(self._prepare_write)
+        os.fsync = self._sync_file
 
     def run(self, name: str) -> Outcome:
         """Run the schedule with a name or a seed."""
@@ -131,6 +133,9 @@ class Simulator(logging.Handler):
         referee = self._referees[-1]
         referee.check_before_write(path)
         return referee.federation.find_disk_fault(path)
+
+    def _sync_file(self, descriptor: int) -> None:
+        self._referees[-1].federation.sync_file(descriptor)
 
     def _end_vote(self, device: object, ballot: object) -> None:
         self._crash_if_looping()

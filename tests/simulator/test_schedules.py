@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulator.schedules import FIRST_LONG_SEED, NAMED_SCHEDULES
+from tests.simulator.schedules import FIRST_CARD_SEED, FIRST_LONG_SEED, NAMED_SCHEDULES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the simulator forks")
 
@@ -55,6 +55,13 @@ def test_known_faults_and_random_schedules() -> None:
 @pytest.mark.timeout(600)
 def test_nodes_recover() -> None:
     assert f"{len(RECOVERY_SEEDS)} schedules" in simulate(*map(str, RECOVERY_SEEDS))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("count", [8, pytest.param(200, marks=pytest.mark.schedules)])
+def test_power_cuts_on_slow_cards_keep_the_hash(count: int) -> None:
+    assert f"{count} schedules" in simulate(f"{FIRST_CARD_SEED}-{FIRST_CARD_SEED + count - 1}")
 
 
 @pytest.mark.slow

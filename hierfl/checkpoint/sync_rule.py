@@ -1,0 +1,35 @@
+"""Decides which nodes go on with a round while its checkpoint is synced to the disk."""
+
+from __future__ import annotations
+
+from hierfl.config import CLOUD, Config
+from hierfl.config.boards import list_gateways
+
+
+def can_sync_in_background(config: Config, name: str) -> bool:
+    """Return whether a node may lose the checkpoint of a round that it has begun.
+
+    The node then repeats the round before with all nodes below it. These must be able to go back,
+    and the result must be the one that other nodes have already used.
+    """
+    tree = config.tree
+    may_differ = (
+        min(config.quorum.devices, config.quorum.edges) < 1
+        or tree.min_children
+        or config.moves_devices
+        or config.repeat is not None  # such a run resumes without the nodes that are missing
+        or config.algorithm.round_time is not None
+        or (name == CLOUD and config.cloud.strategy is not None)  # it may draw random numbers
+    )
+    cannot_go_back = (
+        config.privacy is not None  # what a device has released must not be forgotten
+        or config.overlap.rounds
+        or list_gateways(tree)
+        or config.runtime == "memory"
+        # A region keeps the last two rounds of its children, not of its parent.
+        or any(
+            child in tree.children and child not in tree.clusters
+            for child in tree.children.get(name, ())
+        )
+    )
+    return not (may_differ or cannot_go_back)
