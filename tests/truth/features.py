@@ -155,8 +155,8 @@ FEATURES = {
     # In one process, the speeds make a round's steps the same on any machine.
     "round_time": make_switch({"algorithm.round_time": "0.2s", "speeds": {"pi-*": "18ms"}}),
     "overlap": make_switch({"overlap.rounds": 1}),
-    # It has state, and its own copy of the model.
-    "strategy": make_switch({"cloud.strategy": {"FedAvgM": {"server_momentum": 0.1}}}),
+    # The properties' limits hold for the mean; server momentum would need its own learning rate.
+    "strategy": make_switch({"cloud.strategy": "FedAvg"}),
     "channel": make_switch({"channel": {"kind": "errors", "ballot_loss": 0.1}}),
     "privacy": Feature(
         {
