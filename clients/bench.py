@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import platform
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from time import perf_counter
 
 import numpy as np
@@ -20,6 +20,7 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.link import link_pb2 as pb
 from hierfl.planning.forecast import forecast_traffic
 from hierfl.planning.plan import RunPlan, make_plan
+from hierfl.process.core_shares import count_own_cores
 from hierfl.process.resources import count_usable_cores, read_peak_memory
 from hierfl.protocol.messages import Base
 from hierfl.protocol.vectors import vector_to_bytes
@@ -27,7 +28,7 @@ from hierfl.tls.policy import is_loopback_address
 from hierfl.units import format_bytes, format_count, format_duration
 
 MEASUREMENT_S = 3.0
-"""The duration of each of the two measurements (gradients, votes), in seconds."""
+"""The duration of each measurement (gradients, votes), in seconds."""
 
 EDGE_TIME_PER_BALLOT_S = 0.9e-3
 """An edge's time per device and step, with the exchange over loopback, as measured by
@@ -48,6 +49,8 @@ class DeviceBenchmark:
         sent_bytes_per_step: payload bytes that the device sends per step, averaged over the run.
         received_bytes_per_step: payload bytes that it receives per step.
         peak_memory_bytes: peak memory of this process, bytes.
+        threads: the device's number of threads, with which the times above were measured.
+        gradient_s_by_threads: seconds per gradient with one thread, with these, and on all cores.
     """
 
     parameter_count: int
@@ -58,6 +61,8 @@ class DeviceBenchmark:
     sent_bytes_per_step: float
     received_bytes_per_step: float
     peak_memory_bytes: int
+    threads: int = 1
+    gradient_s_by_threads: Mapping[int, float] = field(default_factory=dict)
 
 
 def benchmark_device(config: Config, name: str, seconds: float) -> DeviceBenchmark:
@@ -70,8 +75,13 @@ def benchmark_device(config: Config, name: str, seconds: float) -> DeviceBenchma
     data = load_node_data(config, name)
     trainer = make_trainer(config, name, data, require_facts(data))
     rng = np.random.Generator(np.random.PCG64(config.seed))
-    gradient_s = _measure_median_seconds(lambda: trainer.compute_gradient(rng), seconds)
     model = trainer.model
+    threads = model.threads or get_torch_thread_count()
+    gradient_s = {}
+    for count in sorted({1, threads, count_own_cores()}):
+        model.threads = count
+        gradient_s[count] = _measure_median_seconds(lambda: trainer.compute_gradient(rng), seconds)
+    model.threads = threads
     plan = make_plan(config, model.layout, model.buffer_layout.d)
     # Masking needs the keys of other devices, so the benchmark runs without it.
     unmasked_config = config.model_copy(update={"privacy": None}) if config.is_masked else config
@@ -88,23 +98,26 @@ def benchmark_device(config: Config, name: str, seconds: float) -> DeviceBenchma
     return DeviceBenchmark(
         model.layout.d,
         trainer.batch_size,
-        gradient_s,
+        gradient_s[threads],
         vote_s,
-        estimate_step_seconds(config, vote_s),
+        estimate_step_seconds(config, vote_s, threads),
         sent["device_up"] / (steps * devices),
         sent["device_down"] / (steps * devices),
         read_peak_memory(),
+        threads,
+        gradient_s,
     )
 
 
-def estimate_step_seconds(config: Config, vote_s: float) -> float:
+def estimate_step_seconds(config: Config, vote_s: float, threads: int = 1) -> float:
     """Estimate the seconds per step of the federation, if each device takes `vote_s` to vote.
 
     If all nodes run on one machine, they share its cores.
     """
     clusters = [len(names) for names in config.tree.clusters.values()]
     if is_single_machine(config):
-        return (vote_s + EDGE_TIME_PER_BALLOT_S) * max(1.0, sum(clusters) / count_usable_cores())
+        devices_at_once = max(1.0, count_usable_cores() / threads)
+        return (vote_s + EDGE_TIME_PER_BALLOT_S) * max(1.0, sum(clusters) / devices_at_once)
     return vote_s + EDGE_TIME_PER_BALLOT_S * max(clusters)
 
 
@@ -167,7 +180,7 @@ def format_benchmark(config: Config, name: str, benchmark: DeviceBenchmark) -> l
     )
     return [
         f"{name}: {config.model_name} of {parameters}, batch {benchmark.batch_size}, "
-        f"{format_count(get_torch_thread_count(), 'torch thread')}, {platform.machine()}",
+        f"{format_count(benchmark.threads, 'torch thread')}, {platform.machine()}",
         f"gradient  {_format_duration(benchmark.gradient_s)}",
         f"vote      {_format_duration(benchmark.vote_s)}: {settings.name}, "
         "with its gradients and a decision",
@@ -176,7 +189,17 @@ def format_benchmark(config: Config, name: str, benchmark: DeviceBenchmark) -> l
         f"pace      {rate:.1f} steps/s at best, {where} and no network delay; "
         f"{format_count(steps, 'step')} in {format_duration(steps * benchmark.step_s)}",
         f"memory    {format_bytes(benchmark.peak_memory_bytes)} at its peak",
+        *_compare_threads(benchmark.gradient_s_by_threads),
     ]
+
+
+def _compare_threads(gradient_s: Mapping[int, float]) -> list[str]:
+    """Return a line with a gradient's time for each number of threads; none on a single core."""
+    if len(gradient_s) < 2:
+        return []
+    times = ", ".join(f"{1000 * gradient_s[count]:.1f} ms with {count}" for count in gradient_s)
+    fastest = min(gradient_s, key=gradient_s.__getitem__)
+    return [f"threads   a gradient takes {times}: `threads: {fastest}` is fastest"]
 
 
 def _format_duration(seconds: float) -> str:

@@ -13,6 +13,7 @@ from hierfl.cloud.training import make_server_app
 from hierfl.cloud.views.base import Listening, View
 from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD, Config
+from hierfl.file_names import RunFiles
 from hierfl.learning.training.setup import compute_model_fingerprint
 from hierfl.link.base_grid import DEFAULT_RUN_ID, BaseGrid
 from hierfl.link.bind import wait_for_address
@@ -31,6 +32,7 @@ from hierfl.rounds.model_holders import (
 from hierfl.rounds.model_source import choose_model_source, list_fetching_edges
 from hierfl.runs.node_recorder import NodeRecorder
 from hierfl.runs.repeated import find_run_model
+from hierfl.runs.thread_record import keep_run_threads
 from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.units import join_names
 
@@ -83,6 +85,9 @@ def run_cloud_node(
             options=options,
             attendance=attendance,
             check_children=check_children,
+        )
+        initial.model.threads = keep_run_threads(
+            out / RunFiles.CHECKPOINTS, initial.run_id, CLOUD, initial.model.threads
         )
         wait_for_address(options["address"], report=observers.report_waiting)
         grid: LinkGrid = LinkGrid(

@@ -44,7 +44,7 @@ class RunFiles:
     )
     APP_JOURNAL = f"{CHECKPOINTS}/replies"  # what the cloud of a Flower app needs to resume
     APP_TRAFFIC = f"{APP_JOURNAL}/traffic.json"
-    STEPS = "steps"  # the step records of a run in one process
+    STEPS = "steps"  # the step and thread records of a run in one process
     LOGS = "logs"
     HOSTS = "hosts.json"  # this and the next two are of runs with `--hosts`
     APP_FILES = "app-files"
@@ -138,6 +138,11 @@ class NodeFiles:
     def step_record(self) -> Path:
         """Per run: who has voted in each step of an edge."""
         return self.folder / f"{self.name}.steps.jsonl"
+
+    @property
+    def thread_record(self) -> Path:
+        """Per run: the node's number of threads."""
+        return self.folder / f"{self.name}.threads"
 
     @property
     def placement_record(self) -> Path:

@@ -26,6 +26,7 @@ from hierfl.deploy.containers.start import NODE_HOME
 from hierfl.deploy.containers.uplink import ALL_INTERFACES, UPLINK_VARIABLE
 from hierfl.errors import ConfigError
 from hierfl.learning.models.network_files import list_network_files
+from hierfl.process.core_shares import CONTAINERS_VARIABLE
 from hierfl.quoting import escape_compose_value
 from hierfl.tls.revocation import REVOCATION_FILE_NAME
 
@@ -80,6 +81,7 @@ class _NodeServiceBuilder:
         self._add_app_folders()
         self._add_encoder()
         self._add_link()
+        self._add_core_share()
         if self._role != "device":
             networks.append(self._name)
         if "ports" in self._gateway_keys:
@@ -269,6 +271,11 @@ class _NodeServiceBuilder:
         elif self._project.hub_encoder is not None:
             self._mounts.append(f"{layout.HUB_VOLUME}:{layout.ENCODER_PATH}:ro")
             self._environment["HF_HUB_CACHE"] = layout.ENCODER_PATH
+
+    def _add_core_share(self) -> None:
+        if self._config.threads is not None:
+            devices = [*self._project.roles.values()].count("device")
+            self._environment[CONTAINERS_VARIABLE] = str(max(1, devices))
 
     def _add_link(self) -> None:
         links = self._project.list_links(self._name)

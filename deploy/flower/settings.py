@@ -89,7 +89,7 @@ _FORBIDDEN_TOPOLOGY_KEYS = {
 }
 """The topology keys that cannot be set in the run config's `topology`, with the reason."""
 
-_KEYS_WITH_NODE_NAMES = ("device", "faults", "allowed_edges", "links")
+_KEYS_WITH_NODE_NAMES = ("device", "threads", "faults", "allowed_edges", "links")
 """Topology keys that can name nodes, and so cannot be checked before the discovery."""
 
 _DISCOVERY_FIELDS = {field.name.replace("_", "-"): field for field in fields(DiscoverySettings)}

@@ -37,6 +37,7 @@ from hierfl.deploy.launcher.workers import WorkerEventRelay, fork_workers
 from hierfl.edge.inner_node import AnyInnerNode, make_inner_node
 from hierfl.edge.inner_node import make_inner_node_app as edge_app
 from hierfl.file_names import NodeFiles, RunFiles
+from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import count_gpus
 from hierfl.learning.training.class_coverage import collect_class_warnings
 from hierfl.learning.training.node_data import (
@@ -60,10 +61,12 @@ from hierfl.link.base_grid import DEFAULT_RUN_ID, BaseGrid
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 from hierfl.planning.plan import RunPlan, check_runtime, make_plan
+from hierfl.process.core_shares import count_own_cores
 from hierfl.process.resources import count_usable_cores
 from hierfl.runs.new_rows import save_sample_count
 from hierfl.runs.repeated import read_previous_facts
 from hierfl.runs.step_record import RoundRecord, StepRecordWriter
+from hierfl.runs.thread_record import write_thread_record
 
 log = logging.getLogger(__name__)
 
@@ -96,7 +99,7 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
     trained_samples = check_held_out_samples(config, data_by_node, out / RunFiles.CHECKPOINTS)
     for remark in collect_class_warnings(config, data_by_node):
         log.warning("%s", remark)
-    cores = count_worker_cores(config, data_by_node)
+    workers = min(count_worker_cores(config, data_by_node), len(config.tree.children[CLOUD]))
     relay = WorkerEventRelay(view)
     with ExitStack() as stack:
         state = None
@@ -106,10 +109,9 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
 
         def make_grid(parent: str, children: Mapping[str, RequestResponder]) -> BaseGrid:
             quorum = config.quorum_of(parent)
-            number = min(cores, len(children))
-            if parent != CLOUD or number < 2:
+            if parent != CLOUD or workers < 2:
                 return MemoryGrid(children, quorum)
-            return stack.enter_context(fork_workers(children, quorum, number, relay))
+            return stack.enter_context(fork_workers(children, quorum, workers, relay))
 
         run_with_loaded_data(
             config,
@@ -120,6 +122,7 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
             make_grid,
             _make_round_recorder(config, out),
             state,
+            1 if config.is_simulated else workers,
         )
     # Saved only at the end: with a folder of checkpoints, an unfinished run would look resumable.
     for record in trained_samples:
@@ -179,6 +182,7 @@ def run_with_loaded_data(
     make_grid: GridFactory,
     record: RoundRecorder,
     state: Path | None = None,
+    workers: int = 1,
 ) -> None:
     """Run all nodes in this process, with data that are loaded; see `run_in_memory`.
 
@@ -192,6 +196,7 @@ def run_with_loaded_data(
             simulated.
         record: called after each round of an edge.
         state: a folder for the devices' checkpoints, if they keep models or must undo rounds.
+        workers: the number of processes in which `make_grid` lets the devices compute.
     """
     data = keep_start_classes(config, data_by_node[CLOUD])
     if data.shared_classes:
@@ -208,6 +213,8 @@ def run_with_loaded_data(
         trainers = {name: make_trainer(config, name, data_by_node[name], facts) for name in names}
     else:
         trainers = make_shared_data_trainers(config, names, data, CLOUD)
+    models = {CLOUD: model} | {name: trainer.model for name, trainer in trainers.items()}
+    _settle_threads(config, out, models, workers)
 
     simulation = FederationSimulation(config, model.layout.d) if config.is_simulated else None
     if simulation is not None:
@@ -233,6 +240,18 @@ def run_with_loaded_data(
         app(edges, _make_context())
         if state is not None and config.has_device_models:
             nodes.save_best_models(CLOUD, edges.best)
+
+
+def _settle_threads(
+    config: Config, out: Path, models: Mapping[str, FlatModel], workers: int
+) -> None:
+    """Limit `threads: auto` to one worker's share of the cores, and record the nodes' threads."""
+    share = max(1, count_own_cores() // workers)
+    for name, model in models.items():
+        if model.threads is not None:
+            if config.threads_of(name) == "auto":
+                model.threads = min(model.threads, share)
+            write_thread_record(out / RunFiles.STEPS, name, model.threads)
 
 
 @dataclass
@@ -297,6 +316,8 @@ class _InProcessNodes:
         if config.has_device_models or config.is_noisy or any(True for _ in model.module.buffers()):
             return None
         if any(trainer.model.device.type != "cpu" for trainer in self.trainers.values()):
+            return None
+        if any(trainer.model.threads != model.threads for trainer in self.trainers.values()):
             return None
         for trainer in self.trainers.values():
             trainer.model = model

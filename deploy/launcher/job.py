@@ -30,6 +30,7 @@ from hierfl.errors import ConfigError, DataError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.limits import MAX_OUTPUT_BYTES
 from hierfl.process import slurm
+from hierfl.process.core_shares import build_share_environment
 from hierfl.process.manager import quote_log_lines
 from hierfl.process.ports import PortReservations
 from hierfl.process.program import PythonProgram
@@ -308,6 +309,7 @@ def place_on_job_machines(
             overrides,
             launch_prefixes=_build_launch_prefixes(placed, machine_by_process),
             check=check,
+            process_environments=_build_share_environments(placed, machine_by_process),
         )
 
 
@@ -337,6 +339,16 @@ def _build_launch_prefixes(
         for name in processes:
             prefixes[name] = machine.build_command_prefix(gpu_by_process.get(name))
     return prefixes
+
+
+def _build_share_environments(
+    config: Config, machine_by_process: Mapping[str, SlurmMachine]
+) -> dict[str, dict[str, str]]:
+    """Tell the cloud and each device process how many of the latter run on its machine."""
+    machine_names = {name: machine_by_process[name].name for name in _list_device_processes(config)}
+    counts = Counter(machine_names.values())
+    machine_names[CLOUD] = slurm.get_machine_name()
+    return {name: build_share_environment(counts[place]) for name, place in machine_names.items()}
 
 
 def assign_gpus(config: Config, processes: Iterable[str]) -> dict[str, int]:

@@ -27,6 +27,7 @@ from hierfl.deploy.launcher.supervisor import NodePlacement, ProcessSupervisor
 from hierfl.file_names import RunFiles
 from hierfl.membership.policy import can_fail_over, can_run_without
 from hierfl.process import slurm
+from hierfl.process.core_shares import build_share_environment
 from hierfl.process.manager import ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
 from hierfl.process.program import RUN_SECRET_VARIABLE
@@ -82,7 +83,9 @@ def run_local(
     def build_commands(placement: NodePlacement, events: str) -> Iterator[ProcessSpec]:
         sets = [part for text in placement.overrides for part in ("--set", text)]
         environment = {**placement.environment, RUN_SECRET_VARIABLE: secrets.token_hex(16)}
-        for name, role in list_process_roles(placement.config).items():
+        roles = list_process_roles(placement.config)
+        environment |= build_share_environment([*roles.values()].count("device"))
+        for name, role in roles.items():
             arguments = (build or partial(build_node_command, out=out))(role, name, sets)
             yield ProcessSpec(
                 role,

@@ -154,6 +154,13 @@ def _serve_cloud_requests(
     to_cloud = SimpleNamespace(put_nowait=cloud.send)
     for logger in map(logging.getLogger, (None, "hierfl", "flwr")):
         logger.handlers = [QueueHandler(to_cloud)] if logger.handlers else []
+    # GNU's OpenMP has a pool for each calling thread. If the forking thread had one, it would wait
+    # forever for threads that the fork has not copied; a new thread starts a new pool.
+    with ThreadPoolExecutor(1) as new_thread:
+        new_thread.submit(_answer_requests, children, cloud).result()
+
+
+def _answer_requests(children: Mapping[str, ChildResponder], cloud: Connection) -> None:
     with suppress(EOFError, BrokenPipeError):
         while True:
             name, frame = cloud.recv()

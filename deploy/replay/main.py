@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -35,6 +35,8 @@ from hierfl.runs.metric_keys import drop_shared_metrics, get_line_columns
 from hierfl.runs.placement_record import PlacementRecord, get_placement_record_path, read_placements
 from hierfl.runs.results import read_metrics, read_summary
 from hierfl.runs.step_record import RoundRecord, read_step_record
+from hierfl.runs.thread_record import read_thread_record
+from hierfl.units import join_names
 
 
 def replay_run(config: Config, folder: Path) -> None:
@@ -67,6 +69,7 @@ def replay_run(config: Config, folder: Path) -> None:
     saved = load_model(folder)
     run = _RecordedRun.from_folder(config, folder)
     devices = run.collect_devices()
+    run = replace(run, config=_restore_threads(config, folder, devices))
 
     with (
         _add_release_hint(folder),
@@ -241,7 +244,7 @@ def _add_release_hint(folder: Path) -> Iterator[None]:
 
 
 REPRODUCIBILITY_HINT = (
-    "A run has the same bits with the same data, hierfl, PyTorch and kind of CPU; "
+    "A run has the same bits with the same data, hierfl, PyTorch, threads and kind of CPU; "
     "config.yaml of the run folder must be as it was. Some faults are not recorded: see Replay in "
     "`hierfl docs reliability`."
 )
@@ -338,15 +341,35 @@ def _read_placement_records(config: Config, folder: Path) -> dict[str, dict[int,
     return found
 
 
+def _find_record_folder(folder: Path) -> Path:
+    state = folder / RunFiles.CHECKPOINTS
+    run = CheckpointStore(state, CLOUD).find_current_run()
+    return folder / RunFiles.STEPS if run is None else state / run
+
+
+def _restore_threads(config: Config, folder: Path, devices: set[str]) -> Config:
+    """Return a configuration with the nodes' recorded threads; warn if `auto` lacks a record."""
+    records = _find_record_folder(folder)
+    settings = {name: config.threads_of(name) for name in (CLOUD, *sorted(devices))}
+    threads = {name: read_thread_record(records, name) or settings[name] for name in settings}
+    if unknown := [name for name in threads if threads[name] == "auto"]:
+        print(
+            f"warning: the threads of {join_names(unknown)} are not recorded here, so steps may "
+            f"differ. Copy {NodeFiles(Path(records.name), 'NAME').thread_record} from each state "
+            f"folder to {records}, or give the number: --set threads=N"
+        )
+    if threads == settings:
+        return config
+    return config.model_copy(update={"threads": {name: threads[name] or 1 for name in threads}})
+
+
 def _read_step_records(config: Config, folder: Path) -> dict[str, dict[int, RoundRecord]]:
     """Return the records of those edges that have one in the run folder.
 
     Raises:
         HierflError: if a record cannot be read.
     """
-    state = folder / RunFiles.CHECKPOINTS
-    run = CheckpointStore(state, CLOUD).find_current_run()
-    records = folder / RunFiles.STEPS if run is None else state / run
+    records = _find_record_folder(folder)
     found = {}
     for edge in config.tree.clusters:
         path = NodeFiles(records, edge).step_record

@@ -8,6 +8,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.digest import hash_run_values
 from hierfl.config.hosts import list_process_nodes
 from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.process.core_shares import PROCESSES_VARIABLE
 from hierfl.process.program import SERVICE_VARIABLE
 
 SYSTEMD_UNIT_FOLDER = "/etc/systemd/system"
@@ -137,7 +138,7 @@ def format_sandbox_settings(role: str, config: Config, host: InventoryHost) -> s
         is_cpu_only = role == "edge"
     has_ports = _has_serial_ports(role, config, host)
     return f"""\
-TimeoutStopSec=30
+{_format_core_share(config, host)}TimeoutStopSec=30
 LimitNOFILE=65536
 MemoryMax={host.memory}
 UMask=0077
@@ -168,6 +169,14 @@ SystemCallFilter=~@privileged @resources
 SystemCallFilter=sched_setaffinity
 SystemCallErrorNumber=EPERM
 """
+
+
+def _format_core_share(config: Config, host: InventoryHost) -> str:
+    """Return the line with which a host's nodes divide its cores; "" without `threads`."""
+    if config.threads is None:
+        return ""
+    processes = sum(unit.role == "device" for unit in list_host_units(config, host))
+    return f"Environment={PROCESSES_VARIABLE}={max(1, processes)}\n"
 
 
 def _has_serial_ports(role: str, config: Config, host: InventoryHost) -> bool:

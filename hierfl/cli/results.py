@@ -23,7 +23,7 @@ from hierfl.cli.options import OverridesOption, make_out_option
 from hierfl.cli.run_context import load_resolved_config
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
-from hierfl.learning.runtime.torch_settings import configure_torch
+from hierfl.learning.runtime.torch_settings import configure_torch, configure_torch_for_inference
 from hierfl.process.flower_log import silence_flower_log
 from hierfl.quoting import escape_unprintable
 
@@ -224,7 +224,7 @@ def predict(
             config, onnx_predictor.facts, onnx_predictor.output_names
         )
     else:
-        configure_torch()
+        configure_torch_for_inference()
         from hierfl.learning.inference.predict_files import score_paths
         from hierfl.learning.inference.saved_model import load_chosen_model
 
@@ -290,7 +290,7 @@ def evaluate(
 
     Example: hierfl evaluate runs/garden --data new.csv --out scores.csv
     """
-    configure_torch()
+    configure_torch_for_inference()
     from hierfl.learning.inference.evaluate_alarms import evaluate_alarms
     from hierfl.learning.inference.evaluate_files import evaluate_saved_model
     from hierfl.learning.inference.saved_model import load_chosen_model

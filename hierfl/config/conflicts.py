@@ -35,6 +35,7 @@ KEYS_REPLACED_BY_APP = (
     "evaluate",
     "adapt",
     "device",
+    "threads",
     "algorithm",
     "weights",
     "downlink",

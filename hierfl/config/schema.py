@@ -64,6 +64,8 @@ from hierfl.config.types import (
     NodeNames,
     NonEmptyText,
     SpeedText,
+    ThreadCount,
+    ThreadsSetting,
     Url,
     WattsByNode,
     get_spec_name,
@@ -121,6 +123,9 @@ class Config(FormerConfigKeys):
         device: where PyTorch computes gradients and evaluations: `auto`, `cpu`, `cuda`, `cuda:N` or
             `mps`, for all nodes or by node name (the others use the CPU). GPUs round differently
             from CPUs, so a run on GPUs ends with a different model hash.
+        threads: the CPU threads for gradients, evaluations and encoders: a number or `auto` (the
+            node's share of its machine's cores), for all nodes or by node name; null: one. Other
+            numbers of threads can give another model hash.
         weights: `examples` weights averages over devices and edges by their number of samples; with
             `equal` all have the same weight.
         edges: the tree of nodes.
@@ -178,6 +183,7 @@ class Config(FormerConfigKeys):
     evaluate: Evaluate = Evaluate()
     adapt: Annotated[AdaptationSettings | None, BeforeValidator(expand_adapt_shorthand)] = None
     device: ComputeDeviceSetting = "cpu"
+    threads: ThreadsSetting | None = None
     algorithm: Algorithm = Algorithm()
     weights: Literal["examples", "equal"] = "examples"
     downlink: Downlink = Downlink()
@@ -366,6 +372,10 @@ class Config(FormerConfigKeys):
         """Return the compute device of a node, such as `cpu` or `cuda:0`."""
         return self.device.get(name, "cpu") if isinstance(self.device, dict) else self.device
 
+    def threads_of(self, name: str) -> ThreadCount | None:
+        """Return a node's value of `threads`; None if the key does not cover the node."""
+        return self.threads.get(name) if isinstance(self.threads, dict) else self.threads
+
     def quorum_of(self, parent: str) -> float:
         """Return the share of a parent's children that must answer in a step or a round."""
         return self.quorum.devices if parent in self.tree.clusters else self.quorum.edges
@@ -479,6 +489,7 @@ def _check_named_nodes(config: Config) -> None:
         raise make_validation_error(f"data.homes: {min(missing)} is missing")
     for section, keys, what, known in (
         ("device", config.device if isinstance(config.device, dict) else (), "node", nodes),
+        ("threads", config.threads if isinstance(config.threads, dict) else (), "node", nodes),
         ("machines", config.machines, "device, edge or host", [*below, *config.hosts]),
         ("allowed_edges", config.allowed_edges, "device", devices),
         ("links.nodes", config.links.nodes, "device or edge", below),

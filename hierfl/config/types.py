@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import (
     AfterValidator,
@@ -126,6 +126,24 @@ def _validate_compute_device(value: Any) -> Any:
 
 ComputeDeviceSetting = Annotated[str | dict[str, str], PlainValidator(_validate_compute_device)]
 """One compute device for all nodes, or a compute device for each node by name."""
+
+MAX_THREADS = 1024
+
+
+def _validate_threads(value: Any) -> Any:
+    """Return a value after checking that it is a number of threads, or maps nodes to such."""
+    for count in value.values() if isinstance(value, dict) else [value]:
+        if count != "auto" and not (type(count) is int and 1 <= count <= MAX_THREADS):
+            raise make_validation_error(
+                f"should be auto or 1 to {MAX_THREADS}, or a node's name -> one of them"
+            )
+    return {str(name): value[name] for name in value} if isinstance(value, dict) else value
+
+
+ThreadCount = int | Literal["auto"]
+
+ThreadsSetting = Annotated[ThreadCount | dict[str, ThreadCount], BeforeValidator(_validate_threads)]
+"""One number of threads for all nodes, or a number for each node by name."""
 
 
 def get_spec_name(spec: str | dict[str, dict[str, Any]]) -> str:

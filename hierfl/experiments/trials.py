@@ -12,6 +12,7 @@ import re
 import shutil
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -36,6 +37,7 @@ from hierfl.experiments.trial_code import share_code_copy, warn_of_changed_code,
 from hierfl.file_names import RunFiles
 from hierfl.planning.plan import check_runtime, resolve_config
 from hierfl.process import slurm
+from hierfl.process.core_shares import build_share_environment
 from hierfl.process.manager import (
     ManagedProcess,
     ProcessManager,
@@ -390,6 +392,8 @@ def _run_in_processes(
 ) -> Iterator[tuple[ExperimentTrial, HierflError | None]]:
     """Run each trial in a free slot, unless another command runs it; yield trials as they end."""
     free_slots = _list_job_slots(jobs)
+    # Fixed for all trials, so that a trial's threads do not depend on when the others end.
+    jobs_by_machine = Counter(slot.machine for slot in free_slots[: len(pending)])
     running: dict[ManagedProcess, tuple[ExperimentTrial, ExitStack, _TrialSlot]] = {}
     with ExitStack() as locks:
         while pending or running:
@@ -403,7 +407,8 @@ def _run_in_processes(
                         yield trial, None
                     else:
                         slot = free_slots.pop(0)
-                        command = _prepare_trial_command(trial, slot, environment)
+                        share = build_share_environment(jobs_by_machine[slot.machine])
+                        command = _prepare_trial_command(trial, slot, {**environment, **share})
                         running[processes.start(command)] = trial, lock, slot
             # A trial that is pending despite a free slot is locked by another command. The release
             # of that lock sends no signal, so it has to be polled.

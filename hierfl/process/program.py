@@ -25,10 +25,19 @@ from typing import Any
 from hierfl.errors import HierflError
 from hierfl.loader import add_search_folder, get_search_folders
 
-DEFAULT_ENVIRONMENT = {
-    "FLWR_TELEMETRY_ENABLED": "0",
+THREAD_ENVIRONMENT = {
     "MKL_NUM_THREADS": "1",
     "OMP_NUM_THREADS": "1",
+    # An idle thread of GNU's OpenMP spins for some ms, and one of LLVM's for 200 ms, on a core that
+    # another node may need. These values only bridge the gap between two operations.
+    "GOMP_SPINCOUNT": os.environ.get("GOMP_SPINCOUNT", "10000"),
+    "KMP_BLOCKTIME": os.environ.get("KMP_BLOCKTIME", "1"),
+}
+"""The variables that PyTorch reads at its import, which may happen in the fork server."""
+
+DEFAULT_ENVIRONMENT = {
+    "FLWR_TELEMETRY_ENABLED": "0",
+    **THREAD_ENVIRONMENT,
     "PYTHONUNBUFFERED": "1",
     "SPT_NOENV": "1",  # setproctitle lets the environment be seen in /proc
 }

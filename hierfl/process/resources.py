@@ -6,6 +6,7 @@ groups (cgroups), and the peak memory on Linux and macOS.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import sys
@@ -48,6 +49,18 @@ def count_usable_cores() -> int:
         job_cores = os.environ.get("SLURM_CPUS_ON_NODE", "")
         return min(cores, int(job_cores) or cores) if job_cores.isdecimal() else cores
     return os.cpu_count() or 1
+
+
+def read_cpu_quota(root: Path = Path("/")) -> float:
+    """Return the lowest CPU quota of this process's control groups, in cores; inf without one."""
+    quotas = [math.inf]
+    names = "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"  # version 2, or version 1
+    for groups in _list_cgroup_chains("cpu.max", root):
+        for group in groups:
+            limit = " ".join(read_kernel_file(group / name) for name in names).strip()
+            if match := re.fullmatch(r"([1-9]\d*) ([1-9]\d*)", limit):
+                quotas.append(int(match[1]) / int(match[2]))
+    return min(quotas)
 
 
 def read_machine_cpu_times() -> tuple[float, float] | None:

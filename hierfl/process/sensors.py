@@ -24,6 +24,7 @@ from hierfl.process.commands import BoundedOutput
 from hierfl.process.resources import (
     count_usable_cores,
     find_cgroup_folders,
+    read_cpu_quota,
     read_kernel_counters,
     read_kernel_file,
     read_machine_cpu_times,
@@ -137,8 +138,9 @@ class MachineSensors:
         degrees = [
             value / 1000 for file in self._temperature_files if (value := _read_number(file))
         ]
+        cores = min(count_usable_cores(), read_cpu_quota(self._root))
         metrics = {
-            "cpu": min(1.0, own_cpu_s / seconds / self._count_usable_cores()),
+            "cpu": min(1.0, own_cpu_s / seconds / cores),
             "memory": read_resident_memory(),
             "celsius": max((value for value in degrees if -100 < value < 200), default=None),
             "throttled": self._detect_throttling(deltas),
@@ -171,15 +173,6 @@ class MachineSensors:
         if cpu_times := read_machine_cpu_times():
             counters["busy"], counters["idle"] = cpu_times
         return {name: value for name, value in counters.items() if value is not None}
-
-    def _count_usable_cores(self) -> float:
-        """Return how many cores this process may use; a container may have a part of one."""
-        if self._cgroup is not None:
-            names = "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"  # version 2, or version 1
-            limit = " ".join(read_kernel_file(self._cgroup / name) for name in names).strip()
-            if match := re.fullmatch(r"([1-9]\d*) ([1-9]\d*)", limit):
-                return min(count_usable_cores(), int(match[1]) / int(match[2]))
-        return count_usable_cores()
 
     def _detect_throttling(self, deltas: SensorCounters) -> str | None:
         """Return why the CPU is throttled; "" if it is not, None if no sensor is available."""

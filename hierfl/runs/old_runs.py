@@ -56,12 +56,16 @@ def _is_run_or_remains(run: Path) -> bool:
 
 
 def delete_old_records(config: Config, state: Path, name: str) -> None:
-    """Delete an edge's or a region's records for `replay`, except those of `repeat.keep` runs."""
+    """Delete a node's records for `replay`, except those of `repeat.keep` runs."""
     if config.repeat is None or config.repeat.keep is None or not state.is_dir():
         return
     try:
         runs = [NodeFiles(folder, name) for folder in state.iterdir()]
-        for records in ([run.step_record for run in runs], [run.placement_record for run in runs]):
+        for records in (
+            [run.step_record for run in runs],
+            [run.placement_record for run in runs],
+            [run.thread_record for run in runs],
+        ):
             found = sorted(filter(Path.is_file, records), key=lambda file: file.stat().st_mtime)
             for file in found[: -config.repeat.keep]:
                 file.unlink()

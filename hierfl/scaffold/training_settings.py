@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from hierfl.config.types import get_spec_name
 from hierfl.scaffold.survey import DataSurvey
 
 EDGE_STEPS = 10
@@ -40,6 +41,19 @@ METERED_COMMENT = (
     "For metered links: a device takes `local_steps` steps of its own between two exchanges. Its "
     "bytes grow with `edge_steps` times `rounds`; `hierfl validate` estimates them."
 )
+
+THREADS_COMMENT = (
+    "Each node uses its share of its machine's cores. With a number instead, the model's hash does "
+    "not depend on how many there are."
+)
+
+
+def gains_from_threads(model: Any, data: Mapping[str, Any]) -> bool:
+    """Return whether a project has an encoder or convolutions; the other models are too small.
+
+    A `model` of None stands for the convolutional network of the segmentation template.
+    """
+    return "encoder" in data or model is None or get_spec_name(model) in ("cnn", "cnn-1d")
 
 
 def choose_rounds(survey: DataSurvey, task: str, devices: int) -> int:

@@ -56,8 +56,10 @@ from hierfl.scaffold.training_settings import (
     EVALUATION_INTERVAL,
     METERED_COMMENT,
     MIN_ROUNDS,
+    THREADS_COMMENT,
     choose_rounds,
     choose_training_sections,
+    gains_from_threads,
     make_metered_algorithm,
 )
 from hierfl.units import join_names
@@ -294,6 +296,9 @@ def _render_files(
             values["evaluate"]["at"] = "devices"
     values |= choose_site_sections(project.hosts, project.hub, project.repeat)
     comments = {"data": notes, "adapt": [ADAPT_COMMENT], **SITE_COMMENTS}
+    if gains_from_threads(values["model"], section) and not project.boards:
+        values["threads"] = "auto"
+        comments["threads"] = [THREADS_COMMENT]
     if project.metered:
         values["algorithm"] = make_metered_algorithm(values["algorithm"])
         values["evaluate"]["every"] = EVALUATION_INTERVAL

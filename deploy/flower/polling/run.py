@@ -60,6 +60,7 @@ from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.frames import PROTOCOL_REVISION, WireFrame
 from hierfl.link.responder import RequestResponder, VoteHandler, withhold_error_text
 from hierfl.planning.plan import make_plan
+from hierfl.runs.thread_record import keep_run_threads
 
 NO_LINK_ADDRESS = "127.0.0.1:0"
 """The address of a node that has no link."""
@@ -250,6 +251,7 @@ def _answer_as_device(node: FlowerNode, config: Config, request: pb.Tunnelled) -
     plan = make_plan(config, model.layout, model.buffer_layout.d)
     store = CheckpointStore(folder, node.name, shared_config_values(config))
     device = TrainingDevice(node.name, config, plan, trainer, store, ledger)
+    model.threads = keep_run_threads(folder, request.run, node.name, model.threads)
     device.join_run(request.run)
     # Flower starts a new process for each frame, so the state within a round is kept on disk too,
     # apart from the regular checkpoints.

@@ -45,7 +45,13 @@ UNIT_PREFIX = "hierfl-trial"
 CLAIM_S = 60
 """Seconds after its last sign of life until a command without running nodes loses a machine."""
 
-FETCHED_STATE_FILES = ("*.steps.jsonl", "*.placements.jsonl", "*.privacy.json", "*.model/*")
+FETCHED_STATE_FILES = (
+    "*.steps.jsonl",
+    "*.placements.jsonl",
+    "*.threads",
+    "*.privacy.json",
+    "*.model/*",
+)
 """What is fetched of the nodes' state: the records for `hierfl replay` and of privacy, and the
 models of `adapt`. Checkpoints are large, and the secrets of noise must not leave a device."""
 

@@ -220,8 +220,9 @@ class CandidateTrainer:
 
 
 def build_model_like(config: Config, trainer: DeviceTrainer) -> FlatModel:
-    """Return a new model with the initial weights, on the compute device of a trainer's model."""
+    """Return a new model with the initial weights, and a trainer's compute device and threads."""
     model = build_flat_model(config, copy(trainer.task), trainer.task.facts)
+    model.threads = trainer.model.threads
     if trainer.model.device.type != "cpu":
         model.to(trainer.model.device)
     return model

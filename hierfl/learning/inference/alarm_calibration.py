@@ -22,6 +22,7 @@ from hierfl.learning.models.builder import use_eval_mode
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch
 from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.runtime.torch_settings import use_threads
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.learning.training.evaluation import compute_anomaly_threshold
 from hierfl.learning.training.sample_log import SampleLog
@@ -136,6 +137,7 @@ def calibrate_alarms(
         use_eval_mode(model.module),
         torch.no_grad(),
         seeded_rng(0, user_code=True),
+        use_threads(model.threads),
         guard_user_code("scores"),
     ):
         if task.facts.columns and task.facts.shape:

@@ -254,6 +254,10 @@ def _get_cache_file(config: Config, encoder: PretrainedEncoder) -> Path | None:
     if encoder.name.startswith("__main__:") or (cache := find_writable_cache()) is None:
         return None  # the code of a notebook is in no file
     identity: list[Any] = [encoder.weights]
+    # Threads can change a vector's last bits, which must not reach the runs on one thread. All
+    # others share a file, so that a restart or a replay on other cores finds the run's vectors.
+    if config.threads not in (None, 1) or torch.get_num_threads() > 1:
+        identity.append("threads")
     if is_user_reference(encoder.name):
         identity += [
             encoder.name,

@@ -58,6 +58,7 @@ class FlatModel:
         layout: the names and shapes of the trainable parameters, in the module's order; d values.
         weights: the parameters on the host, float32 [d]; see `enter`.
         device: the compute device (CPU or GPU) of the module.
+        threads: the CPU threads for gradients and evaluations; None: those of the process.
         parameters: the parameters on the compute device, float32 [d]; on a CPU, `weights` itself.
         steepness: the estimate of `hierfl.algorithms.schedule.estimate_steepness` for the initial
             weights.
@@ -105,6 +106,7 @@ class FlatModel:
         self.module = module
         self.options = collect_model_options(module)
         self.device = torch.device("cpu")
+        self.threads: int | None = None
         self.layout = _make_layout(parameters)
         self.weights: Float32Array = torch.empty(self.layout.d).numpy()
         self.parameters = self.weights

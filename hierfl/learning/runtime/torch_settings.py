@@ -15,7 +15,9 @@ from pathlib import Path
 from types import ModuleType
 
 from hierfl.errors import HierflError, RunFailed, format_pip_command
+from hierfl.process.core_shares import count_own_cores
 from hierfl.process.heap import keep_freed_memory
+from hierfl.process.program import THREAD_ENVIRONMENT
 from hierfl.process.resources import read_peak_memory
 
 _TORCHVISION_OPERATOR_SCHEMAS = {
@@ -27,14 +29,14 @@ _TORCHVISION_OPERATOR_SCHEMAS = {
 def configure_torch() -> None:
     """Limit torch to one thread, and tune the memory allocator for repeated large tensors.
 
-    Nodes share a machine, and sums on one thread are reproducible. Call this before torch is
-    imported, which creates its threads and reads its settings.
+    What all nodes must compute alike, such as initial weights and statistics, thus has the same
+    bits; see `use_threads` for the rest. Call this before torch is imported and reads its settings.
 
     Raises:
         RunFailed: if torch cannot be imported, as after an installation on a full disk.
     """
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
-    os.environ.setdefault("MKL_NUM_THREADS", "1")
+    for variable, value in THREAD_ENVIRONMENT.items():
+        os.environ.setdefault(variable, value)
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # large tensors in pages of 2 MB
     keep_freed_memory()
     try:
@@ -45,6 +47,17 @@ def configure_torch() -> None:
     # The result is cached, so measure now, before any data is loaded.
     measure_torch_baseline_bytes()
     torch.set_num_threads(1)
+
+
+def configure_torch_for_inference() -> None:
+    """Set torch up like `configure_torch`, but with all cores, or at most `OMP_NUM_THREADS`."""
+    threads = count_own_cores()
+    if (limit := os.environ.get("OMP_NUM_THREADS", "")).isdecimal():
+        threads = min(threads, int(limit) or threads)
+    configure_torch()
+    import torch
+
+    torch.set_num_threads(threads)
 
 
 @functools.cache
@@ -73,10 +86,20 @@ def preload_optimizer() -> None:
 def use_single_thread() -> Iterator[None]:
     """Limit torch to one thread within the block, in a process that also runs the user's code."""
     keep_freed_memory()
+    with use_threads(1):
+        yield
+
+
+@contextmanager
+def use_threads(count: int | None) -> Iterator[None]:
+    """Let the calling thread's torch operations use `count` threads; None changes nothing."""
+    if count is None:
+        yield
+        return
     import torch
 
     previous_threads = torch.get_num_threads()
-    torch.set_num_threads(1)
+    torch.set_num_threads(count)
     try:
         yield
     finally:

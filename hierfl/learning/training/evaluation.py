@@ -17,6 +17,7 @@ from hierfl.learning.models.builder import use_eval_mode
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.runtime.torch_settings import use_threads
 from hierfl.learning.runtime.user_code import guard_user_code, has_user_model_or_task
 from hierfl.learning.training.baseline_counter import BaselineCounter
 from hierfl.learning.training.noisy_metrics import (
@@ -133,6 +134,7 @@ def _enter_evaluation(model: FlatModel) -> Iterator[None]:
         # A fixed seed makes the metrics repeatable even if the samples or the model are random.
         seeded_rng(0, user_code=True),
         seeded_gpu_rng(0, model.device),
+        use_threads(model.threads),
         guard_user_code("the metrics"),
     ):
         yield

@@ -68,6 +68,8 @@ from hierfl.learning.models.zoo import MODEL_INPUT_KINDS
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
 from hierfl.learning.runtime.first_call import first_call_lock
 from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.runtime.thread_counts import choose_threads
+from hierfl.learning.runtime.torch_settings import get_torch_thread_count, use_threads
 from hierfl.learning.runtime.user_code import (
     UserCodeError,
     accepts_any_keyword,
@@ -522,10 +524,19 @@ def _convert_tables(data: Data, has_text_encoder: bool) -> Data:
     return convert_dataframes(data, has_text_encoder)
 
 
+def _choose_encoder_threads(config: Config, name: str) -> int | None:
+    """Return None without an encoder, or if the process has threads anyway, as in `evaluate`."""
+    if config.data.encoder is None or get_torch_thread_count() > 1:
+        return None
+    load_encoder(config.data.encoder)  # on one thread: all nodes must build the same weights
+    return choose_threads(config, name)
+
+
 def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> NodeData:
     """Convert the data to samples, compute the facts, and hold out samples for evaluation."""
     source = _convert_tables(data, has_text_encoder=config.data.encoder is not None)
-    data = convert_to_samples(config, source)
+    with use_threads(_choose_encoder_threads(config, node.name)):
+        data = convert_to_samples(config, source)
     train = data.train
     test = data.test
     if train is None and config.data.is_own and node.role == "cloud":

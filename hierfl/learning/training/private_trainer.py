@@ -23,6 +23,7 @@ from hierfl.learning.runtime.compute_device import (
     seeded_gpu_rng,
 )
 from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.runtime.torch_settings import use_threads
 from hierfl.learning.runtime.user_code import guard_user_code
 from hierfl.learning.training.evaluation import iter_sample_metrics
 from hierfl.learning.training.noisy_metrics import (
@@ -217,6 +218,7 @@ class PrivateTrainer(DeviceTrainer):
         with (
             seeded_rng(seed, user_code=self.runs_user_code),
             seeded_gpu_rng(seed, device),
+            use_threads(self.model.threads),
             guard_user_code("the gradient"),
         ):
             for start in range(0, len(chosen), self._pass_samples):

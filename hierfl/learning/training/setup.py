@@ -37,6 +37,7 @@ from hierfl.learning.runtime.compute_device import select_compute_device
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
 from hierfl.learning.runtime.first_call import first_call_lock
 from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.runtime.thread_counts import choose_threads, count_useful_threads
 from hierfl.learning.runtime.user_code import (
     guard_user_code,
     hide_repeated_loading_reports,
@@ -288,6 +289,8 @@ def prepare_initial_model(
             )
     if (device := select_compute_device(config, CLOUD)).type != "cpu":
         initial.model.to(device)
+    useful_threads = count_useful_threads(config, initial.model.module, initial.facts)
+    initial.model.threads = choose_threads(config, CLOUD, useful_threads)
     return initial
 
 
@@ -361,6 +364,7 @@ def make_trainer(
         trainer.model.to(device)
     trainer.check_gradient(name)
     trainer.check_metrics(config.evaluate)
+    model.threads = choose_threads(config, name, count_useful_threads(config, model.module, facts))
     return trainer
 
 

@@ -26,6 +26,7 @@ from hierfl.learning.models.builder import (
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import capture_rng_state, seeded_rng
+from hierfl.learning.runtime.torch_settings import use_threads
 from hierfl.learning.runtime.user_code import (
     guard_user_code,
     has_user_model_or_task,
@@ -155,6 +156,7 @@ class DeviceTrainer:
         device = self.model.device
         with (
             seeded_rng(seed, user_code=self.runs_user_code),
+            use_threads(self.model.threads),
             guard_user_code("the gradient"),
         ):
             batch = move_batch(read_batch(), device)

@@ -36,7 +36,7 @@ KEYS_WITH_BOARDS = """
     data.dataset.csv.features data.dataset.csv.missing data.dataset.csv.optional algorithm.lr
     algorithm.adapt_lr algorithm.schedule algorithm.momentum algorithm.batch_size algorithm.rounds
     algorithm.edge_steps algorithm.round_time algorithm.participation algorithm.weight_decay
-    algorithm.warmup algorithm.options data.max_damaged_share nodes_csv include_files
+    algorithm.warmup algorithm.options data.max_damaged_share nodes_csv include_files threads
 """
 """The keys that work with boards, whatever their values are."""
 
