@@ -98,11 +98,12 @@ class BaseReplica(ABC):
             self._model.release_gradient()
             change = self._downlink.decode(base.change)
             exact = view_finite_vector(base.model, weights.size) if base.model else None
-            for block, last in self.base.read_blocks():
-                # To save memory, `weights` holds the cluster's own change until `learn` has seen
-                # it.
-                weights[block] -= last
-            self._algorithm.learn(self.state, weights, change, at)
+            # Most algorithms learn nothing here, and a large base is read from its checkpoint.
+            if getattr(self._algorithm.learn, "__func__", None) is not Algorithm.learn:
+                for block, last in self.base.read_blocks():
+                    # To save memory, `weights` holds the cluster's own change for `learn`.
+                    weights[block] -= last
+                self._algorithm.learn(self.state, weights, change, at)
             for block, last in self.base.read_blocks():
                 np.add(last, change[block], out=weights[block])
             if exact is not None:

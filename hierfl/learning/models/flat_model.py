@@ -152,7 +152,7 @@ class FlatModel:
     def zero_gradient(self) -> None:
         """Set `gradient` to zero. Call this before each backward pass, which adds to it."""
         self._rebind_if_moved()
-        self.gradient[:] = 0
+        torch.as_tensor(self.gradient).zero_()  # unlike NumPy, with the node's threads
         for parameter in self._personal_parameters.values():
             parameter.grad = None
 
