@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -103,6 +104,7 @@ class ModelEvaluator:
         self._has_warned = False
         self._has_metrics = False  # with `privacy`, which can withhold a later evaluation
         self._was_finite = True
+        self.waited_s = 0.0  # for which the cloud's evaluations have held up the run
 
     @property
     def may_evaluate(self) -> bool:
@@ -131,7 +133,9 @@ class ModelEvaluator:
     def wait_for_pending(self, max_pending: int = 0) -> None:
         """Wait until at most `max_pending` evaluations are pending; re-raise their first error."""
         while self._pending and (self._pending[0].done() or len(self._pending) > max_pending):
+            started_at = time.monotonic()
             self._pending.popleft().result()
+            self.waited_s += time.monotonic() - started_at
 
     def close(self) -> None:
         """Cancel the evaluations that have not started, if the run has failed."""

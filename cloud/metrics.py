@@ -153,6 +153,7 @@ class Summary:
         connected_devices: the number of devices that share `network_bytes`, if some of them have
             taken part in no round; else None.
         conversions: what hierfl has put between the user's loader, model and loss, as lines.
+        idle_cores: the advice to set `threads`, if the run has mostly waited for single cores.
     """
 
     algorithm: str
@@ -193,6 +194,7 @@ class Summary:
     network_estimated: bool | None = None
     connected_devices: int | None = None
     conversions: Sequence[str] | None = None
+    idle_cores: str | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from hierfl.cloud.evaluation import ModelEvaluation
 from hierfl.cloud.files import write_file, write_summary
+from hierfl.cloud.idle_cores import describe_idle_cores
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.metrics import RoundMetrics, Summary, Worst
 from hierfl.cloud.metrics_file import MetricsFile
@@ -23,6 +24,7 @@ from hierfl.config.paths import PREFERRED_MODEL_KEY
 from hierfl.config.secrets import choose_file_mode
 from hierfl.file_names import RunFiles
 from hierfl.learning.models.weights_file import to_safetensors
+from hierfl.learning.runtime.thread_counts import count_useful_threads
 from hierfl.learning.training.conversion_notes import describe_conversions
 from hierfl.link.traffic import FaultCounts
 from hierfl.planning.forecast import forecast_traffic
@@ -253,11 +255,13 @@ class RunWriter:
         unchanged: Sequence[str],
         worse: Mapping[str, Any] | None,
         adapt: Callable[[int], Mapping[str, Any] | None] = lambda devices: None,
+        evaluation_wait_s: float = 0.0,
     ) -> None:
         """Write the last model, which is in `state`, the report, and the `Summary`.
 
         `adapt` gets the number of devices, and returns `Summary.adaptation`. It is called once the
-        model is safe, and its time does not count as training.
+        model is safe, and its time does not count as training. For `evaluation_wait_s`, see
+        `describe_idle_cores`.
         """
         wall = self._clock() - self._started_at
         wire_bytes = read_interface_counters()
@@ -312,6 +316,9 @@ class RunWriter:
             evaluated_on=coverage.to_counts() if coverage else None,
             split=coverage.split if coverage else None,
         )
+        if count_useful_threads(config, self._model.module, self._facts) > 1:
+            advice = describe_idle_cores(config, self._out, wall, evaluation_wait_s)
+            summary = replace(summary, idle_cores=advice)
         if config.privacy is not None and not final.metrics:
             summary = replace(summary, no_metric=explain_missing_metric(config))
         if worse is not None:

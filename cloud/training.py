@@ -162,7 +162,9 @@ class CloudTraining:
             name for name in final_checksums if final_checksums[name] == initial_checksums[name]
         ]
         adapt = partial(self._adapt, state.round)
-        self._run_writer.write_results(state, traffic, faults, selection, unchanged, worse, adapt)
+        self._run_writer.write_results(
+            state, traffic, faults, selection, unchanged, worse, adapt, self._evaluator.waited_s
+        )
         self._latest_model.delete_files()
         if self._checkpoints is not None:
             # Only now: until the summary is written, a restart may need the older checkpoints.

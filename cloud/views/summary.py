@@ -126,6 +126,8 @@ def _describe_cost(summary: Summary, config: Config | None) -> Iterator[str]:
         f"{' of simulated time' if summary.simulated else ''} for "
         f"{format_count(summary.rounds, 'round')} ({format_count(summary.steps, 'step')})."
     )
+    if summary.idle_cores:
+        yield summary.idle_cores
     if summary.stopped:
         yield f"It stopped early: {summary.stopped}."
     if summary.network_bytes:
