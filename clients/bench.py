@@ -181,7 +181,8 @@ def format_benchmark(config: Config, name: str, benchmark: DeviceBenchmark) -> l
     return [
         f"{name}: {config.model_name} of {parameters}, batch {benchmark.batch_size}, "
         f"{format_count(benchmark.threads, 'torch thread')}, {platform.machine()}",
-        f"gradient  {_format_duration(benchmark.gradient_s)}",
+        f"gradient  {_format_duration(benchmark.gradient_s)}"
+        + _compare_threads(benchmark.gradient_s_by_threads),
         f"vote      {_format_duration(benchmark.vote_s)}: {settings.name}, "
         "with its gradients and a decision",
         f"sends     {_format_traffic(benchmark.sent_bytes_per_step, rate)}",
@@ -189,17 +190,15 @@ def format_benchmark(config: Config, name: str, benchmark: DeviceBenchmark) -> l
         f"pace      {rate:.1f} steps/s at best, {where} and no network delay; "
         f"{format_count(steps, 'step')} in {format_duration(steps * benchmark.step_s)}",
         f"memory    {format_bytes(benchmark.peak_memory_bytes)} at its peak",
-        *_compare_threads(benchmark.gradient_s_by_threads),
     ]
 
 
-def _compare_threads(gradient_s: Mapping[int, float]) -> list[str]:
-    """Return a line with a gradient's time for each number of threads; none on a single core."""
+def _compare_threads(gradient_s: Mapping[int, float]) -> str:
+    """Return a gradient's time for each number of threads; "" on a single core."""
     if len(gradient_s) < 2:
-        return []
-    times = ", ".join(f"{1000 * gradient_s[count]:.1f} ms with {count}" for count in gradient_s)
-    fastest = min(gradient_s, key=gradient_s.__getitem__)
-    return [f"threads   a gradient takes {times}: `threads: {fastest}` is fastest"]
+        return ""
+    times = (f"{1000 * gradient_s[count]:.1f} ms with `threads: {count}`" for count in gradient_s)
+    return f"; {', '.join(times)}"
 
 
 def _format_duration(seconds: float) -> str:

@@ -110,6 +110,7 @@ class TrainingDevice(RoundFollower):
         replica: the device's copy of the model, with its algorithm state.
         round_state: the device's progress within the current round.
         answer_adaptation: set by an `AdaptationWorker`; by default, the device does not adapt.
+        on_new_run: called with the identifier of a run before the device joins it.
         adaptation_sums: with `secure-sum`, its comparison of models, once it has adapted.
         masked_sums: answers the requests for secure sums of metrics.
     """
@@ -145,6 +146,7 @@ class TrainingDevice(RoundFollower):
         else:
             self.replica = SharedReplica(trainer, plan.algorithm, plan.downlink, shared_model)
         self.answer_adaptation: Callable[[AdaptRequest], AdaptStatus] = lambda _: AdaptStatus()
+        self.on_new_run: Callable[[str], None] = lambda run: None
         self.adaptation_sums = AdaptationSums()
         self.masked_sums = MaskedSumResponder(self)
         self._trainer = self.replica.trainer
@@ -419,6 +421,12 @@ class TrainingDevice(RoundFollower):
         return ballot
 
     # -- beyond the round ------------------------------------------------------------------------
+
+    def join_run(self, run: str) -> None:
+        """Join a run, after calling `on_new_run` unless the device has joined it already."""
+        if run != self.run_id:
+            self.on_new_run(run)
+        super().join_run(run)
 
     def finish_run(self) -> None:
         """Mark the run as finished, in the checkpoints and in the privacy ledger."""

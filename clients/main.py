@@ -85,10 +85,13 @@ from hierfl.rounds.model_holders import (
 from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.new_rows import Hashes, save_sample_count
+from hierfl.runs.old_runs import delete_old_records
+from hierfl.runs.thread_record import keep_run_threads
 from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json
 from hierfl.tls.identity import NodeIdentity
 from hierfl.tls.policy import load_identity, warn_of_expiry
+from hierfl.units import format_count
 
 log = logging.getLogger(__name__)
 
@@ -172,6 +175,7 @@ class DeviceProcess:
             self._devices[name] = TrainingDevice(
                 name, config, plan, trainer, store, self._ledgers.get(name)
             )
+            self._devices[name].on_new_run = partial(self._set_threads, name, trainer.model.threads)
             self._adaptation.add_device(self._devices[name], trainer, self._get_folder(name))
         # All devices train the same model, so the last device's plan is valid for each of them.
         ballot_sums = get_ballot_sum_factory(config, plan.algorithm)
@@ -210,6 +214,14 @@ class DeviceProcess:
         self._resources.close()
         # In parallel, because an edge offers the model only for a short time.
         run_parallel([partial(self._conclude_run, *item) for item in self._unconcluded.items()])
+
+    def _set_threads(self, name: str, chosen: int | None, run: str) -> None:
+        """Give a device the threads that it has recorded for a run, or else the chosen ones."""
+        threads = keep_run_threads(self._state_folder, run, name, chosen)
+        self._trainers[name].model.threads = threads
+        if threads is not None:
+            log.info("%s computes with %s", name, format_count(threads, "thread"))
+            delete_old_records(self._config, self._state_folder, name)
 
     def _has_edge_other_model(self, name: str) -> bool:
         """Ask only the edge that has sent the final base: another may be in an earlier run."""

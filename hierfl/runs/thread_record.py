@@ -31,9 +31,9 @@ def keep_run_threads(state: Path, run: str, name: str, chosen: int | None) -> in
     """
     checkpoints = CheckpointStore(state, name).open_run(run)
     recorded = read_thread_record(state / run, name)
-    if recorded is None and chosen is not None and not checkpoints.list_rounds():
-        write_thread_record(state / run, name, chosen)
-        return chosen
+    if recorded is None and chosen is not None:
+        recorded = 1 if checkpoints.list_rounds() else chosen  # 1: it began without the key
+        write_thread_record(state / run, name, recorded)
     if (recorded or 1) != (chosen or 1):
         log.warning(
             "%s keeps `threads: %d`, with which it began this run; a new run gets %d",

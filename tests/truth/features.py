@@ -154,6 +154,7 @@ FEATURES = {
     "participation": make_switch({"algorithm.participation": 0.7}),
     # In one process, the speeds make a round's steps the same on any machine.
     "round_time": make_switch({"algorithm.round_time": "0.2s", "speeds": {"pi-*": "18ms"}}),
+    "threads": make_switch({"threads": 2}),
     "overlap": make_switch({"overlap.rounds": 1}),
     # The properties' limits hold for the mean; server momentum would need its own learning rate.
     "strategy": make_switch({"cloud.strategy": "FedAvg"}),

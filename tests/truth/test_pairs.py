@@ -33,7 +33,7 @@ QUICK_CHOICES = (
     "task=regression window=on forecast=on standardize=device repeat=on regions=on quorum=on "
     "round_time=on strategy=on",
     "task=reconstruction alarms=on partition=unbalanced evaluate_at=cloud overlap=on channel=on",
-    "reader=npz encoder=on start_from=on mobility=on selection=on",
+    "reader=npz encoder=on start_from=on mobility=on selection=on threads=on",
     "privacy=shared-noise balance=on",
     "resume=on joining=on failover=on strategy=on",
 )

@@ -73,6 +73,7 @@ def test_the_defaults() -> None:
                    keep_best: false, prefer_best: false, false_alarms: null, recent_rows: null}
         adapt: null
         device: cpu
+        threads: null
         algorithm:
           name: hier-signsgd
           lr: null
