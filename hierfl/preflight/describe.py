@@ -40,6 +40,7 @@ from hierfl.planning.privacy import (
     describe_total_budget,
 )
 from hierfl.preflight.adaptation import describe_adaptation_cost
+from hierfl.preflight.disk_writes import describe_disk_writes
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.privacy_records import describe_protected_unit
 from hierfl.units import format_bytes, format_count
@@ -232,9 +233,10 @@ def print_config_summary(
     cloud_warnings = check_cloud(config, dry_run_result.model)
     layout = dry_run_result.model.layout
     buffers = dry_run_result.model.buffer_layout.d
+    plan = make_plan(config, layout, buffers)
     traffic = forecast_traffic(
         config,
-        make_plan(config, layout, buffers),
+        plan,
         dry_run_result.metrics_bytes,
         masked_metrics=dry_run_result.trainer.masked_metrics_bytes if dry_run_result.trainer else 0,
     )
@@ -300,4 +302,5 @@ def print_config_summary(
     ):
         warn(format_spelling_warning(names))
     console.print(build_traffic_table(traffic, console.width))
+    print_line(describe_disk_writes(config, plan, personal_layout.d))
     print_line(describe_device_bytes(config, traffic))
