@@ -18,6 +18,7 @@ from hierfl.flower.classic.dispatcher import MessageDispatcher
 from hierfl.flower.classic.instructions import InstructionReader
 from hierfl.flower.classic.join_call import JoinCall
 from hierfl.flower.classic.server_watch import LEFT_RESULT, STAY_HINT, ServerWatch
+from hierfl.flower.classic.statuses import format_dismissal, read_call_status
 from hierfl.flower.wire import get_error_reason
 from hierfl.link.connector import ParentConnector
 from hierfl.link.loop import LinkLoop
@@ -236,7 +237,10 @@ class EachClientUplink:
         if client.is_leaving:
             return
         self._last_error = self._server.explain_end(error)
-        client.error = f"the call to the server has ended: {self._last_error}"
-        client.dismiss_at = time.monotonic() + DISMISSAL_DELAY_S
+        status = read_call_status(error)
+        client.error = format_dismissal(status, self._last_error)
+        # The end of the run must not overtake a status that is meant for this client alone.
+        is_own = status in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
+        client.dismiss_at = time.monotonic() + (0.0 if is_own else DISMISSAL_DELAY_S)
         client.rejoin_at = client.dismiss_at + REJOIN_DELAY_S
         self._throttle.log(log.warning, "server", f"client {node_id} is dropped: {client.error}")

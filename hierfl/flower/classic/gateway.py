@@ -21,6 +21,7 @@ from flwr.clientapp import ClientApp
 from hierfl.errors import LinkError
 from hierfl.flower.classic import classic_pb2 as pb
 from hierfl.flower.classic import records
+from hierfl.flower.classic.statuses import choose_client_status
 from hierfl.flower.mod import onebit
 from hierfl.link import frames, link_pb2
 from hierfl.link.admission import CallContext, parse_peer_host
@@ -124,7 +125,9 @@ class _ClientStream(ClientApp):
             reading.cancel()
             self._leave_after_result()
         if self._goodbye is not None:
-            await self._rpc.abort(grpc.StatusCode.ABORTED, f"hierfl: {self._goodbye.reason}")
+            status = choose_client_status(self._goodbye)
+            if status != grpc.StatusCode.OK:
+                await self._rpc.abort(status, f"hierfl: {self._goodbye.reason}")
 
     async def _write(self) -> None:
         with suppress(*STREAM_ERRORS):  # reading fails too

@@ -199,6 +199,7 @@ def test_the_servers_timeout_ends_only_the_client_that_has_missed_it(tree):
     assert isinstance(future.exception(), GrpcBridgeClosed)
     with pytest.raises(grpc.RpcError, match="Timeout"):
         next(hung.call)
+    assert hung.call.code() == grpc.StatusCode.DEADLINE_EXCEEDED
     assert other.exchange() == (FIT, RESULT)
     assert [*tree.manager.all().values()] == [other.proxy]
 
@@ -268,6 +269,7 @@ def test_a_server_that_crashes_fails_the_edge_and_the_clients(tree):
     assert isinstance(tree.serving.exception(LIMIT_S), ParentUnreachable)
     with pytest.raises(grpc.RpcError, match=r"hierfl: .*the server"):
         next(client.call)
+    assert client.call.code() == grpc.StatusCode.UNAVAILABLE
 
 
 @pytest.mark.medium
