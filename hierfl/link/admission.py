@@ -110,6 +110,8 @@ class AdmissionPolicy:
         common: the cloud's `EnvironmentFingerprint.to_text`, checked when a stream opens; "" if it
             is not checked.
         closed_reason: why no stream is admitted at the moment; "": streams are admitted.
+        is_run_over: whether, while no stream is admitted, a child that returns to a run is told
+            that it has ended.
         derived_options: see `format_derived_options`; for a child that has computed other values.
         idle_heartbeat: between runs, the seconds within which a lost child is noticed; else None.
         meter: counts the IP bytes of the admitted calls.
@@ -130,6 +132,7 @@ class AdmissionPolicy:
     common: str = ""
     closed_reason: str = ""
     boards: Collection[str] = ()
+    is_run_over: bool = field(default=False, kw_only=True)
     derived_options: str = field(default="", kw_only=True)
     idle_heartbeat: float | None = field(default=None, kw_only=True)
     meter: NetworkMeter = field(default_factory=NetworkMeter, kw_only=True)
@@ -155,6 +158,8 @@ class AdmissionPolicy:
         child = self.check_hello(frame.hello, auth, with_model=True)
         if child.is_shut_out(hello.instance):
             raise AdmissionRefused(child.reason)
+        if self.closed_reason and self.is_run_over and hello.run:
+            raise AdmissionRefused("the server of this run is gone", pb.Goodbye.FAILED)
         if self.closed_reason:
             raise AdmissionRefused(self.closed_reason, pb.Goodbye.BUSY)
         if reason := self.roster.ask(ParentMembership.explain_suspension, child.member):

@@ -15,6 +15,8 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Unpack
 
+import grpc
+
 from hierfl.errors import LinkError, RunFailed
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
@@ -88,6 +90,8 @@ class LinkGrid(BaseGrid, StreamHandler):
         self._abort_reason = ""
         self._throttle = LogThrottle()
         self._make_welcome: Callable[..., bytes] = lambda **fields: b""
+        self._methods: dict[str, grpc.RpcMethodHandler] = {}
+        self._continues_runs = False
         self._is_review_queued = False
         roster.on_change = self._queue_review
 
@@ -122,9 +126,8 @@ class LinkGrid(BaseGrid, StreamHandler):
         self._listener.admission.model = model
         self._listener.admission.common = common
         self.roster.handle(events.AdmissionChanged(is_open=True))
-        return self._listener.open(
-            self._enrolment.methods if self._enrolment else {}, self, max_frame
-        )
+        methods = self._enrolment.methods if self._enrolment else {}
+        return self._listener.open({**methods, **self._methods}, self, max_frame)
 
     def close(self, error: str | None = None) -> None:
         """Send a goodbye to the children and stop.
@@ -136,6 +139,8 @@ class LinkGrid(BaseGrid, StreamHandler):
 
     def _close(self, error: BaseException | None) -> None:
         if self.is_open:
+            if frames.WAIT_METHOD in self._methods:  # a child may be back for the next run already
+                self._listener.admission.closed_reason = frames.NOT_ADMITTING
             self._loop.call(self._send_goodbyes, *frames.choose_goodbye(error))
             self._listener.close()
 
@@ -160,6 +165,20 @@ class LinkGrid(BaseGrid, StreamHandler):
         """Before `open`, add a "/SERVICE/METHOD" of gRPC, whose server calls `admit_caller`."""
         self._listener.protocols[method] = serve
 
+    def add_method(self, method: str, handler: grpc.RpcMethodHandler) -> None:
+        """Before `open`, add a "/SERVICE/METHOD" of gRPC whose callers do not become children."""
+        self._methods[method] = handler
+
+    @property
+    def is_admitting(self) -> bool:
+        """Whether children are admitted; see `release_children`."""
+        return not self._listener.admission.closed_reason
+
+    async def wait_until_admitting(self) -> None:
+        """Return once children are admitted."""
+        while not self.is_admitting:  # noqa: ASYNC110  # another thread sets it
+            await asyncio.sleep(REFUSAL_DELAY_S)
+
     async def admit_caller(
         self, name: str, context: CallContext, outbox: FrameOutbox
     ) -> ChildRecord:
@@ -174,8 +193,7 @@ class LinkGrid(BaseGrid, StreamHandler):
             outbox: gets the frames for it.
         """
         admission = self._listener.admission
-        while admission.closed_reason:  # noqa: ASYNC110  # another thread sets it
-            await asyncio.sleep(REFUSAL_DELAY_S)
+        await self.wait_until_admitting()
         try:
             hello, child = admission.check_stream(frames.encode_hello(name), context.auth_context())
         except AdmissionRefused as refusal:
@@ -228,7 +246,19 @@ class LinkGrid(BaseGrid, StreamHandler):
         if run is not None:
             self._make_welcome = partial(self._make_welcome, run=run)
         self._listener.admission.closed_reason = ""
+        self._listener.admission.is_run_over = False
         self.roster.handle(events.AdmissionChanged(is_open=True))
+
+    def end_earlier_run(self) -> None:
+        """Until `admit_children`, tell the children that return to a run that it has ended."""
+        self._listener.admission.is_run_over = True
+
+    def continue_earlier_run(self) -> None:
+        """Before `admit_children`: welcome each child to the run that it names, unless it ended.
+
+        This is for a parent that may have been restarted, and cannot learn its run's identifier.
+        """
+        self._continues_runs = not self._listener.admission.is_run_over
 
     def awaited(self) -> list[str]:
         """Return the disconnected children's names; none if the required minimum is connected."""
@@ -284,9 +314,10 @@ class LinkGrid(BaseGrid, StreamHandler):
 
     def welcome(self, child: ChildRecord, hello: pb.Hello, outbox: FrameOutbox) -> None:
         asks_usage = self.roster.usage.is_open
+        run = {"run": hello.run} if self._continues_runs and hello.run else {}
         outbox.put_nowait(
             self._make_welcome(
-                node_id=child.node_id, inflates=hello.inflates, asks_usage=asks_usage
+                node_id=child.node_id, inflates=hello.inflates, asks_usage=asks_usage, **run
             )
         )
         # The request in flight, or its reply, may have been lost with the previous stream.

@@ -14,6 +14,7 @@ from functools import partial
 import grpc
 
 from hierfl.config.run_times import estimate_seconds_to_run
+from hierfl.errors import ParentUnreachable
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission_watch import report_admission
@@ -58,10 +59,10 @@ class _EndlessRetryPolicy(RetryPolicy):
     _is_tls_refused = False
     _has_answered_probe = False
 
-    def __init__(self, connector: ParentConnector) -> None:
+    def __init__(self, connector: ParentConnector, max_delay: float = math.inf) -> None:
         super().__init__(connector)
-        heartbeat = connector.idle_heartbeat or connector.heartbeat
-        self._schedule = RetrySchedule(time.monotonic(), math.inf, heartbeat, WAIT_POLL_S)
+        max_delay = min(max_delay, connector.idle_heartbeat or connector.heartbeat)
+        self._schedule = RetrySchedule(time.monotonic(), math.inf, max_delay, WAIT_POLL_S)
 
     def explain_error(self, error: grpc.RpcError) -> str:
         reason = super().explain_error(error)
@@ -126,6 +127,10 @@ class RunWaiter:
         on_schedule: called with the seconds until the next run; None if the parent does not know.
         rows_step: the parent learns at once when the rows reach a multiple of this number. Other
             changes are sent at intervals that double, up to `MAX_ROWS_DELAY_S`.
+        has_schedule: whether the parent may know when the next run is due. If not, it is asked
+            only once for each connection, which shows that the connection works.
+        max_retry_delay: the most seconds between two attempts, if less than the idle heartbeat.
+        gives_up_at: the monotonic time at which the wait fails.
         is_waiting: whether the call is open at the parent.
     """
 
@@ -135,6 +140,9 @@ class RunWaiter:
     on_connect: Callable[[], object] = lambda: None
     on_schedule: Callable[[float | None], None] = lambda seconds_left: None
     rows_step: Fraction | int = 1
+    has_schedule: bool = True
+    max_retry_delay: float = math.inf
+    gives_up_at: float = math.inf
     is_waiting: bool = field(default=False, init=False)
     _nat: NatEstimate = field(init=False)
     _answered_at: float | None = field(default=None, init=False)  # on the open connection
@@ -143,24 +151,34 @@ class RunWaiter:
         heartbeat = self.connector.heartbeat
         self._nat = NatEstimate((self.connector.idle_heartbeat or heartbeat) / 2, heartbeat / 2)
 
-    def wait(self) -> None:
+    def wait(self) -> bool:
         """Return when the next run begins, and at once if one is going on.
+
+        Returns:
+            Whether the parent has said so, instead of lacking the method.
 
         Raises:
             PeerRefused: if the parent does not admit this node.
+            ParentUnreachable: at `gives_up_at`.
         """
-        retries = _EndlessRetryPolicy(self.connector)
+        retries = _EndlessRetryPolicy(self.connector, self.max_retry_delay)
         call_parent = partial(self._call_parent, retries)
         with suppress(MethodNotServed):
             while True:
                 with self.connector.channels:
                     absence = self.connector.call_with_retries(call_parent, retries)
                 if absence is None:
-                    return
+                    return True
                 while time.monotonic() < absence.until and self._list_names() == absence.nodes:
                     self.connector.canceller.check()
                     time.sleep(WAIT_POLL_S)
                 retries.reset_timeout()
+        return False
+
+    def _check_patience(self) -> None:
+        if time.monotonic() > self.gives_up_at:
+            problem = f"no run has begun at {self.connector.address}"
+            raise ParentUnreachable(problem, "With --stay, the wait has no limit.")
 
     def _list_names(self) -> list[str]:
         return sorted({self.connector.name, *self.list_nodes()})
@@ -169,6 +187,7 @@ class RunWaiter:
         return pb.Waiting(hello=hello, rows=self.count_rows(), nodes=self._list_names())
 
     def _call_parent(self, retries: _EndlessRetryPolicy, channel: grpc.Channel) -> _Absence | None:
+        self._check_patience()
         self._answered_at = None
         request = self._make_request(self.connector.make_hello())
         request.hello.failed_attempts = retries.failed_attempts
@@ -202,7 +221,8 @@ class RunWaiter:
         replaced_call = None
         may_hang_up = True
         while True:
-            if time.monotonic() >= checks_at and not call.done():
+            self._check_patience()
+            if self.has_schedule and time.monotonic() >= checks_at and not call.done():
                 seconds_left = self._confirm_connection(retries, channel, call)
                 now = time.monotonic()
                 checks_at = now + idle.compute_check_delay_s(seconds_left, now - connected_at)
@@ -265,7 +285,9 @@ class RunWaiter:
         except grpc.RpcError as error:
             if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and not call.done():
                 raise
-            return None  # a parent of 0.3.0 or earlier; other errors end the waiting call, too
+            if error.code() == grpc.StatusCode.UNIMPLEMENTED:  # it has no schedule
+                self._answered_at = time.monotonic()
+            return None  # other errors end the waiting call, too
         self._answered_at = time.monotonic()
         if seconds_left is not None:
             retries.due_at = time.monotonic() + seconds_left

@@ -26,10 +26,11 @@ from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.edge_strategy import copy_edge_strategy, make_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
-from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, find_server, make_server_tls
+from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, make_server_tls
 from hierfl.flower.scripts.measuring import PowerSettings, ScriptSensors, record_nodes
 from hierfl.flower.scripts.open_grid import OpenGrid, draw_node_id
 from hierfl.flower.scripts.rounds import describe_traffic
+from hierfl.flower.scripts.waiting import hold_waiting_edges, wait_for_server_run
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient
 from hierfl.link.connector import ParentConnector
@@ -185,6 +186,9 @@ def run_script_edge(
                 source = make_edge_strategy(source, sys.maxsize, STRATEGY_OPTION)
             patience = math.inf if stays else SERVER_PATIENCE_S
             grid = OpenGrid(listen, loop=loop, server_tls=own_tls)
+            hold_waiting_edges(grid.link)
+            if run:
+                grid.link.end_earlier_run()
             run_settings = replace(settings, strategy=source)
             try:
                 with grid.link:
@@ -192,7 +196,9 @@ def run_script_edge(
                     grid.link.release_children("the edge waits for its server")
                     log.info("clients can connect at %s", grid.link.open())
                     time.sleep(RUN_PAUSE_S if run else 0)
-                    found = find_server(server, root_certificates, patience=patience)
+                    found = wait_for_server_run(
+                        grid.link, server, root_certificates, patience, is_top=bool(each_client)
+                    )
                     connector = ParentConnector(server, "this edge", **found.options)
                     if found.is_unchanged and each_client is not None:
                         numbered = each_client.number_file(run + 1)

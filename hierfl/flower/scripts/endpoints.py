@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -16,6 +18,7 @@ from hierfl.link.connector import ConnectorOptions, ParentConnector, RetryPolicy
 from hierfl.link.frames import PROBE_METHOD
 from hierfl.link.proxy import find_environment_proxy, parse_proxy_url
 from hierfl.link.tls_probe import HANDSHAKE_TIMEOUT_S, find_trust_problem, is_tls_server
+from hierfl.membership.retries import RetrySchedule
 from hierfl.tls.policy import is_loopback_address
 
 log = logging.getLogger(__name__)
@@ -23,6 +26,8 @@ log = logging.getLogger(__name__)
 SERVER_PATIENCE_S = 600.0
 """Seconds for which a client or an edge waits for its server."""
 
+MAX_DIAL_DELAY_S = 10.0
+"""The most seconds between two attempts at a distant server; a closed port costs 100 bytes each."""
 
 MAX_OUTAGE_S = 240.0
 """Seconds without a network through which a client or an edge keeps its connection.
@@ -92,6 +97,9 @@ def find_server(
     root_certificates: bytes | str | Path | None,
     insecure: bool | None = None,
     patience: float = SERVER_PATIENCE_S,
+    *,
+    is_distant: bool = False,
+    on_refused: Callable[[], None] = lambda: None,
 ) -> FoundServer:
     """Wait until a server listens, and find out of which kind it is.
 
@@ -103,6 +111,8 @@ def find_server(
         root_certificates: the certificates to trust, as PEM or as its file.
         insecure: whether to use plain text; None: unless there are `root_certificates`.
         patience: the most seconds to wait.
+        is_distant: whether the attempts become rare, as between the runs of a topology.
+        on_refused: called whenever the server's machine says that nothing listens at the port.
 
     Raises:
         ConfigError: if an argument is wrong, or only the server uses TLS.
@@ -123,6 +133,7 @@ def find_server(
     proxy = find_environment_proxy(host)
     routes = [replace(direct, proxy=proxy), direct] if proxy else [direct]
     retries = RetryPolicy(routes[0])
+    pauses = RetrySchedule(time.monotonic(), math.inf, MAX_DIAL_DELAY_S if is_distant else 0.0)
     while True:
         errors = []
         for route in routes:
@@ -130,9 +141,12 @@ def find_server(
                 return _probe_server(route, root_certificates)
             except grpc.RpcError as error:
                 errors.append(error)
+        if all(map(_is_port_closed, errors)):
+            on_refused()
         reason = retries.explain_error(errors[0])
+        pause = pauses.compute_idle_delay(time.monotonic(), ())
         try:
-            time.sleep(retries.compute_delay(reason))
+            time.sleep(max(retries.compute_delay(reason), pause))
         except ParentUnreachable:
             hint = "Is it running, and reachable from this machine?"
             raise LinkError(f"there is no server at {address}: {reason}", hint) from None
@@ -150,10 +164,14 @@ def _probe_server(route: ParentConnector, root_certificates: bytes | None) -> Fo
         except grpc.RpcError as error:
             if error.code() == grpc.StatusCode.UNIMPLEMENTED:
                 return FoundServer(options, is_unchanged=True)
-            if error.code() == grpc.StatusCode.UNAVAILABLE:
+            if error.code() == grpc.StatusCode.UNAVAILABLE and not _is_port_closed(error):
                 _check_tls(route, root_certificates)
             raise
     return FoundServer(options, is_unchanged=False)
+
+
+def _is_port_closed(error: grpc.RpcError) -> bool:
+    return "Connection refused" in (error.details() or "")
 
 
 def _check_tls(route: ParentConnector, root_certificates: bytes | None) -> None:
