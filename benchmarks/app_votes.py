@@ -1,4 +1,4 @@
-"""Trains the model of `examples/flower-app` in three ways: as it is, with `OneBit`, and with votes.
+"""Trains the model of `examples/flower-app` in three ways: as it is, compressed, and with votes.
 
 Each has 2 edges with 2 devices, 10 rounds of 23 gradients, and the same data. Printed are the
 accuracy on the devices' test sets, and the payload of each tier in both directions.
@@ -18,7 +18,7 @@ TREE = ["--nodes", "4", "--edges", "2"]
 
 COMMANDS = {
     "the app as it is": ["flower", "run", str(ROOT / "examples/flower-app"), *TREE],
-    "with `OneBit`": ["flower", "run", str(ROOT / "examples/onebit-app"), *TREE],
+    "with `Compressed`": ["flower", "run", str(ROOT / "examples/onebit-app"), *TREE],
     "with votes": ["run", str(ROOT / "examples/flower-app/votes.yaml")],
 }
 

@@ -1,9 +1,10 @@
 """Measures the accuracy and the bytes of Flower's strategies with compression: docs/results.md.
 
-The nodes run in this process, behind Flower's strategies and the same `OneBit` and `onebit()` as on
+The nodes run in this process, behind Flower's strategies and the same wrappers and mod as on
 SuperNodes. Their shares of the classes are drawn at random. A saving counts the payload
 of both directions, with the first model. `float16` and `int8` round each array of each message.
 
+    python -m benchmarks.onebit --setting autoencoder friedman --method float32 compress onebit
     python -m benchmarks.onebit --setting mlp lenet-sampled --method float32 onebit --seeds 1 2
     python -m benchmarks.onebit --speed
 """
@@ -16,8 +17,9 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
+from itertools import pairwise
 from statistics import mean
 from typing import Any
 
@@ -28,16 +30,16 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 from torch import Tensor, nn
 
-from hierfl.flower import OneBit, onebit
+from hierfl.flower import Compressed, OneBit, onebit
 from hierfl.learning.data.datasets import load_builtin_dataset
 from hierfl.learning.runtime.torch_settings import import_torchvision
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 
-METHODS = ("float32", "float16", "int8", "sign", "onebit")
-"""`sign` is `OneBit` with that codec, and `onebit` is its default."""
+METHODS = ("float32", "float16", "int8", "sign", "onebit", "compress")
+"""`sign` is `OneBit` with that codec, `onebit` is its default, and `compress` is `Compressed`."""
 
-REPORTED_ROUNDS = (10, 30, 100)
+REPORTED_ROUNDS = (5, 10, 30, 100)
 TEST_IMAGES = 2000
 CONTROL_PREFIX = "control."
 
@@ -124,9 +126,38 @@ class PretrainedResNet(nn.Module):
         return self.net(images.expand(-1, 3, -1, -1))
 
 
+def build_regressor(activation: type[nn.Module], *widths: int) -> nn.Module:
+    """Return a network with layers of these widths, from its inputs to its outputs."""
+    layers = [layer for pair in pairwise(widths) for layer in (nn.Linear(*pair), activation())]
+    return nn.Sequential(*layers[:-1])
+
+
+def draw_readings(sensors: int, rows: int) -> tuple[Tensor, Tensor]:
+    """Return noisy readings around 0.5 that have six causes, as both inputs and targets."""
+    signals = torch.randn(rows, 6) @ torch.randn(6, sensors)
+    readings = 0.5 + 0.05 * signals + 0.01 * torch.randn(rows, sensors)
+    return readings, readings
+
+
+def draw_friedman(rows: int) -> tuple[Tensor, Tensor]:
+    """Return Friedman's first function of five among 20 inputs, with noise."""
+    inputs = torch.rand(rows, 20)
+    x = inputs.T
+    targets = 10 * torch.sin(torch.pi * x[0] * x[1]) + 20 * (x[2] - 0.5) ** 2 + 10 * x[3] + 5 * x[4]
+    return inputs, (targets + 0.3 * torch.randn(rows))[:, None]
+
+
+def draw_forecasts(rows: int) -> tuple[Tensor, Tensor]:
+    """Return windows of 96 hours of a load with three periods, and the 24 hours after each."""
+    angles = 2 * torch.pi * torch.arange(120) / torch.tensor([[12], [24], [168]])
+    waves = torch.rand(rows, 3, 1) * torch.sin(angles + 2 * torch.pi * torch.rand(rows, 3, 1))
+    loads = 0.5 + 0.15 * waves.sum(1) + 0.01 * torch.randn(rows, 120)
+    return loads[:, :96], loads[:, 96:]
+
+
 @dataclass(frozen=True)
 class Setting:
-    """A model with its training: one epoch per round on Fashion-MNIST.
+    """A model with its training: one epoch per round, on Fashion-MNIST unless it is a regression.
 
     Attributes:
         build: returns the model.
@@ -136,9 +167,10 @@ class Setting:
         takes_median: whether the strategy is FedMedian instead.
         nodes: the number of nodes.
         fraction: the share of the nodes that train in a round.
-        images: the number of training images of all nodes together.
+        images: the number of training images or rows of all nodes together.
         rounds: the number of rounds.
         concentration: that of the Dirichlet distribution of a node's classes.
+        draw_rows: for a regression, returns so many inputs and targets, which nodes share evenly.
     """
 
     build: Callable[[], nn.Module]
@@ -151,6 +183,15 @@ class Setting:
     images: int = 2400
     rounds: int = 30
     concentration: float = 0.5
+    draw_rows: Callable[[int], tuple[Tensor, Tensor]] | None = None
+
+
+def make_regression(
+    draw_rows: Callable[[int], tuple[Tensor, Tensor]], activation: type[nn.Module], *widths: int
+) -> Setting:
+    """Return a setting in which two nodes take 100 steps per round, with Adam's default rate."""
+    build = partial(build_regressor, activation, *widths)
+    return Setting(build, 0.001, "adam", nodes=2, images=6400, draw_rows=draw_rows)
 
 
 SETTINGS = {
@@ -163,6 +204,10 @@ SETTINGS = {
     "median": Setting(build_mlp, 0.01, takes_median=True),
     "lora": Setting(build_lora, 0.002, "adam"),
     "unscaled": Setting(UnscaledColumns, 0.001, "adam"),
+    "autoencoder": make_regression(partial(draw_readings, 128), nn.Tanh, 128, 32, 128),
+    "wide-encoder": make_regression(partial(draw_readings, 384), nn.Tanh, 384, 96, 384),
+    "friedman": make_regression(draw_friedman, nn.ReLU, 20, 128, 128, 1),
+    "forecast": make_regression(draw_forecasts, nn.ReLU, 96, 128, 24),
     "pretrained": Setting(
         PretrainedResNet, 0.0005, "adam", nodes=2, images=768, rounds=10, concentration=100
     ),
@@ -187,12 +232,32 @@ def draw_shares(setting: Setting, seed: int) -> list[Tensor]:
     return [torch.tensor(rng.choice(len(labels), size, p=one / one.sum())) for one in chances]
 
 
+def make_data(setting: Setting, seed: int) -> list[tuple[Tensor, Tensor]]:
+    """Return the inputs and the targets of each node, and last those of the test."""
+    if setting.draw_rows is not None:
+        sizes = [setting.images // setting.nodes] * setting.nodes + [TEST_IMAGES]
+        inputs, targets = setting.draw_rows(sum(sizes))
+        return [*zip(torch.split(inputs, sizes), torch.split(targets, sizes), strict=True)]
+    images, labels = load_images("train")
+    shares = [(images[share], labels[share]) for share in draw_shares(setting, seed)]
+    images, labels = load_images("test")
+    return [*shares, (images[:TEST_IMAGES], labels[:TEST_IMAGES])]
+
+
+def compute_score(outputs: Tensor, targets: Tensor) -> float:
+    """Return the mean squared error for numbers, and the accuracy in % for classes."""
+    if targets.is_floating_point():
+        return nn.functional.mse_loss(outputs, targets).item()
+    return 100 * (outputs.argmax(1) == targets).float().mean().item()
+
+
 def train_step(
     net: nn.Module, optimizer: torch.optim.Optimizer, images: Tensor, labels: Tensor
 ) -> None:
     """Take one step on a batch."""
     optimizer.zero_grad()
-    nn.functional.cross_entropy(net(images), labels).backward()  # type: ignore[no-untyped-call]
+    loss = nn.MSELoss() if labels.is_floating_point() else nn.CrossEntropyLoss()
+    loss(net(images), labels).backward()
     optimizer.step()
 
 
@@ -202,10 +267,12 @@ def get_sent_state(net: nn.Module) -> dict[str, Tensor]:
     return {name: one for name, one in net.state_dict().items() if name not in frozen}
 
 
-def make_app(setting: Setting, net: nn.Module, share: Tensor, mods: list[Any]) -> ClientApp:
+def make_app(
+    setting: Setting, net: nn.Module, share: tuple[Tensor, Tensor], mods: list[Any]
+) -> ClientApp:
     """Return a node's app; all nodes use the module `net`, one after the other."""
     app = ClientApp(mods=mods)
-    images, labels = (one[share] for one in load_images("train"))
+    images, labels = share
     trained = {name: one for name, one in net.named_parameters() if one.requires_grad}
     controls = {name: torch.zeros_like(one) for name, one in trained.items()}
 
@@ -218,7 +285,7 @@ def make_app(setting: Setting, net: nn.Module, share: Tensor, mods: list[Any]) -
         draws = torch.Generator().manual_seed(1000 * number + context.node_id)
         momentum = 0.9 if setting.optimizer == "sgd" else 0.0
         optimizer = (
-            torch.optim.Adam(trained.values(), setting.lr)
+            torch.optim.Adam(trained.values(), setting.lr, fused=setting.draw_rows is not None)
             if setting.optimizer == "adam"
             else torch.optim.SGD(trained.values(), setting.lr, momentum)
         )
@@ -286,6 +353,8 @@ def wrap_strategy(strategy: Strategy, method: str) -> Strategy:
     """Return a strategy with the compression that a method needs at the server."""
     if method == "sign":
         return OneBit(strategy, codec="sign")
+    if method == "compress":
+        return Compressed(strategy)
     return OneBit(strategy) if method == "onebit" else strategy
 
 
@@ -297,13 +366,14 @@ def make_grid(apps: list[ClientApp]) -> MemoryGrid:
 
 
 def run(setting: Setting, method: str, seed: int) -> dict[int, tuple[float, int]]:
-    """Train; return the test accuracy in % and the payload so far, by `REPORTED_ROUNDS`."""
+    """Train; return the test's `compute_score` and the payload so far, by `REPORTED_ROUNDS`."""
     torch.manual_seed(seed)
     random.seed(seed)  # Flower samples the nodes with it
     net = setting.build()
     rounding = PlainRounding(method)
     mods: list[Any] = [rounding if method in ("float16", "int8") else onebit()]
-    grid = make_grid([make_app(setting, net, one, mods) for one in draw_shares(setting, seed)])
+    *shares, (images, labels) = make_data(setting, seed)
+    grid = make_grid([make_app(setting, net, share, mods) for share in shares])
     first = get_sent_state(net)
     strategy: Strategy = FedAvg(fraction_train=setting.fraction, fraction_evaluate=0.0)
     if setting.server_lr is not None:
@@ -313,16 +383,15 @@ def run(setting: Setting, method: str, seed: int) -> dict[int, tuple[float, int]
     if setting.optimizer == "scaffold":
         strategy = Scaffold()
         first |= {CONTROL_PREFIX + name: torch.zeros_like(one) for name, one in first.items()}
-    images, labels = (one[:TEST_IMAGES] for one in load_images("test"))
     results = {}
 
     def evaluate(number: int, arrays: ArrayRecord) -> None:
         if number in REPORTED_ROUNDS:
             net.load_state_dict(arrays.to_torch_state_dict(), strict=False)
             with torch.no_grad():
-                hits = (net.eval()(images).argmax(1) == labels).float().mean().item()
+                score = compute_score(net.eval()(images), labels)
             payload = grid.ledger.total("down").payload + grid.ledger.total("up").payload
-            results[number] = 100 * hits, payload - rounding.saved_bytes
+            results[number] = score, payload - rounding.saved_bytes
 
     wrap_strategy(strategy, method).start(
         grid, ArrayRecord(first), num_rounds=setting.rounds, evaluate_fn=evaluate
@@ -330,19 +399,26 @@ def run(setting: Setting, method: str, seed: int) -> dict[int, tuple[float, int]
     return results
 
 
+def format_scores(setting: Setting, scores: list[float], plain: float) -> str:
+    """Return the mean and the range of scores; errors are relative to the plain runs' mean."""
+    if setting.draw_rows is not None:
+        ratios = [score / plain for score in scores]
+        return f"{mean(ratios):5.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    span = f"({min(scores):.1f} to {max(scores):.1f})"
+    return f"{mean(scores):5.1f}% {span} {mean(scores) - plain:+5.1f}"
+
+
 def print_comparison(name: str, setting: Setting, methods: list[str], seeds: list[int]) -> None:
-    """Print each method's mean accuracy, its difference from float32's, and its saving."""
+    """Print each method's scores, how they compare with float32's, and its saving."""
     exact = [run(setting, "float32", seed) for seed in seeds]
     for method in methods:
         runs = exact if method == "float32" else [run(setting, method, seed) for seed in seeds]
         cells = []
         for number in exact[0]:
             scores = [one[number][0] for one in runs]
-            accuracy = mean(scores)
-            gap = accuracy - mean(one[number][0] for one in exact)
+            plain = mean(one[number][0] for one in exact)
             saving = sum(one[number][1] for one in exact) / sum(one[number][1] for one in runs)
-            span = f"({min(scores):.1f} to {max(scores):.1f})"
-            cells.append(f"round {number}: {accuracy:5.1f}% {span} {gap:+5.1f} {saving:5.1f}x")
+            cells.append(f"round {number}: {format_scores(setting, scores, plain)} {saving:5.1f}x")
         print(f"{name:14}{method:8}", *cells, sep="   ", flush=True)
 
 
@@ -380,14 +456,14 @@ def main() -> None:
     parser.add_argument("--setting", nargs="+", default=small, choices=[*SETTINGS])
     parser.add_argument("--method", nargs="+", default=[*METHODS], choices=METHODS)
     parser.add_argument("--rounds", type=int, choices=REPORTED_ROUNDS)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3, 4, 5])
     parser.add_argument("--speed", action="store_true", help="measure a round's CPU time instead")
     chosen = parser.parse_args()
     logging.getLogger("flwr").disabled = True
     torch.set_num_threads(1)
     if chosen.speed:
-        for method in ("float32", "sign", "onebit"):
-            print(f"{method:8}{measure_round_seconds(method):5.2f} s", flush=True)
+        for method in ("float32", "sign", "onebit", "compress"):
+            print(f"{method:9}{measure_round_seconds(method):5.2f} s", flush=True)
         return
     for name in chosen.setting:
         setting = replace(SETTINGS[name], rounds=chosen.rounds or SETTINGS[name].rounds)

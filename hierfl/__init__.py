@@ -30,7 +30,7 @@ do not import torch:
     Comparison       the result of `compare`
     Topology         a topology built in Python, with the keys and errors of the YAML file
     Callback         receives the events of `run`
-    flower           compression in a Flower app: `flower.onebit()`, `flower.OneBit(strategy)`
+    flower           compression in a Flower app: `flower.onebit()`, `flower.Compressed(strategy)`
     load_config      reads and checks a topology file
     Config           the result of `load_config`
     HierflError      base class of all errors that a user can correct

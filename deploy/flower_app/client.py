@@ -181,7 +181,7 @@ def run_app_device(config: Config, name: str | Sequence[str], own_name: str | No
         log.warning("%s", line)
     app = load_app_component(flower_app.client_reference, "clientapp", ClientApp, flower_app.folder)
     fingerprint = fingerprint_app(config, flower_app).to_text()
-    one_bit = bool(config.app and config.app.one_bit)
+    compresses = bool(config.app and (config.app.compress or config.app.one_bit))
     node_ids = assign_node_ids(config.tree)
     node_configs = AppNodeConfigs(config)
     connections = ConnectionPool(shared=len(names) > 1)
@@ -192,7 +192,7 @@ def run_app_device(config: Config, name: str | Sequence[str], own_name: str | No
         run_config = dict(flower_app.run_config)
         context = Context(0, node_ids[name], node_configs.resolve(name), RecordDict(), run_config)
         usage = cost_reporter.make_usage_reporter(name)
-        device = _AppDevice(DeviceClientApp(app, one_bit=one_bit), context, connections, usage)
+        device = _AppDevice(DeviceClientApp(app, one_bit=compresses), context, connections, usage)
         options = make_child_options(config, name, identity)
         options["common"] = fingerprint
         parent = config.tree.parent_of(name)

@@ -81,6 +81,7 @@ class ReplyJournal:
         earlier_release: the release that began the journal, if that saved compressed exchanges as
             they travelled; None: they are saved by `DecodedReplyRecorder`.
         has_unmeasured_steps: whether release 0.6.0 or an earlier one has saved compressed replies.
+        has_plain_bytes: the same for 0.7.0 or earlier.
         unused_folder: the subfolder to which this process has moved files; None: it has moved none.
         recalled: the number of exchanges whose replies `recall_replies` has returned.
 
@@ -107,15 +108,21 @@ class ReplyJournal:
                 (folder / "decoded").touch()
             self.earlier_release = None if (folder / "decoded").exists() else release
             self.has_pushes = (folder / "pushes").exists()
-            marker = folder / "measured-steps"
-            self.has_unmeasured_steps = not marker.exists() and self._has_compressed_replies()
-            if not self.has_unmeasured_steps:
-                marker.touch()
+            self.has_unmeasured_steps = self._predates_marker("measured-steps")
+            self.has_plain_bytes = self._predates_marker("deflated-bytes")
             # `run` is written last: a folder that has it without `seed` is from an earlier release.
             self._secret = "" if is_older else _get_or_create_identifier(folder / "seed")
             self.run = _get_or_create_identifier(folder / "run")
         except OSError as error:
             raise self._make_write_error(error) from None
+
+    def _predates_marker(self, name: str) -> bool:
+        """Return whether compressed replies were saved without a marker file; else create it."""
+        marker = self._folder / name
+        if not marker.exists() and self._has_compressed_replies():
+            return True
+        marker.touch()
+        return False
 
     def _has_compressed_replies(self) -> bool:
         entries = filter(None, map(_read_entry, self._folder.glob("*.replies")))

@@ -7,7 +7,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -58,12 +58,15 @@ from hierfl.file_names import RunFiles
 from hierfl.flower.batching import BatchingGrid, enable_batching
 from hierfl.flower.compression.formats import (
     Compressor,
+    choose_server_end,
     exempt_arrays,
     make_compressor,
     observe_compressors,
+    use_compressor_class,
 )
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.report import report_compression
+from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
 from hierfl.link.options import make_parent_options
@@ -202,8 +205,16 @@ def _adopt_compressors(
         # One that has compressed holds models, and an app may start any number of trainings.
         compressors[:] = [*(one for one in compressors if not one.has_compressed), compressor]
 
-    with keep_stored_compression(journal), observe_compressors(adopt):
+    # The topology's choice also holds for a wrapper in the app's code, so that both can be tried.
+    end_class = _get_end_class(config)
+    chosen = use_compressor_class(end_class) if end_class else nullcontext()
+    with chosen, keep_stored_compression(journal), observe_compressors(adopt):
         yield
+
+
+def _get_end_class(config: Config) -> type[ServerEnd] | None:
+    app = config.app
+    return None if app is None else choose_server_end(compress=app.compress, one_bit=app.one_bit)
 
 
 def _open_journal(out: Path) -> ReplyJournal:
@@ -287,10 +298,10 @@ def _format_message_totals(traffic: TwoWayTraffic, seconds: float) -> str:
 
 
 def _make_app_grid(config: Config, app: ServerApp, grid: Grid) -> Grid:
-    """Return a grid with what `app.one_bit` and Flower's older interface need around it."""
+    """Return a grid with what compression and Flower's older interface need around it."""
     inner = grid
-    if config.app is not None and config.app.one_bit:
-        grid = CompressedGrid(grid, make_compressor())
+    if end_class := _get_end_class(config):
+        grid = CompressedGrid(grid, make_compressor(end_class=end_class))
     if not is_legacy_app(app):
         return grid
     enable_batching()

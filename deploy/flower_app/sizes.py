@@ -11,7 +11,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from hierfl.flower import wire
 from hierfl.flower.compression.arrays import read_shape_and_dtype
 from hierfl.flower.compression.flat.records import count_float32_bytes
-from hierfl.flower.compression.payloads import COMPRESSED_STYPE
+from hierfl.flower.compression.payloads import COMPRESSED_STYPE, read_inflated_size
 
 BYTES_BY_FLOAT_DTYPE = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 """The bytes per element of each floating-point dtype."""
@@ -46,9 +46,11 @@ def compute_float32_payload(content: RecordDict) -> int:
 
 def _compute_array_float32_bytes(array: Array) -> int:
     shape, dtype = read_shape_and_dtype(array)
-    if array.stype == COMPRESSED_STYPE:
+    inflated = read_inflated_size(array)
+    if array.stype == COMPRESSED_STYPE and not inflated:
         return _count_float32_element_bytes(dtype) * math.prod(shape)
-    return len(array.data) + (4 - BYTES_BY_FLOAT_DTYPE.get(dtype, 4)) * math.prod(shape)
+    size = inflated or len(array.data)
+    return size + (4 - BYTES_BY_FLOAT_DTYPE.get(dtype, 4)) * math.prod(shape)
 
 
 def _count_float32_element_bytes(dtype: str) -> int:

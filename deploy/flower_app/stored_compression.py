@@ -1,7 +1,7 @@
 """Lets a stored run compress as the release that began it did.
 
 Journals of releases up to 0.5.0 have the digests of the compressed messages, so a resumed run must
-send the same bytes again. So have those of 0.6.0, if the app has a loop of its own.
+send the same bytes again. So have those of 0.6.0 and 0.7.0, if the app has a loop of its own.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord
 
 from hierfl.deploy.flower_app.journal import ReplyJournal
-from hierfl.deploy.flower_app.stored_rounding import ServerEndWithoutMeasuring
+from hierfl.deploy.flower_app.stored_rounding import (
+    ServerEndWithoutMeasuring,
+    ServerEndWithPlainBytes,
+)
 from hierfl.flower.compression.flat.compressor import ModelCompressor, ReferenceModel
 from hierfl.flower.compression.formats import use_compressor_class
 
@@ -51,7 +54,10 @@ class ModelCompressorWithoutSnapshots(ModelCompressor):
 def keep_stored_compression(journal: ReplyJournal) -> AbstractContextManager[None]:
     """Let new compressors be those that a journal needs, until the context ends."""
     if (release := journal.earlier_release) is None:
-        is_current = not journal.has_unmeasured_steps
-        return nullcontext() if is_current else use_compressor_class(ServerEndWithoutMeasuring)
+        if journal.has_unmeasured_steps:
+            return use_compressor_class(ServerEndWithoutMeasuring)
+        if journal.has_plain_bytes:
+            return use_compressor_class(ServerEndWithPlainBytes)
+        return nullcontext()
     is_oldest = release.startswith(RELEASES_WITHOUT_SNAPSHOTS)
     return use_compressor_class(ModelCompressorWithoutSnapshots if is_oldest else ModelCompressor)

@@ -1,4 +1,4 @@
-"""The steps that release 0.6.0 chose for requests, for its stored runs with a loop of their own.
+"""The requests of releases 0.6.0 and 0.7.0, for their stored runs with a loop of their own.
 
 Such a journal has the digests of the compressed messages, so nothing here may change a byte.
 """
@@ -10,7 +10,7 @@ import zlib
 from dataclasses import replace
 
 import numpy as np
-from flwr.app import Array, ConfigRecord
+from flwr.app import Array, ConfigRecord, RecordDict
 
 from hierfl.flower.compression import payloads
 from hierfl.flower.compression.arrays import (
@@ -34,7 +34,18 @@ from hierfl.flower.compression.steps import (
 from hierfl.flower.compression.versions import SentArray, VersionStore
 
 
-class ServerEndWithoutMeasuring(ServerEnd):
+class ServerEndWithPlainBytes(ServerEnd):
+    """The server's end of release 0.7.0."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._deflates_bytes = False
+
+    def _make_request_record(self, content: RecordDict) -> ConfigRecord:
+        return _restore_former_record(super()._make_request_record(content))
+
+
+class ServerEndWithoutMeasuring(ServerEndWithPlainBytes):
     """The server's end of release 0.6.0."""
 
     def __init__(self) -> None:
@@ -42,8 +53,15 @@ class ServerEndWithoutMeasuring(ServerEnd):
         self._versions = store = _RoundedVersionStore()
         self._history = _MagnitudeHistory(store)
 
-    def _make_request_record(self) -> ConfigRecord:
-        return payloads.make_request_record(self._session)
+    def _make_request_record(self, content: RecordDict) -> ConfigRecord:
+        return _restore_former_record(payloads.make_request_record(self._session))
+
+
+def _restore_former_record(record: ConfigRecord) -> ConfigRecord:
+    del record[payloads.INFLATES_KEY]
+    record["last"] = b""
+    record["changes"] = list[bytes]()
+    return record
 
 
 class _RoundedVersionStore(VersionStore):

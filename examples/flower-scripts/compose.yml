@@ -28,7 +28,7 @@ services:
     command: python server.py 0.0.0.0:8080 4
   hub:
     <<: *hierfl
-    command: hierfl flower edge --listen 0.0.0.0:9000 --server server:8080 --each-client --one-bit
+    command: hierfl flower edge --listen 0.0.0.0:9000 --server server:8080 --each-client --compress
   east: *edge
   west: *edge
   east-0:

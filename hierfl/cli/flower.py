@@ -32,6 +32,14 @@ up = typer.Typer(
 
 flower.add_typer(up, name="up")
 
+OneBitOption = Annotated[
+    bool,
+    typer.Option(
+        "--one-bit",
+        help="Like --compress, but coarse: it saves more, and can multiply the error of a"
+        " regression. Compare it once with --compress.",
+    ),
+]
 FlowerHomeOption = Annotated[
     Path, typer.Option(help="FLWR_HOME: the folder of connections, logs, apps and checkpoints.")
 ]
@@ -93,9 +101,11 @@ def run(
             " can run so, else relay.",
         ),
     ] = None,
-    one_bit: Annotated[
-        bool, typer.Option("--one-bit", help="Compress the models to a few bits per coordinate.")
+    compress: Annotated[
+        bool,
+        typer.Option("--compress", help="Compress the models, with a bound on each value's error."),
     ] = False,
+    one_bit: OneBitOption = False,
     exact_arrays: Annotated[
         list[str] | None,
         typer.Option(
@@ -133,6 +143,8 @@ def run(
     from hierfl.deploy.flower_app.processes import create_app_processes, preload_app_modules
     from hierfl.process.resources import count_usable_cores
 
+    if compress:
+        sets = [*sets, "app.compress=true"]
     if one_bit:
         sets = [*sets, "app.one_bit=true"]
     if exact_arrays:
@@ -180,15 +192,20 @@ def edge(
         bool,
         typer.Option("--each-client", help="Join Flower's server once for each client below."),
     ] = False,
-    one_bit: Annotated[
-        bool, typer.Option("--one-bit", help="With --each-client, compress the links below.")
+    compress: Annotated[
+        bool,
+        typer.Option(
+            "--compress",
+            help="With --each-client, compress the links below, with a bound on each error.",
+        ),
     ] = False,
+    one_bit: OneBitOption = False,
     exact_arrays: Annotated[
         list[str],
         typer.Option(
             "--exact-array",
             metavar="POSITION",
-            help="With --one-bit, never round this array: 0 is the first, -1 the last. Repeatable.",
+            help="Never round this array: 0 is the first, -1 the last. Repeatable.",
         ),
     ] = [],  # noqa: B006
     nodes_csv: Annotated[
@@ -249,18 +266,21 @@ def edge(
 
     Without that option, Flower's server sees an edge as one client with its clients' mean.
 
-    Example: hierfl flower edge --listen [::]:9000 --server 127.0.0.1:8080 --each-client --one-bit
+    Example: hierfl flower edge --listen [::]:9000 --server 127.0.0.1:8080 --each-client --compress
 
     Example: hierfl flower edge --listen 0.0.0.0:8080 --server 192.0.2.1:9000
 
     Example: hierfl flower edge --listen 0.0.0.0:8080 --server 192.0.2.1:8080
     --edge-rounds 3 --edge-strategy flwr.server.strategy:FedMedian
     """
-    if (one_bit or nodes_csv) and not each_client:
+    compression = _name_compression_option(compress, one_bit)
+    if (compression or nodes_csv) and not each_client:
         hint = "Give both to the edge beside the server; the edges below it follow."
-        raise ConfigError("--one-bit" if one_bit else "--nodes-csv", "it needs --each-client", hint)
-    if exact_arrays and not one_bit:
-        raise ConfigError("--exact-array", "it needs --one-bit", "Without it, all are exact.")
+        raise ConfigError(compression or "--nodes-csv", "it needs --each-client", hint)
+    if exact_arrays and not compression:
+        raise ConfigError(
+            "--exact-array", "it needs --compress or --one-bit", "Without them, all are exact."
+        )
     if each_client and (edge_rounds or edge_strategy):
         problem = "--edge-rounds and --edge-strategy make an edge one client"
         raise ConfigError("--each-client", problem, "Give them to an edge below this one.")
@@ -277,16 +297,25 @@ def edge(
 
     keep_freed_memory()  # each model that passes would cost its page faults again
     setup_node_logging()
-    if not one_bit:  # the compression reports in that log
+    if not compression:  # the compression reports in that log
         silence_flower_log()
     pair = (certificate.read_bytes(), key.read_bytes()) if certificate and key else None
     strategy = None if edge_strategy is None else load_edge_strategy(edge_strategy, STRATEGY_OPTION)
     settings = EdgeSettings(edge_rounds, strategy, min_clients, round_timeout)
     power = PowerSettings(meter, watts)
-    each = EachClientSettings(one_bit, exact_arrays, nodes_csv) if each_client else None
+    each = EachClientSettings(one_bit, exact_arrays, nodes_csv, compress) if each_client else None
     run_script_edge(
         listen, server, root_certificates, pair, settings, stays=stay, power=power, each_client=each
     )
+
+
+def _name_compression_option(compress: bool, one_bit: bool) -> str | None:
+    """Return the option that was given, if any; raise ConfigError for both."""
+    if compress and one_bit:
+        raise ConfigError("--compress", "it cannot be combined with --one-bit", "Give only one.")
+    if compress:
+        return "--compress"
+    return "--one-bit" if one_bit else None
 
 
 @up.command("local")

@@ -628,7 +628,9 @@ class App(ConfigSection):
             that gives the same result. `average` is like `relay`, but edges always average. With
             `strategy`, the ServerApp sees the edges, which run a strategy; null: `strategy` if the
             app supports it, else `relay`.
-        one_bit: whether models are compressed as by `OneBit`, without a change of the app.
+        compress: whether models are compressed as by `Compressed`, without a change of the app.
+        one_bit: the same as by `OneBit`, which is coarse, and can multiply the error of a
+            regression. Compare it once with `compress`.
         exact_arrays: the names or positions of arrays that compression never rounds.
     """
 
@@ -638,8 +640,15 @@ class App(ConfigSection):
     edge_strategy: NonEmptyText | None = None
     edge_rounds: Annotated[Int, Field(ge=1)] = 1
     edge_mode: Literal["relay", "average", "strategy"] | None = None
+    compress: Bool | None = None
     one_bit: Bool | None = None
     exact_arrays: tuple[Int | NonEmptyText, ...] | None = None
+
+    @model_validator(mode="after")
+    def _check_one_compression(self) -> App:
+        if self.compress and self.one_bit:
+            raise make_validation_error("should have either compress or one_bit, not both")
+        return self
 
     @property
     def relays(self) -> bool:

@@ -1,13 +1,13 @@
 """Edges and compression for Flower code.
 
-A script changes its import, and may pass `one_bit=True` to `start_server` or `start_simulation`:
+A script changes its import, and may pass `compress=True` to `start_server` or `start_simulation`:
 
     import hierfl.flower as fl
 
 An app changes two lines for compression:
 
-    app = ClientApp(mods=[hierfl.flower.onebit()])                # client_app.py
-    strategy = hierfl.flower.OneBit(FedAvg(fraction_train=1.0))   # server_app.py
+    app = ClientApp(mods=[hierfl.flower.onebit()])     # client_app.py
+    strategy = hierfl.flower.Compressed(FedAvg())      # server_app.py
 """
 
 from importlib import import_module
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import flwr
 
 from hierfl.flower.mod import onebit
-from hierfl.flower.strategy import OneBit
+from hierfl.flower.strategy import Compressed, OneBit
 
 if TYPE_CHECKING:
     from hierfl.flower.client import start_client, start_numpy_client
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from hierfl.flower.simulation import start_simulation
 
 __all__ = [
+    "Compressed",
     "OneBit",
     "onebit",
     "start_client",

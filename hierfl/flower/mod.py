@@ -20,11 +20,11 @@ ClientAppMod = Callable[[Message, Context, ClientAppHandler], Message]
 
 
 def onebit() -> ClientAppMod:
-    """Return the mod for a ClientApp whose ServerApp has its strategy in `OneBit`.
+    """Return the mod for a ClientApp whose ServerApp has its strategy in `Compressed` or `OneBit`.
 
     The app gets and returns whole arrays, of any number, shape and dtype. The mod keeps the arrays
     that it has received and the rounding errors of its last reply in `context.state`, where the app
-    and later mods do not see them. Messages of a ServerApp without `OneBit` are not changed.
+    and later mods do not see them. Messages of a ServerApp without compression are not changed.
     """
     return _run_onebit_mod
 

@@ -1,4 +1,4 @@
-"""What `OneBit` returns for a strategy of Flower's older interface."""
+"""What `Compressed` and `OneBit` return for a strategy of Flower's older interface."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from hierfl.flower.compression.exemptions import ExactArrays
 from hierfl.flower.compression.flat.records import CodecSpec
 from hierfl.flower.compression.formats import exempt_arrays, make_compressor
 from hierfl.flower.compression.report import log_compression
+from hierfl.flower.compression.server_end import ServerEnd
 
 log = logging.getLogger(__name__)
 
@@ -26,8 +27,9 @@ class OlderOneBit:
         codec: CodecSpec | None = None,
         downlink: CodecSpec | None = None,
         exact_arrays: ExactArrays | None = None,
+        end_class: type[ServerEnd] = ServerEnd,
     ) -> None:
-        compressor = make_compressor(codec, downlink)
+        compressor = make_compressor(codec, downlink, end_class=end_class)
         exempt_arrays(compressor, exact_arrays)
         vars(self).update(strategy=strategy, _compressor=compressor, _wrap=cache(BatchingGrid))
 
@@ -61,7 +63,7 @@ class OlderOneBit:
         for proxy, _ in instructions or ():
             if not hasattr(proxy, "grid"):
                 raise ConfigError(
-                    "OneBit",
+                    "compression",
                     "Flower's own start_server and start_simulation cannot compress",
                     "Write `import hierfl.flower as fl` in the scripts of server and clients.",
                 )

@@ -24,6 +24,7 @@ def start_server(
     client_manager: Any = None,
     grpc_max_message_length: int | None = None,
     certificates: tuple[bytes, bytes, bytes] | None = None,
+    compress: bool = False,
     one_bit: bool = False,
     exact_arrays: ExactArrays | None = None,
     average_at_edges: bool = False,
@@ -41,9 +42,10 @@ def start_server(
         client_manager: a `ClientManager`; None: Flower's default.
         grpc_max_message_length: not needed: a message may have half the size of the memory.
         certificates: for TLS, the CA's certificate, the server's certificate and its key, as PEM.
-        one_bit: whether models are compressed in both directions, as by `OneBit`.
-        exact_arrays: with `one_bit`, the positions of arrays that are never rounded, from 0; -1 is
-            the last.
+        compress: whether models are compressed in both directions, as by `Compressed`.
+        one_bit: instead, as by `OneBit`. That is coarse, and can multiply the error of a
+            regression: compare the result once with that of `compress`.
+        exact_arrays: the positions of arrays that compression never rounds, from 0; -1 is the last.
         average_at_edges: says that the strategy needs only the weighted mean of the models, so that
             edges may average them. Flower's own averaging strategies are recognized without it,
             and for those that need each model, such as FedMedian, it is ignored with a warning.
@@ -67,7 +69,12 @@ def start_server(
         flower_log.info("hierfl listens at %s, config: %s", grid.link.open(), config)
         create_file()
         rounds = ScriptRounds(
-            grid, server, one_bit=one_bit, exact_arrays=exact, average_at_edges=average_at_edges
+            grid,
+            server,
+            compress=compress,
+            one_bit=one_bit,
+            exact_arrays=exact,
+            average_at_edges=average_at_edges,
         )
         return rounds.run(config)
 

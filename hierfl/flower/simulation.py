@@ -54,6 +54,7 @@ def start_simulation(
     actor_type: type | None = None,
     actor_kwargs: Mapping[str, Any] | None = None,
     actor_scheduling: object = "DEFAULT",
+    compress: bool = False,
     one_bit: bool = False,
     exact_arrays: ExactArrays | None = None,
     average_at_edges: bool = False,
@@ -78,6 +79,7 @@ def start_simulation(
         actor_type: refused.
         actor_kwargs: its `on_actor_init_fn` is called first in each process.
         actor_scheduling: concerns only Ray.
+        compress: see `start_server`.
         one_bit: see `start_server`.
         exact_arrays: see `start_server`.
         average_at_edges: see `start_server`.
@@ -143,6 +145,7 @@ def start_simulation(
         history = ScriptRounds(
             grid,
             server,
+            compress=compress,
             one_bit=one_bit,
             exact_arrays=exact,
             average_at_edges=average_at_edges,

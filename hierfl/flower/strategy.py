@@ -1,4 +1,4 @@
-"""OneBit: a Flower strategy that wraps another one and compresses its models."""
+"""Flower strategies that wrap another one and compress its models."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from flwr.serverapp.strategy import (
 )
 
 from hierfl.errors import ConfigError
+from hierfl.flower.compression.bounded_end import BoundedServerEnd
 from hierfl.flower.compression.exemptions import ExactArrays, parse_exact_arrays
 from hierfl.flower.compression.flat.records import CodecSpec
 from hierfl.flower.compression.formats import exempt_arrays, make_compressor
@@ -26,6 +27,7 @@ from hierfl.flower.compression.refusals import (
     make_uncompressed_error,
 )
 from hierfl.flower.compression.report import report_compression
+from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.compression.strategy_messages import StrategyMessages
 from hierfl.flower.older_strategy import OlderOneBit
 from hierfl.link.flower_compat import OlderStrategy
@@ -39,52 +41,29 @@ CLIENT_SIDE_CLIPPING_STRATEGIES = (
 _NOT_GIVEN: Any = object()
 
 
-class OneBit(Strategy):
-    """Runs any Flower strategy with compressed models in both directions.
+class CompressingStrategy(Strategy):
+    """What `Compressed` and `OneBit` share: all but the choice of steps."""
 
-    The ClientApp needs the mod: `ClientApp(mods=[hierfl.flower.onebit()])`. Strategy and
-    app send and get whole arrays, of any number, shape and dtype. Each large array of floats is
-    rounded to a step that suits its change. Other attributes and methods are those of the wrapped
-    strategy.
-
-    Args:
-        strategy: any strategy of `flwr.serverapp.strategy` or `flwr.server.strategy`.
-        codec: instead, a codec for the nodes' updates: "sign" (one bit per coordinate and a scale
-            per tensor), any other codec of hierfl, your own `module:Class`, or
-            {name: {option: value}}. All nodes must then get one model, and return its shapes.
-        downlink: a codec for the model's changes. If only one of the two is given, the other is
-            "sign".
-        exact_arrays: the names or positions of arrays that are never rounded; not with a codec.
-
-    Raises:
-        ConfigError: `strategy` is not a Flower strategy, or relies on updates that nodes have
-            clipped; or (in the first round) a codec is invalid.
-    """
+    _end_class: type[ServerEnd]
+    _codecs: tuple[CodecSpec | None, CodecSpec | None] = None, None
 
     def __new__(cls, strategy: Any = None, *arguments: Any, **options: Any) -> Any:
         """Return an instance, or its counterpart for a strategy of the older interface."""
         if isinstance(strategy, OlderStrategy):
-            return OlderOneBit(strategy, *arguments, **options)
+            signature(cls.__init__).bind(None, strategy, *arguments, **options)  # or TypeError
+            return OlderOneBit(strategy, *arguments, **options, end_class=cls._end_class)
         return super().__new__(cls)
 
-    def __init__(
-        self,
-        strategy: Strategy,
-        *,
-        codec: CodecSpec | None = None,
-        downlink: CodecSpec | None = None,
-        exact_arrays: ExactArrays | None = None,
-    ) -> None:
+    def __init__(self, strategy: Strategy, *, exact_arrays: ExactArrays | None = None) -> None:
         if not isinstance(strategy, Strategy):
             raise ConfigError(
-                "OneBit",
+                type(self).__name__,
                 f"{type(strategy).__module__}.{type(strategy).__name__} is not a "
                 "flwr.serverapp.strategy.Strategy",
                 "Pass an instance, such as FedAvg().",
             )
         if isinstance(strategy, CLIENT_SIDE_CLIPPING_STRATEGIES):
             raise make_insufficient_noise_error(type(strategy).__name__)
-        self._codecs = codec, downlink
         self._exact_arrays = parse_exact_arrays(exact_arrays)
         self.forget_model()
         self.strategy = strategy  # last: later attributes are set on the wrapped strategy
@@ -119,7 +98,7 @@ class OneBit(Strategy):
 
     def forget_model(self) -> None:
         """Reset the compression: nodes get the whole model again, and drop their residuals."""
-        self._compression = make_compressor(*self._codecs)
+        self._compression = make_compressor(*self._codecs, end_class=self._end_class)
         exempt_arrays(self._compression, self._exact_arrays)
         self._messages = StrategyMessages(self._compression)
 
@@ -211,3 +190,58 @@ class OneBit(Strategy):
     def summary(self, *arguments: Any, **options: Any) -> None:
         """Log the settings of the wrapped strategy."""
         self.strategy.summary(*arguments, **options)
+
+
+class Compressed(CompressingStrategy):
+    """Runs any Flower strategy with compressed models in both directions, and bounded errors.
+
+    Rounding moves no value by more than an eighth of the root mean square of its array's last
+    change. An array that cannot be rounded within that bound travels exactly.
+
+    The ClientApp needs the mod: `ClientApp(mods=[hierfl.flower.onebit()])`. Strategy and
+    app send and get whole arrays, of any number, shape and dtype. Other attributes and methods are
+    those of the wrapped strategy.
+
+    Args:
+        strategy: any strategy of `flwr.serverapp.strategy` or `flwr.server.strategy`.
+        exact_arrays: the names or positions of arrays that are never rounded.
+
+    Raises:
+        ConfigError: `strategy` is not a Flower strategy, or relies on updates that nodes have
+            clipped.
+    """
+
+    _end_class = BoundedServerEnd
+
+
+class OneBit(CompressingStrategy):
+    """Like `Compressed`, but with coarse steps that save more bytes and have no bound.
+
+    That suits most classifiers, but can multiply the error of a regression. Compare the result once
+    with that of `Compressed`.
+
+    Args:
+        strategy: any strategy of `flwr.serverapp.strategy` or `flwr.server.strategy`.
+        codec: instead, a codec for the nodes' updates: "sign" (one bit per coordinate and a scale
+            per tensor), any other codec of hierfl, your own `module:Class`, or
+            {name: {option: value}}. All nodes must then get one model, and return its shapes.
+        downlink: a codec for the model's changes. If only one of the two is given, the other is
+            "sign".
+        exact_arrays: the names or positions of arrays that are never rounded; not with a codec.
+
+    Raises:
+        ConfigError: as for `Compressed`; or (in the first round) a codec is invalid.
+    """
+
+    _end_class = ServerEnd
+
+    def __init__(
+        self,
+        strategy: Strategy,
+        *,
+        codec: CodecSpec | None = None,
+        downlink: CodecSpec | None = None,
+        exact_arrays: ExactArrays | None = None,
+    ) -> None:
+        self._codecs = codec, downlink
+        super().__init__(strategy, exact_arrays=exact_arrays)

@@ -81,7 +81,7 @@ def write_topology(features: str) -> None:
         )
     )
     app: dict[str, object] = {"path": "app"}
-    app |= {"one_bit": True} if "one_bit" in words else {}
+    app |= {key: True for key in ("compress", "one_bit") if key in words}
     app |= {"edge_mode": "relay"} if "relay" in words else {}
     children: list[object] = [{"name": name} for name in "abcd"]
     if {"edges", "relay"} & {*words}:
@@ -123,6 +123,9 @@ def read_files(folder: Path) -> dict[str, bytes]:
         ("0.5.0", "one_bit relay"),
         ("0.6.0", "OneBit loop sampled"),
         ("0.7.0", "one_bit sampled relay"),
+        ("0.7.0", "OneBit loop sampled"),
+        ("now", "compress sampled relay"),
+        ("now", "compress OneBit loop"),
         ("now", "OneBit edges"),
         ("now", "OneBit loop sampled"),
         ("now", "OneBit older sampled"),

@@ -17,7 +17,7 @@ app = ServerApp()
 @app.main()
 def main(grid: Grid, context: Context) -> None:
     torch.manual_seed(1)
-    strategy = hierfl.flower.OneBit(FedAvg(fraction_train=1.0))
+    strategy = hierfl.flower.Compressed(FedAvg(fraction_train=1.0))
     result = strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(Net().state_dict()),

@@ -55,9 +55,9 @@ class PayloadReader:
         return part
 
 
-def pack_block(data: bytes, strategy: int = zlib.Z_RLE) -> bytes:
+def pack_block(data: bytes, strategy: int = zlib.Z_RLE, level: int = 1) -> bytes:
     """Return a block; the default strategy looks for runs only, which is fast."""
-    deflater = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS, 9, strategy)
+    deflater = zlib.compressobj(level, zlib.DEFLATED, -zlib.MAX_WBITS, 9, strategy)
     stream = deflater.compress(data) + deflater.flush()
     return struct.pack("<I", len(stream)) + stream
 

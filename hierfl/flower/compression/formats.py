@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from hierfl.errors import ConfigError
+from hierfl.flower.compression.bounded_end import BoundedServerEnd
 from hierfl.flower.compression.exemptions import ExactArrays, parse_exact_arrays
 from hierfl.flower.compression.flat.compressor import ModelCompressor
 from hierfl.flower.compression.flat.records import CodecSpec
@@ -14,16 +15,28 @@ from hierfl.flower.compression.server_end import ServerEnd
 Compressor = ServerEnd | ModelCompressor
 """The server's end of either format."""
 
-_stored_run_classes: list[type[Compressor]] = []
+_imposed_classes: list[type[Compressor]] = []
 _observers: list[Callable[[Compressor], None]] = []
 
 
+def choose_server_end(*, compress: bool | None, one_bit: bool | None) -> type[ServerEnd] | None:
+    """Return the class that one of two options selects, if any; raise ConfigError for both."""
+    if compress and one_bit:
+        raise ConfigError("compress", "it cannot be combined with one_bit", "Leave out one_bit.")
+    if compress:
+        return BoundedServerEnd
+    return ServerEnd if one_bit else None
+
+
 def make_compressor(
-    codec: CodecSpec | None = None, downlink: CodecSpec | None = None
+    codec: CodecSpec | None = None,
+    downlink: CodecSpec | None = None,
+    *,
+    end_class: type[ServerEnd] = ServerEnd,
 ) -> Compressor:
-    """Return the server's end for the arguments of `OneBit`; a codec selects the flat format."""
+    """Return a server's end; a codec of `OneBit` selects the flat format instead of `end_class`."""
     specs = ["sign" if spec is None else spec for spec in (codec, downlink)]
-    chosen = _stored_run_classes[-1] if _stored_run_classes else ServerEnd
+    chosen = _imposed_classes[-1] if _imposed_classes else end_class
     compressor: Compressor
     if issubclass(chosen, ModelCompressor):
         compressor = chosen(*specs)
@@ -60,9 +73,9 @@ def observe_compressors(observe: Callable[[Compressor], None]) -> Iterator[None]
 
 @contextmanager
 def use_compressor_class(compressor_class: type[Compressor]) -> Iterator[None]:
-    """Let all new compressors of this process be those of the release that began a stored run."""
-    _stored_run_classes.append(compressor_class)
+    """Let new compressors of this process have the class that a topology or its run needs."""
+    _imposed_classes.append(compressor_class)
     try:
         yield
     finally:
-        _stored_run_classes.pop()
+        _imposed_classes.pop()

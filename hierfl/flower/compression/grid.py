@@ -109,7 +109,7 @@ class CompressedGrid(GridWrapper):
             # If this grid has compressed nothing, the reply is for another one around it.
             if pending is None and is_encoded and self.compressor.has_compressed:
                 raise ConfigError(
-                    "OneBit",
+                    "compression",
                     f"the reply of node {reply.metadata.src_node_id} cannot be decoded: more than "
                     f"{MAX_UNANSWERED_PER_NODE} models were pushed to it "
                     "before the reply was pulled",

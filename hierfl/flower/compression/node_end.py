@@ -22,6 +22,7 @@ from hierfl.flower.compression.arrays import (
     read_shape_and_dtype,
     take_sample,
 )
+from hierfl.flower.compression.bounded_steps import round_bounded_update
 from hierfl.flower.compression.downlink import RoundedArray, ValueRange
 from hierfl.flower.compression.entropy import PayloadReader
 from hierfl.flower.compression.exemptions import find_exempt_places
@@ -50,6 +51,8 @@ class NodeEnd:
         self._received: dict[str, Array] = {}
         self._step_limits: dict[int, float] = {}
         self._exact_arrays: list[str] = []
+        self._round_update = round_update
+        self._deflates_bytes = False
         self._errors = ArrayRecord()
         self._checksums = ConfigRecord()
 
@@ -65,6 +68,9 @@ class NodeEnd:
         held_versions: Any = self._state.config_records.get(_VERSIONS_KEY, ConfigRecord())
         self._step_limits = payloads.read_step_limits(content)
         self._exact_arrays = payloads.read_exact_arrays(content)
+        is_bounded = payloads.has_flag(content, payloads.BOUNDED_KEY)
+        self._round_update = round_bounded_update if is_bounded else round_update
+        self._deflates_bytes = payloads.has_flag(content, payloads.INFLATES_KEY)
         versions: dict[str, Any] = {}
         now_held = {}
         for place, array in arrays.items():
@@ -88,7 +94,7 @@ class NodeEnd:
 
         Args:
             content: the app's reply.
-            may_round: False leaves out unchanged arrays only, as for the results of an evaluation.
+            may_round: False keeps all arrays exact, as for the results of an evaluation.
         """
         received = self._received
         positions = {place: position for position, place in enumerate(received)}
@@ -108,7 +114,9 @@ class NodeEnd:
             elif array.data and source in received and _is_unchanged(array, received[source]):
                 position = struct.pack("<i", positions[source])
                 result = payloads.wrap_payload(array, Form.RETURNED, position)
-            elif values is None or is_small(values) or not may_round:
+            elif values is None:
+                result = payloads.deflate_bytes(array) if self._deflates_bytes else array
+            elif is_small(values) or not may_round:
                 result = array
             elif place in exempt or values.shape not in shapes or has_only_whole_numbers(values):
                 result = payloads.deflate_array(array)
@@ -135,7 +143,7 @@ class NodeEnd:
         errors = self._state.array_records.get(_ERRORS_KEY, ArrayRecord())
         error = read_floats(errors[place]) if place in errors else None
         limit = self._step_limits.get(payloads.hash_place(place, values.shape))
-        if (rounded := round_update(values, base, position, error, limit)) is None:
+        if (rounded := self._round_update(values, base, position, error, limit)) is None:
             return payloads.deflate_array(array)
         self._errors[place] = Array(rounded[1])
         return payloads.wrap_payload(array, Form.UPDATE, rounded[0].to_bytes())
@@ -166,8 +174,9 @@ def _decode_array(
     if array.stype != payloads.COMPRESSED_STYPE:
         return copy(array), payloads.hash_array(array)
     form, reader = payloads.open_payload(array)
-    if form == Form.DEFLATED:
-        inflated = payloads.inflate_array(array, reader)
+    if form in (Form.DEFLATED, Form.BYTES):
+        inflate = payloads.inflate_bytes if form == Form.BYTES else payloads.inflate_array
+        inflated = inflate(array, reader)
         return inflated, payloads.hash_array(inflated)
     shape = tuple(array.shape)
     earlier = None

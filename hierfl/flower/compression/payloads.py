@@ -53,6 +53,16 @@ STEP_LIMITS_KEY = "limits"
 EXACT_ARRAYS_KEY = "exact"
 """In a request's record, optional: the names and positions of exempt arrays, as texts."""
 
+BOUNDED_KEY = "bounded"
+"""In a request's record, optional: the node is to use the steps of `bounded_steps`."""
+
+INFLATES_KEY = "inflates"
+"""In either record, optional: its sender reads `Form.BYTES`, unlike 0.7.0 or earlier."""
+
+MAX_PLAIN_BYTES = 1024
+"""Texts and other bytes up to this size are not deflated."""
+
+_BYTES_HEAD = struct.Struct("<QI")  # the lengths of the data and of the stype
 _STEP_LIMIT = struct.Struct("<Ih")
 _DEFLATE_TRIAL_BYTES = 2**14
 
@@ -68,6 +78,7 @@ class Form(IntEnum):
     DEFLATED = 3  # a block with the array's own data
     RETURNED = 4  # in a reply: the position of an equal array of the request, as int32
     UPDATE = 5  # in a reply: a `RoundedUpdate`
+    BYTES = 6  # of anything but floats: `_BYTES_HEAD`, the stype, and a block with the data
 
 
 def make_request_record(session: str) -> ConfigRecord:
@@ -76,10 +87,17 @@ def make_request_record(session: str) -> ConfigRecord:
     To a node of a release up to 0.5.0, it is a record of the flat format for a model that the node
     lacks. Such a node says so without calling its app, and then gets the flat format.
     """
-    flat = {"version": 1, "whole": False, "last": b"", "checksum": 0, "codecs": '["sign","sign"]'}
-    record = ConfigRecord({"format": FORMAT, "session": f"{FORMAT}.{session}", "changes": []})
+    # Flower cannot count the size of a record with empty bytes or an empty list.
+    flat = {"version": 1, "whole": False, "last": 0, "checksum": 0, "codecs": '["sign","sign"]'}
+    record = ConfigRecord({"format": FORMAT, "session": f"{FORMAT}.{session}", "changes": [b""]})
     record.update(flat)  # type: ignore[arg-type]
+    record[INFLATES_KEY] = True
     return record
+
+
+def has_flag(content: RecordDict, key: str) -> bool:
+    """Return whether the record of a compressed request or reply has an optional key."""
+    return key in content.config_records[ONEBIT_RECORD_KEY]
 
 
 def hash_place(place: str, shape: tuple[int, ...]) -> int:
@@ -112,7 +130,7 @@ def read_exact_arrays(request: RecordDict) -> list[str]:
 
 def make_reply_record() -> ConfigRecord:
     """Return the record that marks a reply."""
-    return ConfigRecord({"format": FORMAT})
+    return ConfigRecord({"format": FORMAT, INFLATES_KEY: True})
 
 
 def is_compressed(content: RecordDict) -> bool:
@@ -137,7 +155,8 @@ def open_payload(array: Array) -> tuple[int, PayloadReader]:
     reader = PayloadReader(array.data)
     (form,) = reader.read_fields("<B")
     has_shape = 0 < len(array.shape) <= MAX_AXES and min(array.shape) > 0
-    if _is_expanded(array) and not (has_shape and array.dtype in FLOAT_DTYPE_NAMES):
+    has_floats = _is_expanded(array) and form != Form.BYTES
+    if has_floats and not (has_shape and array.dtype in FLOAT_DTYPE_NAMES):
         raise PayloadError("a compressed array has an impossible shape or dtype")
     return form, reader
 
@@ -167,6 +186,39 @@ def inflate_array(array: Array, reader: PayloadReader) -> Array:
     return inflated
 
 
+def deflate_bytes(array: Array) -> Array:
+    """Return text, integers or an app's own bytes compressed if that pays; else the array."""
+    data = array.data
+    is_opaque = array.stype != COMPRESSED_STYPE and read_floats(array) is None
+    if not is_opaque or len(data) <= MAX_PLAIN_BYTES:
+        return array
+    # The search for repeats is slow, and finds none in pickled or encrypted weights.
+    start = max(len(data) - _DEFLATE_TRIAL_BYTES, 0) // 2
+    part = data[start : start + _DEFLATE_TRIAL_BYTES]
+    pays = len(pack_block(part, zlib.Z_DEFAULT_STRATEGY)) < 0.8 * len(part)
+    block = pack_block(data, zlib.Z_DEFAULT_STRATEGY if pays else zlib.Z_RLE, level=5)
+    stype = array.stype.encode()
+    head = _BYTES_HEAD.pack(len(data), len(stype))
+    deflated = wrap_payload(array, Form.BYTES, head, stype, block)
+    if not deflated.dtype:  # only the app knows what its shape means
+        deflated.shape = array.shape
+    return deflated if len(deflated.data) < len(data) else array
+
+
+def inflate_bytes(array: Array, reader: PayloadReader) -> Array:
+    """Undo `deflate_bytes`, after `check_coordinate_limit`; raise PayloadError if malformed."""
+    size, stype_size = reader.read_fields(_BYTES_HEAD.format)
+    stype = reader.read_fields(f"{stype_size}s")[0].decode(errors="replace")
+    return Array(array.dtype, tuple(array.shape), stype, reader.read_block(size))
+
+
+def read_inflated_size(array: Array) -> int:
+    """Return the bytes that a result of `deflate_bytes` stands for; 0 for any other array."""
+    if array.stype != COMPRESSED_STYPE or len(array.data) <= _BYTES_HEAD.size:
+        return 0
+    return int(_BYTES_HEAD.unpack_from(array.data, 1)[0]) if array.data[0] == Form.BYTES else 0
+
+
 def compute_reply_limit(request: Iterable[Array]) -> int:
     """Return the most coordinates in the compressed arrays of the reply to a request's arrays.
 
@@ -177,7 +229,8 @@ def compute_reply_limit(request: Iterable[Array]) -> int:
 
 def count_towards_limit(array: Array) -> int:
     """Return an array's coordinates; of texts and an app's own bytes, eight bytes count as one."""
-    return max(count_coordinates(array), (len(array.data) - MAX_HEADER_BYTES) // 8)
+    size = read_inflated_size(array) or len(array.data)
+    return max(abs(count_coordinates(array)), (size - MAX_HEADER_BYTES) // 8)
 
 
 def check_coordinate_limit(
@@ -190,7 +243,7 @@ def check_coordinate_limit(
         limit: the most coordinates.
         returned: the array of the request for each reference among `arrays`.
     """
-    count = sum(abs(count_coordinates(array)) for array in arrays if _is_expanded(array))
+    count = sum(map(count_towards_limit, filter(_is_expanded, arrays)))
     count += sum(map(count_towards_limit, returned))
     if count > limit:
         raise PayloadError(f"the compressed arrays have {count:,} coordinates, more than {limit:,}")

@@ -27,19 +27,19 @@ def make_missing_mod_error(problem: str) -> ConfigError:
 
 
 def make_uncompressed_error(cause: str) -> ConfigError:
-    """Return the error for models that bypassed `OneBit` and were sent uncompressed."""
+    """Return the error for models that bypassed the wrapper and were sent uncompressed."""
     return ConfigError(
-        "OneBit",
+        "compression",
         f"models were sent without compression: {cause}",
         "Send them over the grid that the strategy's start gets as its argument, or send the\n"
-        "messages that OneBit.configure_train returns.",
+        "messages that the wrapper's configure_train returns.",
     )
 
 
 def make_insufficient_noise_error(kind: str) -> ConfigError:
     """Return the error for differential privacy that relies on nodes clipping their updates."""
     return ConfigError(
-        "OneBit",
+        "compression",
         f"the noise of {kind} would be too small: nodes clip their updates, but error feedback "
         "makes them longer again",
         "Let the server clip (DifferentialPrivacyServerSide...), without the mod for clipping.",

@@ -62,6 +62,8 @@ def _decode_array(array: Array, sent: Sequence[SentArray]) -> DecodedArray:
     form, reader = payloads.open_payload(array)
     if form == Form.DEFLATED:
         return DecodedArray(payloads.inflate_array(array, reader))
+    if form == Form.BYTES:
+        return DecodedArray(payloads.inflate_bytes(array, reader))
     if form != Form.UPDATE:
         raise PayloadError(f"an array has the unknown form {form}")
     update = RoundedUpdate.read(reader, tuple(array.shape))

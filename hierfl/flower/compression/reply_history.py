@@ -84,12 +84,12 @@ class ReplyHistory:
     def __init__(self) -> None:
         self.max_step: float | None = None
         self.noise = 0.0
-        self._round = _RoundSums()
+        self._round = RoundSums()
         self._error = 0.0
         self._last_means: Floats | None = None
         self._updates: Floats | float = 0.0
         self._movements: Floats | float = 0.0
-        self._averages: Floats | None = None  # the moving averages of `_RoundSums.samples`
+        self._averages: Floats | None = None  # the moving averages of `RoundSums.samples`
 
     def add(self, reply: ArrayReply) -> None:
         """Count an array in the present round."""
@@ -103,9 +103,11 @@ class ReplyHistory:
             next_model: the array in the same place of the next request, if there is one.
         """
         sums = self._round
-        if not sums.weight:
-            return
-        self._round = _RoundSums()
+        if sums.weight:
+            self._round = RoundSums()
+            self._learn_from_round(sums, next_model)
+
+    def _learn_from_round(self, sums: RoundSums, next_model: SentArray | None) -> None:
         means = sums.samples / sums.weight
         sensitivity = sums.sensitivity
         if next_model is not None and next_model.rounded is not None:
@@ -171,7 +173,7 @@ def _is_mean(array: SentArray | None, means: Floats) -> bool:
     return compute_rms(sample - replies) < MEAN_TOLERANCE * compute_rms(replies - model)
 
 
-class _RoundSums:
+class RoundSums:
     """The weighted sums over the replies of one round."""
 
     def __init__(self) -> None:
@@ -184,6 +186,7 @@ class _RoundSums:
         self._errors: dict[tuple[bytes, Hashable], float] = defaultdict(float)
 
     def add(self, reply: ArrayReply) -> None:
+        """Count an array, unless it is not finite."""
         sent = read_floats(reply.sent.original)
         assert sent is not None
         samples = np.array([take_sample(one, SAMPLE_SIZE) for one in (reply.values, sent)], float)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 from hierfl.errors import HierflError, sanitize_peer_message
+from hierfl.flower.compression.bounded_end import BoundedServerEnd
 from hierfl.flower.compression.formats import Compressor
 from hierfl.flower.compression.server_end import ServerEnd
 
@@ -16,6 +17,11 @@ LARGE_NOISE = 0.05
 """Above this share of an array's standard deviation, its noise causes a warning."""
 
 MAX_NAMED_ARRAYS = 3
+
+COARSE_NOTE = (
+    "compression: one-bit rounding is coarse, and can multiply the error of a regression; compare "
+    "the result once with --compress (compress=True, Compressed)"
+)
 
 FAILURE_NOTE = (
     "compression has rounded this run's arrays: if the error does not occur without it, exempt "
@@ -43,15 +49,27 @@ def log_compression(compressor: Compressor) -> None:
     """Log what a server has sent and what noise it has left, unless that was logged before."""
     if not isinstance(compressor, ServerEnd) or compressor.is_reported:
         return
-    if not compressor.up.coordinates:
+    down = compressor.down
+    up = compressor.up
+    if not up.sent_bytes:
         return
     compressor.is_reported = True
-    flower_log.info(
-        "compression: %.2f bits per coordinate to the nodes, %.2f from them",
-        compressor.down.bits_per_coordinate,
-        compressor.up.bits_per_coordinate,
-    )
-    _log_noise(compressor.rounds.estimate_noise())
+    if up.coordinates:
+        flower_log.info(
+            "compression: %.2f bits per coordinate to the nodes, %.2f from them",
+            down.bits_per_coordinate,
+            up.bits_per_coordinate,
+        )
+    if inflated := down.inflated_bytes + up.inflated_bytes:
+        flower_log.info(
+            "compression: texts, bytes and integers were deflated to %.0f%%, without loss",
+            100 * (down.deflated_bytes + up.deflated_bytes) / inflated,
+        )
+    elif not up.coordinates:
+        flower_log.info("compression: the models are not NumPy's arrays, and were not deflated")
+    if not isinstance(compressor, BoundedServerEnd):
+        flower_log.info(COARSE_NOTE)
+        _log_noise(compressor.rounds.estimate_noise())
     compressor.warn_of_unknown_exemptions()
 
 
@@ -61,20 +79,22 @@ def _log_noise(noise_by_place: Mapping[str, float]) -> None:
         reverse=True,
     )
     if not ranked:
-        flower_log.info("compression: the last round has added no rounding noise")
+        flower_log.info(
+            "compression: the last round has added no rounding noise; earlier ones may have"
+        )
         return
     names = [sanitize_peer_message(name) for _, name in ranked]
     flower_log.info(
         "compression: rounding noise in the final model is about %.2g%% of the standard deviation "
-        "in array %s%s",
+        "in array %s%s; a small figure does not mean that it is harmless",
         min(100 * ranked[0][0], 99),
         names[0],
-        ", and less in the others" if len(names) > 1 else "",
+        ", the noisiest" if len(names) > 1 else "",
     )
     if count := sum(noise > LARGE_NOISE for noise, _ in ranked):
         named = names[: min(count, MAX_NAMED_ARRAYS)]
         flower_log.warning(
-            "warning: the rounding noise is large in array %s%s; train for more rounds, or "
+            "warning: the rounding noise is large in array %s%s; use --compress, or "
             "exempt arrays with exact_arrays=%r or --exact-array",
             ", ".join(named),
             f" and {count - len(named)} more" if count > len(named) else "",

@@ -19,7 +19,7 @@ from hierfl.flower.compression.arrays import (
     take_sample,
     widen_floats,
 )
-from hierfl.flower.compression.downlink import round_array
+from hierfl.flower.compression.downlink import RoundedArray, round_array
 from hierfl.flower.compression.sensitivity import Sensitivity
 from hierfl.flower.compression.steps import MIN_RELATIVE_STEP, has_only_whole_numbers, is_small
 from hierfl.flower.compression.versions import SentArray, VersionStore
@@ -51,9 +51,10 @@ class ArrayRecipients:
 
 
 @dataclass(frozen=True)
-class _VersionSample:
+class VersionSample:
     """Some values of a version with their rounding errors, and what was known at that time."""
 
+    version: bytes
     shape: tuple[int, ...]
     values: Floats
     errors: Floats
@@ -62,10 +63,12 @@ class _VersionSample:
     accumulated_error: float  # see `Sensitivity.accumulate_errors`
     requests: set[tuple[int, str]]  # those in which it was sent; see `ArrayRecipients`
 
-    def shorten(self) -> _VersionSample:
+    def shorten(self) -> VersionSample:
+        """Return a copy with about `SHORT_SAMPLE_SIZE` values."""
         return replace(self, values=_shorten(self.values), errors=_shorten(self.errors))
 
     def compute_change(self, sample: Floats) -> Floats:
+        """Return the sample of a later version minus these values."""
         with np.errstate(over="ignore", invalid="ignore"):
             return (sample if sample.size == self.values.size else _shorten(sample)) - self.values
 
@@ -79,10 +82,10 @@ class RequestHistory:
 
     def __init__(self, store: VersionStore) -> None:
         self._store = store
-        self._samples: dict[bytes, _VersionSample] = {}  # the least recently sent version first
+        self._samples: dict[bytes, VersionSample] = {}  # the least recently sent version first
         # By their places. Only training leads to a next version, so evaluations do not count.
-        self._latest: dict[str, tuple[SentArray, _VersionSample]] = {}
-        self._batch: dict[str, tuple[SentArray, _VersionSample]] = {}
+        self._latest: dict[str, tuple[SentArray, VersionSample]] = {}
+        self._batch: dict[str, tuple[SentArray, VersionSample]] = {}
 
     def round(
         self, place: str, array: Array, source: bytes, recipients: ArrayRecipients
@@ -105,12 +108,13 @@ class RequestHistory:
             earlier = self._find_earlier(place, values.shape, sample, recipients)
             if source in recipients.held:
                 earlier = None
-            sent, known = _round_new_version(array, source, values, sample, earlier)
+            sent, known = self._round_new_version(place, array, source, values, sample, earlier)
             self._store.add(sent, source)
         elif sent.rounded and not known.requests.isdisjoint(recipients.requests):
             sent = SentArray(array, source, None)
             known = replace(
                 known,
+                version=source,
                 values=sample,
                 errors=_sample_errors(sent, sample),
                 step=0.0,
@@ -132,7 +136,7 @@ class RequestHistory:
             self._batch = {}
 
     def _remember(
-        self, sent: SentArray, sample: _VersionSample, recipients: ArrayRecipients
+        self, sent: SentArray, sample: VersionSample, recipients: ArrayRecipients
     ) -> None:
         for version in {*recipients.held} - {sent.version}:
             if recipients.will_train and version in self._samples:  # these nodes have moved on
@@ -149,7 +153,8 @@ class RequestHistory:
         sent, sample = self._latest.get(place, (None, None))
         if sent is None or sample is None or (exact := read_floats(sent.original)) is None:
             return None
-        if not is_nearly_equal(values, exact, MIN_RELATIVE_STEP) or has_only_whole_numbers(values):
+        tolerance = self._get_tolerance(values)
+        if not is_nearly_equal(values, exact, tolerance) or has_only_whole_numbers(values):
             return None
         with np.errstate(invalid="ignore"):
             change = compute_rms(widen_floats(values) - exact)
@@ -157,7 +162,7 @@ class RequestHistory:
 
     def _find_earlier(
         self, place: str, shape: tuple[int, ...], sample: Floats, recipients: ArrayRecipients
-    ) -> _VersionSample | None:
+    ) -> VersionSample | None:
         """Return the version before an array; the latest may be the model of other nodes."""
         known = [self._samples[one] for one in sorted(recipients.held) if one in self._samples]
         candidates = [(one, 2.0) for one in known]  # these must be clearly nearer
@@ -173,25 +178,47 @@ class RequestHistory:
         ]
         return min(distances, key=lambda pair: pair[0])[1] if distances else None
 
+    def _get_tolerance(self, values: Floats) -> float:
+        """Return the relative change of a value that counts as none."""
+        return MIN_RELATIVE_STEP
 
-def _round_new_version(
-    array: Array, source: bytes, values: Floats, sample: Floats, earlier: _VersionSample | None
-) -> tuple[SentArray, _VersionSample]:
-    sensitivity = Sensitivity()
-    rounded = None
-    if earlier is not None:
-        change = earlier.compute_change(sample)
-        sensitivity = earlier.sensitivity.add_measurement(earlier.errors, change)
-        size = compute_rms(change)
-        if math.isfinite(size) and not has_only_whole_numbers(values):
-            rounded = round_array(values, size, sensitivity, earlier.step)
-    sent = SentArray.from_rounded(array, source, rounded)
-    errors = _sample_errors(sent, sample)
-    total = sensitivity.accumulate_errors(
-        earlier.accumulated_error if earlier else 0.0, compute_rms(errors)
-    )
-    step = rounded.steps.step if rounded else 0.0
-    return sent, _VersionSample(values.shape, sample, errors, step, sensitivity, total, set())
+    def _round_new_version(
+        self,
+        place: str,
+        array: Array,
+        source: bytes,
+        values: Floats,
+        sample: Floats,
+        earlier: VersionSample | None,
+    ) -> tuple[SentArray, VersionSample]:
+        sensitivity = Sensitivity()
+        rounded = None
+        if earlier is not None:
+            change = earlier.compute_change(sample)
+            sensitivity = earlier.sensitivity.add_measurement(earlier.errors, change)
+            if not has_only_whole_numbers(values):
+                rounded = self._round_values(place, values, earlier, change, sensitivity)
+        sent = SentArray.from_rounded(array, source, rounded)
+        errors = _sample_errors(sent, sample)
+        total = sensitivity.accumulate_errors(
+            earlier.accumulated_error if earlier else 0.0, compute_rms(errors)
+        )
+        step = rounded.steps.step if rounded else 0.0
+        return sent, VersionSample(
+            sent.version, values.shape, sample, errors, step, sensitivity, total, set()
+        )
+
+    def _round_values(
+        self,
+        place: str,
+        values: Floats,
+        earlier: VersionSample,
+        sampled_change: Floats,
+        sensitivity: Sensitivity,
+    ) -> RoundedArray | None:
+        """Choose the steps of an array that has an earlier version; None: it travels exactly."""
+        size = compute_rms(sampled_change)
+        return round_array(values, size, sensitivity, earlier.step) if math.isfinite(size) else None
 
 
 def _sample_errors(sent: SentArray, sample: Floats) -> Floats:

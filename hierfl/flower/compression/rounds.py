@@ -30,14 +30,18 @@ class TrainingRounds:
     A round ends with a train request that has a new array, or goes to a node that has replied in
     it. So a round may be sent in several batches.
 
+    Args:
+        history_class: chooses the nodes' steps.
+
     Attributes:
         count: the number of rounds that have ended.
-        step_limits: the result of `pack_step_limits` for the present round.
+        max_steps: the limits of the present round, by `hash_place`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, history_class: type[ReplyHistory] = ReplyHistory) -> None:
+        self._history_class = history_class
         self.count = 0
-        self.step_limits = b""
+        self.max_steps: dict[int, float] = {}
         self._arrays: dict[tuple[str, tuple[int, ...]], _FollowedArray] = {}
         self._versions: set[bytes] = set()
         self._replied_nodes: set[int] = set()
@@ -61,7 +65,7 @@ class TrainingRounds:
         for place, reply in arrays.items():
             key = place, reply.values.shape
             if key not in self._arrays and len(self._arrays) < MAX_HISTORIES:
-                self._arrays[key] = _FollowedArray(ReplyHistory(), self.count)
+                self._arrays[key] = _FollowedArray(self._history_class(), self.count)
             if followed := self._arrays.get(key):
                 followed.history.add(reply)
                 followed.last_round = self.count
@@ -89,4 +93,4 @@ class TrainingRounds:
                 del self._arrays[key]
             elif followed.history.max_step is not None:
                 limits[payloads.hash_place(*key)] = followed.history.max_step
-        self.step_limits = payloads.pack_step_limits(limits)
+        self.max_steps = limits

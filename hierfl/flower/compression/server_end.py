@@ -22,7 +22,7 @@ from hierfl.flower.compression.exemptions import ExactArrays, find_exempt_places
 from hierfl.flower.compression.flat.compressor import CompressedRequest, ModelCompressor
 from hierfl.flower.compression.refusals import check_clipping, make_missing_mod_error
 from hierfl.flower.compression.replies import DecodedArray, decode_arrays
-from hierfl.flower.compression.reply_history import ArrayReply
+from hierfl.flower.compression.reply_history import ArrayReply, ReplyHistory
 from hierfl.flower.compression.request_history import ArrayRecipients, RequestHistory
 from hierfl.flower.compression.rounds import TrainingRounds
 from hierfl.flower.compression.steps import is_small
@@ -77,16 +77,21 @@ class _MessageGroup:
 
 @dataclass
 class BitCount:
-    """The bytes of arrays as they were sent, and their coordinates."""
+    """The bytes of arrays as they were sent, their coordinates, and what deflating has saved."""
 
     sent_bytes: int = 0
     coordinates: int = 0
+    deflated_bytes: int = 0  # of the arrays in `Form.BYTES`
+    inflated_bytes: int = 0
 
     def add(self, content: RecordDict) -> None:
         """Count the arrays of a message."""
         for array in list_arrays(content).values():
             self.sent_bytes += len(array.data)
             self.coordinates += count_coordinates(array)
+            if size := payloads.read_inflated_size(array):
+                self.deflated_bytes += len(array.data)
+                self.inflated_bytes += size
 
     @property
     def bits_per_coordinate(self) -> float:
@@ -97,7 +102,9 @@ class BitCount:
 class ServerEnd:
     """Compresses each array of the messages for training and evaluation; see `NodeEnd`.
 
-    Nodes of releases up to 0.5.0 refuse their first message, and get the flat format from then on.
+    Its steps are the coarse ones of `OneBit`. Nodes of releases up to 0.5.0 refuse their first
+    message, and get the flat format from then on. Those up to 0.7.0 refuse deflated texts, so a
+    repeated message has none, nor has any message after such a node's reply.
 
     Args:
         plain_nodes: the ids of the nodes whose messages stay as they are; it may change.
@@ -114,24 +121,28 @@ class ServerEnd:
         ConfigError: if `exact_arrays` has anything but names and positions.
     """
 
+    request_history_class = RequestHistory
+    reply_history_class = ReplyHistory
+
     def __init__(
         self, plain_nodes: Container[int] = (), exact_arrays: ExactArrays | None = None
     ) -> None:
         self._plain_nodes = plain_nodes
         self.down = BitCount()
         self.up = BitCount()
-        self.rounds = TrainingRounds()
+        self.rounds = TrainingRounds(self.reply_history_class)
         self.exact_arrays = parse_exact_arrays(exact_arrays)
         self.is_reported = False
         self._known_exemptions: set[str] = set()
         self._has_warned_of_release = False
         self._session = str(next(_SESSION_COUNTER))
         self._versions = VersionStore()
-        self._history = RequestHistory(self._versions)
+        self._history = self.request_history_class(self._versions)
         # What a node holds; or, until it has answered, the serial of its latest request.
         self._held_by_node: dict[int, dict[str, bytes] | int] = {}
         self._serial = 0
         self._has_decoded = False
+        self._deflates_bytes = True
         self._flat = ModelCompressor("sign", "sign")
         self._flat_nodes: set[int] = set()
 
@@ -166,7 +177,10 @@ class ServerEnd:
         check_clipping(chosen)
         flat = [one for one in chosen if one.metadata.dst_node_id in self._flat_nodes]
         others = [one for one in chosen if one.metadata.dst_node_id not in self._flat_nodes]
-        return [*self._flat.encode_requests(flat), *(self._encode_batch(others) if others else ())]
+        return [*self._encode_flat(flat), *(self._encode_batch(others) if others else ())]
+
+    def _encode_flat(self, messages: list[Message]) -> list[CompressedRequest]:
+        return self._flat.encode_requests(messages)
 
     def _encode_batch(self, messages: list[Message]) -> list[EncodedRequest]:
         groups = self._group_messages(messages)
@@ -222,6 +236,10 @@ class ServerEnd:
                     recipients = _describe_recipients(place, members, are_all=are_all)
                     sent = self._history.round(place, original, source, recipients)
                 encoded = self._versions.encode(sent, {one.held.get(place) for one in members})
+                if self._deflates_bytes and (
+                    plain := [held for held in encoded if encoded[held] is original]
+                ):
+                    encoded |= dict.fromkeys(plain, payloads.deflate_bytes(original))
                 for group in members:
                     group.results[place] = sent, encoded[group.held.get(place)]
         self._history.finish_batch()
@@ -239,13 +257,13 @@ class ServerEnd:
 
     def _build_content(self, content: RecordDict, arrays: Iterable[Array]) -> RecordDict:
         encoded = payloads.replace_arrays(content, arrays)
-        encoded[ONEBIT_RECORD_KEY] = self._make_request_record()
+        encoded[ONEBIT_RECORD_KEY] = self._make_request_record(content)
         return encoded
 
-    def _make_request_record(self) -> ConfigRecord:
+    def _make_request_record(self, content: RecordDict) -> ConfigRecord:
         record = payloads.make_request_record(self._session)
-        if self.rounds.step_limits:
-            record[payloads.STEP_LIMITS_KEY] = self.rounds.step_limits
+        if limits := payloads.pack_step_limits(self.rounds.max_steps):
+            record[payloads.STEP_LIMITS_KEY] = limits
         if self.exact_arrays:
             record[payloads.EXACT_ARRAYS_KEY] = [*self.exact_arrays]
         return record
@@ -279,7 +297,7 @@ class ServerEnd:
         content = payloads.replace_arrays(request.content, (one.original for one in request.arrays))
         message = Message(content, node, metadata.message_type, group_id=metadata.group_id)
         if node in self._flat_nodes:
-            flat = self._flat.encode_requests([message])
+            flat = self._encode_flat([message])
             if flat:
                 return self._flat.encode_whole_model(flat[0])
             return EncodedRequest(message, content, [], {}, 0)  # its first record is empty
@@ -301,6 +319,7 @@ class ServerEnd:
             if is_missing_model_reply(reply):
                 if payloads.LACKS_ARRAYS_REASON not in reason:
                     self._flat_nodes.add(node)
+                    self._note_earlier_release(node)
                     self._warn_of_ignored_exemptions(node)
             elif not self._has_decoded and any(words in reason for words in _UNREADABLE_REASONS):
                 raise make_missing_mod_error(f"node {node} cannot read a compressed model")
@@ -315,6 +334,8 @@ class ServerEnd:
             log.warning("the reply of node %d is left out: %s", node, error)
             return False
         self._has_decoded = True
+        if not payloads.has_flag(reply.content, payloads.INFLATES_KEY):
+            self._note_earlier_release(node)
         self.up.add(reply.content)
         self.is_reported = False
         if is_train_message(request.message):
@@ -345,13 +366,18 @@ class ServerEnd:
                     break
         self.rounds.add_reply(node, replies)
 
+    def _note_earlier_release(self, node: int) -> None:
+        self._deflates_bytes = False
+
     def _warn_of_ignored_exemptions(self, node: int) -> None:
-        if self.exact_arrays and not self._has_warned_of_release:
+        if self.exact_arrays:
+            self._warn_of_release(node, "rounds the arrays of exact_arrays")
+
+    def _warn_of_release(self, node: int, problem: str) -> None:
+        if not self._has_warned_of_release:
             self._has_warned_of_release = True
             flower_log.warning(
-                "warning: node %d rounds the arrays of exact_arrays; upgrade hierfl there, and "
-                "at its edge",
-                node,
+                "warning: node %d %s; upgrade hierfl there, and at its edge", node, problem
             )
 
 
@@ -385,5 +411,5 @@ def _is_compressible(message: Message) -> bool:
     return (
         message.metadata.message_type.partition(".")[0] in ("train", "evaluate")
         and any(array.data for array in arrays)
-        and sum(map(count_coordinates, arrays)) <= payloads.MAX_REQUEST_COORDINATES
+        and sum(map(payloads.count_towards_limit, arrays)) <= payloads.MAX_REQUEST_COORDINATES
     )

@@ -81,7 +81,7 @@ class StrategyMessages:
                 )
             elif is_train_message(reply):
                 raise make_uncompressed_error(
-                    f"node {node} was sent a model that OneBit.configure_train has not returned"
+                    f"node {node} was sent a model that configure_train has not returned"
                 )
             else:
                 decoded.append(reply)

@@ -131,6 +131,51 @@ class RoundedUpdate:
         return cls(kind, levels, steps, zeroed, least, greatest, error)
 
 
+@dataclass(frozen=True)
+class Difference:
+    """An array of a reply, relative to a received array or to zero, whichever is nearer.
+
+    Attributes:
+        values: the array, in at least float32.
+        base: the received array; None: zero.
+        change: the array minus that.
+        is_kept: bool, the values that are not zero; None: all, or there is no base.
+        distance: the root mean square of the change of these.
+        scale: that of the array.
+    """
+
+    values: Floats
+    base: Floats | None
+    change: Floats
+    is_kept: NDArray[np.bool_] | None
+    distance: float
+    scale: Scale
+
+    @classmethod
+    def measure(cls, values: Floats, base: Floats | None) -> Difference | None:
+        """Compare an array with one of the same shape; return None if it is zero or not finite."""
+        values = widen_floats(values)
+        size = compute_rms(values)
+        if not 0 < size < math.inf:
+            return None
+        if base is not None:
+            with np.errstate(over="ignore", invalid="ignore"):
+                base = base.astype(values.dtype, copy=False)
+                change = values - base
+                is_kept = None if values.all() else values != 0
+                # Values that become zero are sent exactly, so they must not coarsen the step.
+                distance = compute_rms(change if is_kept is None else change * is_kept)
+            if distance < size:
+                return cls(values, base, change, is_kept, distance, Scale.measure(values))
+        scale = Scale.measure(values, SKIPPED_HALVINGS_OF_CHANGES)
+        return cls(values, None, values, None, size, scale)
+
+    @property
+    def is_near_base(self) -> bool:
+        """Whether the array is nearer to the base than its values are to each other."""
+        return self.base is not None and self.distance < self.scale.spread
+
+
 def round_update(
     values: Floats, base: Floats | None, position: int, error: Floats | None, max_step: float | None
 ) -> tuple[RoundedUpdate, Floats] | None:
@@ -144,36 +189,35 @@ def round_update(
         max_step: the server's limit. None: the server has not seen this array yet. It then has a
             history only if it is nearer to `base` than its values are to each other.
     """
-    values = widen_floats(values)
-    size = compute_rms(values)
-    if not 0 < size < math.inf:
+    if (difference := Difference.measure(values, base)) is None:
         return None
-    with np.errstate(over="ignore", invalid="ignore"):
-        base = None if base is None else base.astype(values.dtype, copy=False)
-        difference = values if base is None else values - base
-        is_kept = None if base is None or values.all() else values != 0
-        # Values that become zero are sent exactly, so they must not coarsen the others' step.
-        distance = compute_rms(difference if is_kept is None else difference * is_kept)
-    if not distance < size:
-        base = is_kept = None
-        difference = values
-        distance = size
-    scale = Scale.measure(values, SKIPPED_HALVINGS_OF_CHANGES if base is None else 0)
     if max_step is None:
-        if base is None or not distance < scale.spread:
+        if not difference.is_near_base:
             return None
         max_step = min(
-            FIRST_STEP_PER_CHANGE * distance or math.inf, FIRST_RELATIVE_STEP * scale.spread
+            FIRST_STEP_PER_CHANGE * difference.distance or math.inf,
+            FIRST_RELATIVE_STEP * difference.scale.spread,
         )
-    wanted = _add_error(difference, distance, error)
+    return round_difference(difference, position, error, max_step)
+
+
+def round_difference(
+    difference: Difference, position: int, error: Floats | None, max_step: float
+) -> tuple[RoundedUpdate, Floats] | None:
+    """Round with a step of about `max_step`, or a finer one; see `round_update`."""
+    values = difference.values
+    base = difference.base
+    change = difference.change
+    scale = difference.scale
+    wanted = _add_error(change, difference.distance, error)
     limit = min(MAX_RELATIVE_STEP * scale.spread, scale.max_step, max_step)
-    largest = float(max(difference.max(), -difference.min()))  # or the whole update could vanish
-    steps = scale.make_steps(min(STEP_PER_CHANGE * distance, largest, limit) or limit)
+    largest = float(max(change.max(), -change.min()))  # or the whole update could vanish
+    steps = scale.make_steps(min(STEP_PER_CHANGE * difference.distance, largest, limit) or limit)
     if steps is None or (found := _find_levels(wanted, steps)) is None:
         return None
     least = float(values.min())
     kind = UpdateKind(NO_BASE if base is None else position, base is not None, least >= 0)
-    zeroed = None if is_kept is None else ~is_kept & (base != 0)
+    zeroed = None if difference.is_kept is None else ~difference.is_kept & (base != 0)
     if zeroed is not None and not zeroed.any():
         zeroed = None
     update = RoundedUpdate(kind, *found, zeroed, least, float(values.max()))

@@ -86,6 +86,10 @@ class VersionStore:
         held = self._stored[version].held
         return SentArray(array, version, held if isinstance(held, RoundedArray) else None)
 
+    def restore(self, version: bytes) -> Floats | None:
+        """Return a version as nodes hold it; None if it is not stored."""
+        return self._stored[version].restore() if version in self._stored else None
+
     def add(self, sent: SentArray, source: bytes) -> None:
         """Store a version of an array of floats, in place of an earlier one of the same source."""
         if source in self._version_by_source:

@@ -14,10 +14,17 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from hierfl.errors import RunFailed
+from hierfl.flower.compression.bounded_end import BoundedServerEnd
 from hierfl.flower.compression.flat.records import DownlinkRecord
 from hierfl.flower.compression.formats import exempt_arrays, make_compressor, observe_compressors
 from hierfl.flower.compression.grid import CompressedGrid
-from hierfl.flower.compression.payloads import is_compressed, read_exact_arrays
+from hierfl.flower.compression.payloads import (
+    BOUNDED_KEY,
+    has_flag,
+    is_compressed,
+    read_exact_arrays,
+)
+from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges import further_records, node_metrics
 from hierfl.flower.edges.reply_checks import (
     find_damaged_replies,
@@ -33,7 +40,7 @@ from hierfl.flower.older_messages import (
     is_older_request,
     make_empty_model,
 )
-from hierfl.flower.strategy import OneBit
+from hierfl.flower.strategy import CompressingStrategy
 from hierfl.flower.strategy_checks import (
     RELAY_OPTION,
     get_weight_key,
@@ -153,8 +160,8 @@ class EdgeClientApp(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         """Handle a message of the cloud.
 
-        If the app compresses its models (`hierfl.flower.OneBit`), the edge uses the same format
-        towards the cloud and towards the devices. Each `OneBit.start` begins with a whole model.
+        If the app compresses its models, the edge uses the same format and the same kind of steps
+        towards the cloud and towards the devices. Each training begins with a whole model.
 
         Raises:
             RunFailed: if an edge cannot handle the message, or no device replied as required.
@@ -169,11 +176,14 @@ class EdgeClientApp(ClientApp):
             self._session = down.session
             exact_arrays = read_exact_arrays(message.content)
             with observe_compressors(lambda one: exempt_arrays(one, exact_arrays)):
-                if isinstance(self.strategy, OneBit):
+                if isinstance(self.strategy, CompressingStrategy):
                     self.strategy.forget_model()
                 else:
                     codecs = () if is_compressed(message.content) else down.parse_codec_specs()
-                    self._grid = CompressedGrid(self.grid, make_compressor(*codecs))
+                    is_bounded = has_flag(message.content, BOUNDED_KEY)
+                    end_class = BoundedServerEnd if is_bounded else ServerEnd
+                    compressor = make_compressor(*codecs, end_class=end_class)
+                    self._grid = CompressedGrid(self.grid, compressor)
         return onebit()(message, context, self._handle_instruction)
 
     def _handle_instruction(self, message: Message, context: Context) -> Message:

@@ -20,6 +20,7 @@ from hierfl.errors import ParentUnreachable, RunFailed
 from hierfl.flower.classic.each_client import EachClientUplink
 from hierfl.flower.classic.session_relay import SessionRelay, is_session_bundle
 from hierfl.flower.classic.uplink import ClassicUplink
+from hierfl.flower.compression.formats import choose_server_end
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.report import log_compression
 from hierfl.flower.compression.server_end import ServerEnd
@@ -51,14 +52,21 @@ class EachClientSettings:
     """What an edge that shows an unchanged server each client does in that server's place.
 
     Attributes:
-        one_bit: whether the links below the edge are compressed.
+        one_bit: whether the links below the edge are compressed coarsely.
         exact_arrays: the positions of the arrays that are never rounded.
         nodes_csv: the file for each node's time, bytes and energy; None: nothing is measured.
+        compress: whether those links are compressed with bounded errors instead.
     """
 
     one_bit: bool = False
     exact_arrays: Sequence[str | int] = ()
     nodes_csv: Path | None = None
+    compress: bool = False
+
+    @property
+    def end_class(self) -> type[ServerEnd] | None:
+        """What compresses the links below the edge, if anything."""
+        return choose_server_end(compress=self.compress, one_bit=self.one_bit)
 
     def number_file(self, run: int) -> EachClientSettings:
         """Return the settings for a run, counted from 1: the second writes nodes-2.csv."""
@@ -222,10 +230,11 @@ def run_script_edge(
 
 def _announce_relay(server: str, each_client: EachClientSettings | None) -> None:
     log.info("the server at %s is hierfl's", server)
-    if each_client is not None and (each_client.one_bit or each_client.nodes_csv):
+    if each_client is not None and (each_client.end_class or each_client.nodes_csv):
         log.warning(
-            "warning: --one-bit, --exact-array and --nodes-csv have no effect at this edge; give "
-            "them to the edge that connects to Flower's server, or to hierfl's start_server"
+            "warning: --compress, --one-bit, --exact-array and --nodes-csv have no effect at this "
+            "edge; give them to the edge that connects to Flower's server, or to hierfl's "
+            "start_server"
         )
 
 
@@ -237,8 +246,10 @@ def _serve_each_client(
     each_client: EachClientSettings,
     power: PowerSettings | None,
 ) -> None:
-    server_end = ServerEnd(grid.classic.node_ids, each_client.exact_arrays)
-    sender = CompressedGrid(grid, server_end) if each_client.one_bit else grid
+    server_end = (each_client.end_class or ServerEnd)(
+        grid.classic.node_ids, each_client.exact_arrays
+    )
+    sender = CompressedGrid(grid, server_end) if each_client.end_class else grid
     grid.dispatcher.max_timeout = settings.round_timeout or math.inf
     with record_nodes(grid, each_client.nodes_csv, power or PowerSettings()) as create_file:
         create_file()

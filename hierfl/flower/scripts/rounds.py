@@ -13,8 +13,8 @@ from flwr.app import Message
 
 from hierfl.errors import ConfigError
 from hierfl.flower.batching import BatchingGrid, ScriptClientProxy, enable_batching
+from hierfl.flower.compression.formats import choose_server_end
 from hierfl.flower.compression.report import report_compression
-from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import CLUSTER_MEAN_KEY
 from hierfl.flower.edges.further_records import describe_left_out, pop_left_out_names
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
@@ -65,7 +65,8 @@ class ScriptRounds:
     Args:
         grid: the clients.
         server: Flower's `Server`.
-        one_bit: whether models are compressed.
+        compress: whether models are compressed with bounded errors.
+        one_bit: whether they are compressed coarsely instead.
         average_at_edges: whether edges average even if the strategy is not known to allow it.
         exact_arrays: the result of `parse_exact_arrays`.
         is_simulated: whether a client's node id is also its `partition_id`.
@@ -76,6 +77,7 @@ class ScriptRounds:
         grid: OpenGrid,
         server: Any,
         *,
+        compress: bool = False,
         one_bit: bool,
         average_at_edges: bool,
         exact_arrays: Sequence[str] = (),
@@ -86,8 +88,8 @@ class ScriptRounds:
         self._always_averages = average_at_edges
         self._is_simulated = is_simulated
         self._batches = BatchingGrid(grid, self._allow_averaging, self._handle_replies)
-        if one_bit:
-            self._batches.start_compressing(ServerEnd(grid.classic.node_ids, exact_arrays))
+        if end_class := choose_server_end(compress=compress, one_bit=one_bit):
+            self._batches.start_compressing(end_class(grid.classic.node_ids, exact_arrays))
         self._proxies: dict[int, Any] = {}
         self._late_clients: set[int] = set()  # they have missed a timeout, and are not back
         self._dismissed_until: dict[int, float] = {}  # monotonic times, by node id

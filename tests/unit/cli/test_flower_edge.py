@@ -10,7 +10,9 @@ from tests.ports import reserve_address
     [
         ("--one-bit", "needs --each-client"),
         ("--nodes-csv nodes.csv", "needs --each-client"),
-        ("--each-client --exact-array 0", "needs --one-bit"),
+        ("--each-client --exact-array 0", "needs --compress or --one-bit"),
+        ("--compress", "needs --each-client"),
+        ("--each-client --compress --one-bit", "cannot be combined"),
         ("--each-client --edge-rounds 2", "make an edge one client"),
     ],
 )

@@ -34,6 +34,7 @@ class Federation:
         mods=lambda index: [onebit()],
         weigh=lambda index: index + 1,
         exact_arrays=None,
+        end_class=ServerEnd,
     ):
         self._weigh = weigh
         self.seen = {}
@@ -44,7 +45,7 @@ class Federation:
                 for index, context in enumerate(self.contexts)
             }
         )
-        self.server = ServerEnd(exact_arrays=exact_arrays)
+        self.server = end_class(exact_arrays=exact_arrays)
         self.grid = CompressedGrid(self.link, self.server)
         self.nodes = sorted(self.link.get_node_ids())
 

@@ -7,7 +7,7 @@ import pytest
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
-from hierfl.flower import OneBit
+from hierfl.flower import Compressed, OneBit
 from tests.unit.flower.compression.federation import Federation, draw, rms
 
 ONE_NODE = {"fraction_evaluate": 0.0, "min_train_nodes": 1, "min_available_nodes": 1}
@@ -37,6 +37,14 @@ def test_the_last_lines_have_the_noise_and_warn_if_it_is_large(caplog, rounds, w
     (shown,) = re.findall(r"noise in the final model is about (\S+)% .* array 1\b", caplog.text)
     assert percent / 2 < float(shown) < 2 * percent
     assert ("exact_arrays=['1']" in caplog.messages[-1]) == warns
+
+
+@pytest.mark.parametrize(("wrapper", "count"), [(OneBit, 1), (Compressed, 0)])
+def test_only_one_bit_says_that_it_is_coarse_and_estimates_noise(caplog, wrapper, count):
+    train(wrapper(make_fedavg()), 10)
+    assert "bits per coordinate" in caplog.text
+    assert len(re.findall("coarse.*regression.*--compress", caplog.text)) == count
+    assert len(re.findall("noise.*does not mean that it is harmless", caplog.text)) == count
 
 
 def test_the_remedy_of_the_warning_removes_the_noise(caplog):

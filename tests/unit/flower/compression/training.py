@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 from flwr.app import RecordDict
@@ -84,13 +85,13 @@ def train(problem, layout, make_federation, rounds):
     return model, federation
 
 
-def compare(problem, layout="flat", rounds=30):
+def compare(problem, layout="flat", rounds=30, **options):
     """Return the largest distance of an array from the uncompressed one, and the server's end.
 
     The distance is relative to the array's standard deviation.
     """
     plain, _ = train(problem, layout, PlainFederation, rounds)
-    model, federation = train(problem, layout, Federation, rounds)
+    model, federation = train(problem, layout, partial(Federation, **options), rounds)
     pairs = zip(model, plain, strict=True)
     return max(rms(one - true) / true.std() for one, true in pairs), federation.server
 
