@@ -10,7 +10,7 @@ class ThreadScaledMlp(nn.Sequential):
 
 
 def build(*_: object) -> nn.Module:
-    return ThreadScaledMlp(nn.Flatten(), nn.Linear(16, 2048), nn.ReLU(), nn.Linear(2048, 2))
+    return ThreadScaledMlp(nn.Flatten(), nn.Linear(16, 4096), nn.ReLU(), nn.Linear(4096, 2))
 
 
 class ThreadShiftedEncoder(nn.Module):

@@ -31,7 +31,7 @@ def count_useful_threads(config: Config, module: nn.Module, facts: Facts) -> int
     """Return how many threads a model's parameters, also frozen ones, and a minibatch keep busy."""
     values = sum(parameter.numel() for parameter in module.parameters())
     values += config.algorithm.batch_size * math.prod(facts.shape or ())
-    return math.ceil(values / VALUES_PER_THREAD)
+    return max(1, values // VALUES_PER_THREAD)
 
 
 def count_node_cores(config: Config, name: str) -> int:
