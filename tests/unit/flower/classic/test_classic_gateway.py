@@ -1,6 +1,5 @@
 """Calls of `FlowerService.Join` at an `OpenGrid`, made with Flower's own protobuf classes."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from queue import SimpleQueue
@@ -20,16 +19,9 @@ from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.link import frames
+from tests.unit.flower.classic.edge_tree import LIMIT_S, wait_until
 
-LIMIT_S = 30
 WEIGHTS = np.random.default_rng(0).normal(size=20_000).astype("f4")
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + LIMIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 class Cluster(ExitStack):

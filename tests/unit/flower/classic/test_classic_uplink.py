@@ -18,14 +18,8 @@ from hierfl.flower.edges.cluster import EdgeSettings
 from hierfl.flower.scripts.endpoints import find_server
 from hierfl.link.connector import ParentConnector
 from tests.ports import reserve_address
+from tests.unit.flower.classic.edge_tree import FIT, OK, make_result
 from tests.unit.flower.classic.test_classic_gateway import LIMIT_S, Cluster, wait_until
-
-OK = fl.Status(fl.Code.OK, "Success")
-FIT = fl.FitIns(fl.ndarrays_to_parameters([np.zeros(2, "f4")]), {"rate": 0.5})
-
-
-def make_result(arrays, examples, **metrics):
-    return fl.FitRes(OK, fl.ndarrays_to_parameters(arrays), examples, metrics)
 
 
 def answer(client, **result):
