@@ -13,7 +13,7 @@ from contextlib import ExitStack, nullcontext
 from typing import Any, Protocol, Self, TypeVar, Unpack
 
 import grpc
-from flwr.app import Context, RecordDict
+from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import HierflError, LinkError, RunFailed
@@ -26,6 +26,7 @@ from hierfl.link.connections import ChildStream, ConnectionPool, ParentProtocolE
 from hierfl.link.connector import ConnectorOptions, ParentBusy, ParentConnector, RetryPolicy
 from hierfl.link.deflate import MAX_DEFLATED_BYTES
 from hierfl.link.flower_compat import (
+    MessageSerializer,
     ensure_task_identity,
 )
 from hierfl.link.frames import WireFrame
@@ -159,6 +160,17 @@ class LinkClient:
         if (opened := self._open_stream) is not None:
             opened[1].call_soon_threadsafe(opened[0].send_progress, frames.encode_progress(data))
 
+    def push(self, content: RecordDict) -> None:
+        """Send a message that answers no request, to a parent that has asked for such; any thread.
+
+        The message is lost unless the parent has made a request on the present stream.
+        """
+        if (opened := self._open_stream) is not None and opened[0].message_arrived_at:
+            frame, _ = MessageSerializer().serialize(Message(content, 0, "query"))
+            data = frame.data + pb.Frame(is_pushed=True).SerializeToString()
+            pushed = WireFrame(data, frame.payloads)
+            opened[1].call_soon_threadsafe(self._send_push, opened[0], pushed)
+
     def serve(self) -> None:
         """Reply to requests until the run is done.
 
@@ -271,17 +283,28 @@ class LinkClient:
                 retry_policy.reset_timeout()
 
     def _send_reply(self, stream: ChildStream, reply: WireFrame) -> None:
-        """Send the reply to a Flower message, with what this node and those below it have used."""
+        self._send_message(stream, reply, stream.message_arrived_at)
+        while stream.early_pushes:
+            self._send_push(stream, stream.early_pushes.pop(0))
+
+    def _send_push(self, stream: ChildStream, message: WireFrame) -> None:
+        if stream.message_sent_at:  # the parent times it from the previous message
+            self._send_message(stream, message, stream.message_sent_at)
+        else:
+            stream.early_pushes.append(message)
+
+    def _send_message(self, stream: ChildStream, message: WireFrame, held_since: float) -> None:
+        """Send a Flower message, with what this node and those below it have used."""
         # Serialized protobuf messages in a row are read as one with the fields of all.
-        data = reply.data
+        data = message.data
         if self._meter is not None:
             data += pb.Frame(network=self._meter.take_report()).SerializeToString()
         if (usage := stream.usage) is not None:
             for frame in usage.take_frames_below():
                 stream.send(WireFrame(frame))
-            held_s = time.monotonic() - stream.message_arrived_at
+            held_s = time.monotonic() - held_since
             data += frames.encode_usage(usage.take_message_usage(held_s))
-        stream.send(WireFrame(data, reply.payloads))
+        stream.send(WireFrame(data, message.payloads))
 
     async def _wait_for_work(self, work: asyncio.Future[Any], stream: ChildStream) -> bool:
         """Wait for a call in the serving thread; return False if the stream has ended first.

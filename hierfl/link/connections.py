@@ -244,6 +244,8 @@ class ChildStream:
         ended: done as soon as the parent's goodbye or an error has arrived, even if still unread.
         usage: measures the answers and `on_idle`, once the parent has asked for that; else None.
         message_arrived_at: when the last Flower message was complete, on the monotonic clock.
+        message_sent_at: when this node has last sent one; 0: never.
+        early_pushes: the pushed messages that wait for the stream's first reply.
     """
 
     def __init__(
@@ -263,6 +265,8 @@ class ChildStream:
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.usage: UsageReporter | None = None
         self.message_arrived_at = 0.0
+        self.message_sent_at = 0.0
+        self.early_pushes: list[WireFrame] = []
         self._is_idle = False  # whether `read_frame` waits, and nothing is unread
         self._number = connection.open_stream(self, connector, hello)
 
@@ -289,6 +293,7 @@ class ChildStream:
 
     def send(self, frame: WireFrame) -> None:
         """Queue a reply for sending to the parent."""
+        self.message_sent_at = time.monotonic()
         self._writer.put(self._number, frame)
 
     def start_deflating(self) -> None:

@@ -60,6 +60,8 @@ class LinkGrid(BaseGrid, StreamHandler):
             children that enrol later. None: there was no enrolment.
         on_progress: called with (child, progress) from the event loop's thread.
         on_presence: called with (child, attached) from the event loop's thread.
+        on_push: called with (child, frame) from that thread, for each `LinkClient.push`; None:
+            children may not push.
         options: see `ParentListener`: `quorum`, the share of the children whose replies end a call
             after its timeout (0, as in Flower); `max_missed`, `least`, `heartbeat`, `credentials`
             and others.
@@ -74,6 +76,7 @@ class LinkGrid(BaseGrid, StreamHandler):
         enrolment: EnrolmentServer | None = None,
         on_progress: Callable[[str, bytes], None] = lambda child, progress: None,
         on_presence: Callable[[str, bool], None] = lambda child, attached: None,
+        on_push: Callable[[ChildRecord, WireFrame], None] | None = None,
         **options: Unpack[ListenerOptions],
     ) -> None:
         self._listener = (
@@ -86,6 +89,7 @@ class LinkGrid(BaseGrid, StreamHandler):
         self._enrolment = enrolment
         self._on_progress = on_progress
         self._on_presence = on_presence
+        self._on_push = on_push
         self._presence = threading.Condition()
         self._abort_reason = ""
         self._throttle = LogThrottle()
@@ -335,13 +339,7 @@ class LinkGrid(BaseGrid, StreamHandler):
     def receive(self, child: ChildRecord, frame: pb.Frame | WireFrame, size: int) -> None:
         if isinstance(frame, WireFrame):
             if child.exclusion is None:
-                seconds = time.monotonic() - child.message_sent_at
-                child.answered()
-                if self.roster.usage.is_open:
-                    usage = frames.get_usage(frames.parse_frame(frame.data))
-                    self.roster.usage.record_reply(child.name, child.connection, seconds, usage)
-                # Parsing a large reply would block the event loop, so the grid's thread does it.
-                self._inbox.call(self.requests.receive_reply, child, frame, self.now())
+                self._receive_message(child, frame)
         elif (kind := frame.WhichOneof("kind")) == "progress":
             self._deliver_progress(child.name, frame.progress)
         elif kind == "usage_below" and self.roster.usage.is_open:
@@ -350,6 +348,21 @@ class LinkGrid(BaseGrid, StreamHandler):
             if kind not in ANSWER_FRAME_KINDS:
                 raise LinkError(f"a frame of the kind {kind} in the middle of the stream")
             self.exchange.receive(child.node_id, frame, size)
+
+    def _receive_message(self, child: ChildRecord, frame: WireFrame) -> None:
+        ledger = self.roster.usage
+        head = frames.parse_frame(frame.data) if ledger.is_open or self._on_push else pb.Frame()
+        on_push = self._on_push if head.is_pushed else None
+        # A pushed message has no request, so both ends time it from the child's previous message.
+        since = child.message_received_at if on_push else child.answered()
+        child.message_received_at = time.monotonic()
+        if ledger.is_open:
+            seconds = child.message_received_at - since
+            ledger.record_reply(child.name, child.connection, seconds, frames.get_usage(head))
+        if on_push:
+            on_push(child, frame)
+        else:  # parsing a large reply would block the event loop, so the grid's thread does it
+            self._inbox.call(self.requests.receive_reply, child, frame, self.now())
 
     def receive_sum(self, children: Sequence[ChildRecord], ballots: pb.BallotSum) -> None:
         node_ids = [child.node_id for child in children if child.exclusion is None]

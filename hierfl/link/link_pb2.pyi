@@ -184,7 +184,7 @@ class BallotSum(_message.Message):
     def __init__(self, round: _Optional[int] = ..., step: _Optional[int] = ..., planes: _Optional[bytes] = ..., losses: _Optional[_Iterable[float]] = ..., payload: _Optional[int] = ..., size: _Optional[int] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., compute_us: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Frame(_message.Message):
-    __slots__ = ("hello", "welcome", "message", "progress", "goodbye", "step_request", "ballot", "out_of_sync", "failure", "long_message", "deflated", "usage_below", "network", "usage", "padding")
+    __slots__ = ("hello", "welcome", "message", "progress", "goodbye", "step_request", "ballot", "out_of_sync", "failure", "long_message", "deflated", "usage_below", "network", "usage", "padding", "is_pushed")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -200,6 +200,7 @@ class Frame(_message.Message):
     NETWORK_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
     PADDING_FIELD_NUMBER: _ClassVar[int]
+    IS_PUSHED_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     welcome: Welcome
     message: bytes
@@ -215,7 +216,8 @@ class Frame(_message.Message):
     network: NetworkUse
     usage: Usage
     padding: bytes
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., message: _Optional[bytes] = ..., progress: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., step_request: _Optional[_Union[StepRequest, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., out_of_sync: _Optional[_Union[OutOfSync, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., long_message: _Optional[_Union[LongMessage, _Mapping]] = ..., deflated: _Optional[bytes] = ..., usage_below: _Optional[_Union[UsageBelow, _Mapping]] = ..., network: _Optional[_Union[NetworkUse, _Mapping]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., padding: _Optional[bytes] = ...) -> None: ...
+    is_pushed: bool
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., message: _Optional[bytes] = ..., progress: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., step_request: _Optional[_Union[StepRequest, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., out_of_sync: _Optional[_Union[OutOfSync, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., long_message: _Optional[_Union[LongMessage, _Mapping]] = ..., deflated: _Optional[bytes] = ..., usage_below: _Optional[_Union[UsageBelow, _Mapping]] = ..., network: _Optional[_Union[NetworkUse, _Mapping]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., padding: _Optional[bytes] = ..., is_pushed: _Optional[bool] = ...) -> None: ...
 
 class NetworkUse(_message.Message):
     __slots__ = ("counts", "is_partial")

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from itertools import islice
 from typing import Any, Generic, TypeVar, cast
 
 from hierfl.errors import LinkError, RunFailed, sanitize_peer_message
@@ -80,7 +81,9 @@ class ChildRecord:
 
         outbox: the queue of frames to the child's stream; None while the child has no stream.
         connection: counts the bytes on the connection of the latest stream.
-        message_sent_at: when the Flower message in flight was sent, on the monotonic clock.
+        max_in_flight: how many Flower messages may be on their way to the child at a time. With
+            more than one, its app must recognize repeated messages: only one reply is cached.
+        message_received_at: when the child's last Flower message arrived, on the monotonic clock.
         streamed: the id of the process that opened the latest stream; None before the first stream.
         revision: the child's protocol revision, see `frames.PROTOCOL_REVISION`.
         member: the child's state in the parent's `ParentMembership`; read-only.
@@ -112,10 +115,12 @@ class ChildRecord:
 
     outbox: FrameOutbox | None = None
     connection: ConnectionMeter | None = None
-    message_sent_at: float = 0.0
+    max_in_flight: int = 1
+    message_received_at: float = 0.0
     streamed: str | None = None
     revision: int = frames.PROTOCOL_REVISION
     _messages: deque[tuple[str, WireFrame]] = field(default_factory=deque)
+    _sent_at: deque[float] = field(default_factory=deque)  # of those that are in flight
 
     place: ChildRoundState[Any, Any] = field(default_factory=ChildRoundState)
     voter: VoterState[Any] = field(default_factory=VoterState)
@@ -202,7 +207,7 @@ class ChildRecord:
 
     # -- the stream, in the event loop -----------------------------------------------------------
 
-    # One Flower message is in flight at a time. If the stream breaks, it is sent again.
+    # Flower messages are answered in order. If the stream breaks, those in flight are sent again.
 
     @property
     def is_overdue(self) -> bool:
@@ -213,40 +218,49 @@ class ChildRecord:
             return False
 
     def resend(self, outbox: FrameOutbox) -> None:
-        """Put the oldest unanswered Flower message, if there is one, into `outbox`."""
-        if self._messages:
-            self.message_sent_at = time.monotonic()
-            outbox.put_nowait(self._messages[0][1])
+        """Put the oldest unanswered Flower messages, if there are any, into a new `outbox`."""
+        self._sent_at.clear()
+        self._send_next(outbox)
+
+    def _send_next(self, outbox: FrameOutbox | None) -> None:
+        if outbox is not None:
+            for index in range(len(self._sent_at), min(len(self._messages), self.max_in_flight)):
+                self._sent_at.append(time.monotonic())
+                outbox.put_nowait(self._messages[index][1])
 
     def enqueue(self, message_id: str, frame: WireFrame) -> None:
-        """Queue a Flower message, to be sent once all earlier messages have their replies."""
+        """Queue a Flower message, to be sent once fewer than `max_in_flight` are before it."""
         self._messages.append((message_id, frame))
-        if len(self._messages) == 1 and self.outbox is not None:
-            self.resend(self.outbox)
+        self._send_next(self.outbox)
 
-    def answered(self) -> None:
-        """Remove the message in flight, which has its reply, and send the next one.
+    def answered(self) -> float:
+        """Remove the oldest message, which has its reply, and send the next one.
+
+        Returns:
+            When the removed message was sent, on the monotonic clock.
 
         Raises:
             LinkError: if no message is in flight.
         """
-        if not self._messages:
+        if not (self._messages and self._sent_at):
             raise LinkError("a reply without a request")
         self._messages.popleft()
-        if self.outbox is not None:
-            self.resend(self.outbox)
+        sent_at = self._sent_at.popleft()
+        self._send_next(self.outbox)
+        return sent_at
 
     def drop(self, message_ids: Collection[str]) -> list[str]:
         """Remove the given messages from the queue unless in flight; return the removed ids."""
-        # The message in flight must stay: the next reply on the stream belongs to it.
-        in_flight = self._messages[0][0] if self._messages and self.outbox is not None else None
-        unsent = [id_ for id_, _ in self._messages if id_ in message_ids and id_ != in_flight]
+        # The messages in flight must stay: the next replies on the stream belong to them.
+        in_flight = 0 if self.outbox is None else len(self._sent_at)
+        unsent = [id_ for id_, _ in islice(self._messages, in_flight, None) if id_ in message_ids]
         self._messages = deque(message for message in self._messages if message[0] not in unsent)
         return unsent
 
     def clear(self) -> None:
         """Remove all queued Flower messages."""
         self._messages.clear()
+        self._sent_at.clear()
 
     def disconnect(self, code: pb.Goodbye.Code, reason: str, best: int = 0) -> None:
         """Send the child a goodbye frame and end its stream, if it has a stream."""

@@ -271,6 +271,19 @@ def test_a_released_edge_works_below_one_that_shows_each_client(federation, tmp_
     assert federation.finish()[0] == pytest.approx(compute_result([1, 2]), rel=0.03)
 
 
+@pytest.mark.slow(cases=2)
+@pytest.mark.parametrize("older", ["top", "site"])
+def test_edges_work_with_one_that_pushes_no_replies(federation, tmp_path_factory, older):
+    pythons = {older: unpack_release("d4f9bb24", tmp_path_factory).python}
+    server = federation.reserve_address()
+    federation.start_server("1.9.0", server, "2")
+    top = federation.start_edge(server, "--each-client --one-bit", pythons.get("top"))
+    site = federation.start_edge(top, python=pythons.get("site"))
+    federation.start_client("1.9.0", site, "1")
+    federation.start_client("1.9.0", site, "2")
+    assert federation.finish()[0] == pytest.approx(compute_result([1, 2]), rel=0.03)
+
+
 def test_links_below_an_unchanged_server_have_tls_and_compression(federation):
     federation.make_certificate()
     server = federation.reserve_address()

@@ -1,9 +1,13 @@
 """Delivers messages to clients independently of each other, also through edges.
 
-A link has one message in flight, so a bundle that waits for all its clients would let a slow client
-hold up the others. An edge therefore answers the bundles of a *session* at once, with the replies
-that it has so far, and sends `READY_NOTICE` when it has more; see `SessionRelay`. The messages of a
-session are numbered, and a reply's position in a bundle is the number of its message.
+A link's messages are answered in order, so a bundle that waits for all its clients would let a slow
+client hold up the others. An edge therefore answers the bundles of a *session* at once, and pushes
+each reply when it has it; see `SessionRelay`. Neither end waits for the other, so a request takes
+one round trip. The messages of a session are numbered, and a reply's position in a bundle is the
+number of its message.
+
+That needs `SERIAL_OPTION` at both ends. If one is of 0.7.0, replies travel in the answers to
+bundles, and the edge asks for another bundle with `READY_NOTICE`, which costs a second round trip.
 
 An edge that is one client, or of a release up to 0.6.0, ignores the session and answers each bundle
 as a whole. Its answer shows that, since it names no session.
@@ -19,7 +23,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from flwr.app import Message
+from flwr.app import Message, RecordDict
 
 from hierfl.errors import PayloadError
 from hierfl.flower.classic.held_arrays import SentArrays
@@ -27,14 +31,27 @@ from hierfl.flower.edges import bundle
 from hierfl.flower.edges.relay_grid import RelayGrid, readdress_reply
 from hierfl.flower.wire import get_error_reason
 from hierfl.link import link_pb2 as pb
+from hierfl.link.connections import MAX_UNREAD_FRAMES
 from hierfl.link.exchange import make_missing_reply
-from hierfl.link.flower_compat import make_error_reply, set_message_id
+from hierfl.link.flower_compat import (
+    count_payload_bytes,
+    frame_to_message,
+    make_error_reply,
+    set_message_id,
+)
+from hierfl.link.frames import WireFrame
 from hierfl.link.link_grid import LinkGrid
+from hierfl.link.roster import ChildRecord
 
 READY_NOTICE = b"replies"
 """The progress message of an edge that has replies for the next bundle of its session."""
 
 SESSION_OPTION = "session"
+
+SERIAL_OPTION = "serial"
+"""A bundle's number in its session. An edge that pushes its replies repeats it in its answer."""
+
+MAX_OPEN_BUNDLES = MAX_UNREAD_FRAMES // 2
 
 
 class _ClientRequest(NamedTuple):
@@ -114,9 +131,24 @@ class MessageDispatcher:
             self.link.exchange.thread.call(self.link.roster.of(child).disconnect, code, error)
 
     def note_ready_edge(self, child: int) -> None:
-        """Note an edge's `READY_NOTICE`; the next `pull` fetches its replies."""
-        if child in self._sessions:
-            self._sessions[child].has_replies = True
+        """Note an edge's `READY_NOTICE` or new stream; the next `pull` asks for its replies."""
+        if (session := self._sessions.get(child)) and session.is_busy:
+            session.has_replies = True
+
+    def receive_push(self, child: ChildRecord, frame: WireFrame) -> None:
+        """In the event loop, pass on what an edge has pushed, unless nothing is awaited from it."""
+        if (session := self._sessions.get(child.node_id)) and session.is_busy:
+            self.link.requests.inbox.call(self._read_push, child, frame)
+
+    def _read_push(self, child: ChildRecord, frame: WireFrame) -> None:
+        try:
+            content = frame_to_message(frame).content
+            size = count_payload_bytes(content)
+            self.link.ledger.add(child.name, "up", payload=size, message=len(frame))
+            if session := self._sessions.get(child.node_id):
+                self._add_replies(session.read_push(content))
+        except (PayloadError, ValueError) as error:
+            self._end_session(child.node_id, f"its edge has sent {error}")
 
     def give_up_edge(self, child: int, reason: str) -> None:
         """Fail all messages that a child has not answered, if it is an edge."""
@@ -131,13 +163,17 @@ class MessageDispatcher:
         while self._answers:
             answer = self._answers.popleft()
             child = answer.metadata.src_node_id
-            if request := self._requests.pop(answer.metadata.reply_to_message_id, None):
+            request_id = answer.metadata.reply_to_message_id
+            session = self._sessions.get(child)
+            if request := self._requests.pop(request_id, None):
                 self._add_replies([readdress_reply(answer, request.message)])
+            elif session is None or request_id not in session.open_bundles:
+                continue  # an earlier answer has ended its session
             elif answer.has_error():
                 self._end_session(child, get_error_reason(answer))
             else:
                 try:
-                    self._add_replies(self._sessions[child].read_answer(answer))
+                    self._add_replies(session.read_answer(answer))
                 except PayloadError as error:
                     self._end_session(child, f"its edge has sent {error}")
 
@@ -145,8 +181,12 @@ class MessageDispatcher:
         self._replies.update((one.metadata.reply_to_message_id, one) for one in replies)
 
     def _send_bundles(self) -> None:
-        bundles = [one.make_bundle(child) for child, one in self._sessions.items() if one.is_due]
-        self.link.requests.send_requests(bundles, self._answers)
+        for child, session in self._sessions.items():
+            while session.is_due:
+                self.link.roster.of(child).max_in_flight = session.max_open_bundles
+                bundles = [session.make_bundle(child)]
+                link_ids = self.link.requests.send_requests(bundles, self._answers)
+                session.open_bundles.update(link_ids)
         is_waiting = any(one.is_busy for one in self._sessions.values())
         self.link.roster.usage.clock.set_waiting(self, is_waiting)
 
@@ -157,36 +197,47 @@ class _EdgeSession:
     Attributes:
         unsent: the messages for the next bundles, with their timeouts.
         dismissals: by node id, the errors of `MessageDispatcher.dismiss` for the next bundle.
-        has_replies: whether the edge has sent a notice since the last bundle.
+        has_replies: whether the edge may hold replies that it sends only when it is asked.
+        open_bundles: the ids on the link of the bundles that have no answer yet.
+        max_open_bundles: 1, until an answer shows that the edge recognizes repeated bundles.
     """
 
     def __init__(self) -> None:
         self.unsent: deque[tuple[Message, float]] = deque()
         self.dismissals: dict[int, str] = {}
         self.has_replies = False
+        self.open_bundles: set[str] = set()
+        self.max_open_bundles = 1
         self._name = uuid.uuid4().hex[:8]
         self._arrays = SentArrays()
         self._unanswered: dict[int, Message] = {}  # by number, in order
         self._count = 0
-        self._awaits_answer = False
+        self._serial = 0
+        self._received: list[int] = []  # the numbers of the replies since the last bundle
 
     @property
     def is_due(self) -> bool:
         """Whether a bundle is to be sent now."""
-        return not self._awaits_answer and bool(self.unsent or self.dismissals or self.has_replies)
+        has_room = len(self.open_bundles) < self.max_open_bundles
+        return has_room and bool(self.unsent or self.dismissals or self.has_replies)
 
     @property
     def is_busy(self) -> bool:
         """Whether the edge owes an answer or a reply."""
-        return self._awaits_answer or bool(self._unanswered)
+        return bool(self.open_bundles or self._unanswered)
 
     def list_messages(self) -> list[Message]:
         """Return the messages that have no reply yet."""
         return [*self._unanswered.values(), *(message for message, _ in self.unsent)]
 
     def make_bundle(self, child: int) -> Message:
-        """Return the next bundle, whose answer must be read before another is made."""
+        """Return the next bundle; the caller adds its id to `open_bundles`."""
         options: dict[str, str | float] = {SESSION_OPTION: self._name, "first": self._count}
+        self._serial += 1
+        options[SERIAL_OPTION] = self._serial
+        options["received"] = json.dumps(self._received)
+        if self.has_replies:
+            options["repeat"] = True
         timeout = self.unsent[0][1] if self.unsent else math.inf
         messages = []
         while self.unsent and self.unsent[0][1] == timeout:
@@ -202,19 +253,33 @@ class _EdgeSession:
         self._count += len(messages)
         self.dismissals = {}
         self.has_replies = False
-        self._awaits_answer = True
+        self._received = []
         return Message(content, child, "query")
 
     def read_answer(self, answer: Message) -> list[Message]:
         """Return the replies in the edge's answer; raise PayloadError if it is malformed."""
         replies = bundle.unpack_replies(answer.content)
-        self._awaits_answer = False
+        self.open_bundles.remove(answer.metadata.reply_to_message_id)
+        if SERIAL_OPTION in answer.content[bundle.BUNDLE_KEY]:
+            self.max_open_bundles = MAX_OPEN_BUNDLES
         if SESSION_OPTION not in answer.content[bundle.BUNDLE_KEY]:
             self._arrays = SentArrays()
+            self.has_replies = False
             replies = {
                 number: replies.get(position) or make_missing_reply(message)
                 for position, (number, message) in enumerate(self._unanswered.items())
             }
+        return self._match_replies(replies)
+
+    def read_push(self, content: RecordDict) -> list[Message]:
+        """Return the replies that the edge has pushed; raise PayloadError if they are malformed."""
+        replies = bundle.unpack_replies(content)
+        if content.config_records[bundle.BUNDLE_KEY].get(SESSION_OPTION) != self._name:
+            return []
+        self._received += replies.keys() & self._unanswered.keys()
+        return self._match_replies(replies)
+
+    def _match_replies(self, replies: dict[int, Message]) -> list[Message]:
         return [
             readdress_reply(reply, self._unanswered.pop(number))
             for number, reply in replies.items()

@@ -10,10 +10,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from flwr.app import Message
+from flwr.app import Message, RecordDict
 
 from hierfl.errors import RunFailed
-from hierfl.flower.classic.dispatcher import READY_NOTICE, SESSION_OPTION, MessageDispatcher
+from hierfl.flower.classic.dispatcher import (
+    READY_NOTICE,
+    SERIAL_OPTION,
+    SESSION_OPTION,
+    MessageDispatcher,
+)
 from hierfl.flower.classic.held_arrays import HeldArrays
 from hierfl.flower.edges import bundle
 from hierfl.link.loop import CallInbox
@@ -30,12 +35,13 @@ def is_session_bundle(request: Message) -> bool:
 
 
 class SessionRelay:
-    """Passes the messages of bundles on, and collects their replies between the bundles.
+    """Passes the messages of bundles on, and sends their replies up between the bundles.
 
     Args:
         dispatcher: reaches the edge's clients.
         inbox: that of the dispatcher's link.
         send_progress: sends progress to the parent; any thread may call it.
+        push: likewise sends a bundle of replies.
     """
 
     def __init__(
@@ -43,14 +49,18 @@ class SessionRelay:
         dispatcher: MessageDispatcher,
         inbox: CallInbox,
         send_progress: Callable[[bytes], None],
+        push: Callable[[RecordDict], None],
     ) -> None:
         self._dispatcher = dispatcher
         self._inbox = inbox
         self._send_progress = send_progress
+        self._push = push
         self._session = ""
+        self._serial = 0  # of the last bundle; 0: the parent is of 0.7.0, and takes no pushes
         self._arrays = HeldArrays()
         self._numbers: dict[str, int] = {}  # of the unanswered messages, by their ids
         self._replies: dict[int, Message] = {}
+        self._unconfirmed: dict[int, Message] = {}  # pushed, and lost if the stream breaks
         self._collector: threading.Thread | None = None
         self._is_collecting = False
 
@@ -75,13 +85,33 @@ class SessionRelay:
             self._collector = None
 
     def answer_bundle(self, request: Message) -> Message:
-        """Within `borrow_grid`, send a bundle's messages, and return the replies so far."""
+        """Within `borrow_grid`, send a bundle's messages, and return the answer to it."""
         options: Any = request.content[bundle.BUNDLE_KEY]
         if options[SESSION_OPTION] != self._session:  # the parent has given up the last one
             self._session = options[SESSION_OPTION]
             self._arrays = HeldArrays()
             self._numbers.clear()
             self._replies.clear()
+            self._unconfirmed.clear()
+            self._serial = 0
+        if SERIAL_OPTION not in options:
+            self._dispatch_bundle(request, options)
+            self._pull_replies()
+            content = self._pack_replies(self._replies)
+            self._replies = {}
+            return Message(content, reply_to=request)
+        if options[SERIAL_OPTION] > self._serial:  # a new stream repeats the unanswered bundles
+            self._serial = options[SERIAL_OPTION]
+            for number in json.loads(options["received"]):
+                self._unconfirmed.pop(number, None)
+            if options.get("repeat"):
+                self._replies |= self._unconfirmed
+            self._dispatch_bundle(request, options)
+        content = self._pack_replies({})
+        content.config_records[bundle.BUNDLE_KEY][SERIAL_OPTION] = options[SERIAL_OPTION]
+        return Message(content, reply_to=request)
+
+    def _dispatch_bundle(self, request: Message, options: Any) -> None:
         self._arrays.restore_held_arrays(request.content)
         messages = bundle.unpack_requests(request.content)
         self._dispatcher.push(messages, options.get("timeout", math.inf))
@@ -89,11 +119,11 @@ class SessionRelay:
             self._numbers[message.metadata.message_id] = number
         for node_id, error in json.loads(options.get("dismiss", "{}")).items():
             self._dispatcher.dismiss(int(node_id), error)
-        self._pull_replies()
-        content = bundle.pack_replies(self._replies)
+
+    def _pack_replies(self, replies: dict[int, Message]) -> RecordDict:
+        content = bundle.pack_replies(replies)
         content.config_records[bundle.BUNDLE_KEY][SESSION_OPTION] = self._session
-        self._replies = {}
-        return Message(content, reply_to=request)
+        return content
 
     def _pull_replies(self) -> None:
         for reply in self._dispatcher.pull():
@@ -103,9 +133,15 @@ class SessionRelay:
     def _collect(self) -> None:
         notice_due_at = 0.0
         with suppress(RunFailed):  # the link was aborted, since the run is over
-            while self._is_collecting:
-                self._inbox.run_one(self._inbox.now() + TIMEOUT_POLL_S)
+            while True:
                 self._pull_replies()
-                if self._replies and self._is_collecting and time.monotonic() > notice_due_at:
+                if self._replies and self._serial:
+                    self._push(self._pack_replies(self._replies))
+                    self._unconfirmed |= self._replies
+                    self._replies = {}
+                if not self._is_collecting:  # pulling may have taken the call that wakes us
+                    return
+                if self._replies and time.monotonic() > notice_due_at:
                     self._send_progress(READY_NOTICE)
                     notice_due_at = time.monotonic() + NOTICE_INTERVAL_S
+                self._inbox.run_one(self._inbox.now() + TIMEOUT_POLL_S)

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from flwr.app import Context, Message
+from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import ParentUnreachable, RunFailed
@@ -118,7 +118,9 @@ class ScriptEdge(ClientApp):
             **options,
         )
         self._reporter = DeviceReporter(self._list_nodes, self._client.progress)
-        self._relay = SessionRelay(grid.dispatcher, grid.link.requests.inbox, self._client.progress)
+        self._relay = SessionRelay(
+            grid.dispatcher, grid.link.requests.inbox, self._client.progress, self._push_replies
+        )
         grid.dispatcher.max_timeout = settings.round_timeout or math.inf
 
     def serve(self) -> None:
@@ -136,6 +138,10 @@ class ScriptEdge(ClientApp):
                 return self._grid.answer_bundle(message, self._settings.round_timeout)
         finally:
             self._reporter.report()  # the next round must not sample a client that has just left
+
+    def _push_replies(self, content: RecordDict) -> None:
+        self._reporter.report()  # first, so that the parent knows whether a failed client has left
+        self._client.push(content)
 
     def _list_nodes(self) -> list[int]:
         """Return the node ids that the server can address here."""

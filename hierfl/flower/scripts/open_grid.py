@@ -19,6 +19,7 @@ from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, RelayGrid
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionRefused
 from hierfl.link.exchange import MessageExchange, resolve_message_ids
+from hierfl.link.frames import WireFrame
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRecord
 from hierfl.process.file_limits import raise_open_file_limit
@@ -90,6 +91,7 @@ class OpenGrid(RelayGrid):
             assign_name=self._assign_name,
             on_progress=self._handle_progress,
             on_presence=self._handle_presence,
+            on_push=self._handle_push,
             **options,
         )
         super().__init__(self.link)
@@ -204,6 +206,7 @@ class OpenGrid(RelayGrid):
         # The name that has been free for longest, so that no message for its last holder is left.
         name = min(free, key=lambda child: (child.name in self._callers, child.kept_until)).name
         self._callers[name] = caller
+        self.link.roster[name].max_in_flight = 1
         return name
 
     def _handle_progress(self, child: str, progress: bytes) -> None:
@@ -221,8 +224,14 @@ class OpenGrid(RelayGrid):
             ):
                 self._on_costs(message)
 
+    def _handle_push(self, child: ChildRecord, frame: WireFrame) -> None:
+        self.dispatcher.receive_push(child, frame)
+
     def _handle_presence(self, child: str, is_attached: bool) -> None:
-        if not is_attached:
+        if is_attached:  # replies may have been lost with an edge's previous stream
+            node_id = self.link.roster[child].node_id
+            self.link.requests.inbox.call(self.dispatcher.note_ready_edge, node_id)
+        else:
             self.link.requests.inbox.call(self._give_up_child, child)
 
     def _give_up_child(self, name: str) -> None:

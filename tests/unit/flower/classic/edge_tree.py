@@ -76,8 +76,9 @@ class Client:
 class Tree(ExitStack):
     """The server, the `top` edge, and a chain of edges below it that ends at `site`."""
 
-    def __init__(self, depth=1, server_end=None, **settings):
+    def __init__(self, depth=1, server_end=None, make_wire=None, **settings):
         super().__init__()
+        wires = self.enter_context(ExitStack())  # they must outlast the goodbyes
         self._loop = self.enter_context(LinkLoop())
         self._pool = self.enter_context(ThreadPoolExecutor(16))
         self.manager = SimpleClientManager()
@@ -93,6 +94,9 @@ class Tree(ExitStack):
         self.site = self.top
         for _ in range(depth):
             parent = self._address
+            if make_wire:
+                self.wire = wires.enter_context(make_wire(parent))
+                parent = self.wire.address
             self.site = self._open_grid()
             edge = ScriptEdge(
                 self.site, parent, EdgeSettings(**settings), loop=self._loop, patience=2
