@@ -525,7 +525,7 @@ class RequestTracker:
             child.overdue.discard(request_id)
             self._judge_reply(child, reply, timing, arrived_at, is_counted=False)
             roster.faults.add("late")
-            log.info("late reply from %s", child.name)
+            log.info("late reply from %s", child.label)
             return
         if request.child is not child:
             raise ValueError(f"it replied to a request to {request.child.name}")
@@ -571,7 +571,7 @@ def _describe_subject(message: Message) -> str:
 
 
 def _make_exclusion_reply(child: ChildRecord, request: Message) -> Message:
-    return make_error_reply(request, f"{child.name} was excluded from the run: {child.reason}")
+    return make_error_reply(request, f"{child.label} was excluded from the run: {child.reason}")
 
 
 class PendingReplies(Iterator[Message]):

@@ -341,7 +341,7 @@ class LinkClient:
         federation = self._connector.federation
         self.context.node_id = welcome.node_id
         report_admission(self.name)
-        log.info("connected to %s as node %d", address, welcome.node_id)
+        log.info("connected to %s as %s", address, self.name)
         if federation and welcome.revision < frames.REVISION_CHECKS_FEDERATION:
             log.info(
                 "%s has an earlier release, so its membership in %s cannot be checked",

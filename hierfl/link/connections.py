@@ -24,6 +24,7 @@ from hierfl.link.connector import ParentBusy, ParentConnector
 from hierfl.link.frame_writer import BallotAccumulator, FrameWriter, parse_bundle
 from hierfl.link.frames import FrameParser, FrameReader, StepAnswer, WireFrame
 from hierfl.link.host_names import needs_lookup
+from hierfl.link.network_meter import DOWN, UP
 from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
 from hierfl.link.usage_reporter import UsageReporter
 from hierfl.tls.signing import NodeSigner
@@ -196,12 +197,20 @@ class ParentConnection:
         if not is_served and await call.code() is grpc.StatusCode.UNIMPLEMENTED:
             self.is_shared = False
             raise ParentBusy("the parent's release is too old for devices to share a connection")
-        paced = PacedStream(call.write, self.limit)
+        count_message = self.connector.stream_bytes.add_message
+
+        def write(data: bytes) -> Awaitable[object]:
+            count_message(UP, len(data))
+            writing: Awaitable[object] = call.write(data)
+            return writing
+
+        paced = PacedStream(write, self.limit)
         writing = asyncio.create_task(write_until_closed(self.writer, paced.write))
         try:
             # After the hello, since a parent up to 0.5.0 sends its metadata with its first frame.
             paced.is_paced = PACED_METADATA in tuple(await call.initial_metadata())
             async for data in call:
+                count_message(DOWN, len(data))
                 if (message := paced.feed(data)) is not None:
                     self._receive(message)
         finally:

@@ -30,6 +30,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_keeper import ChannelKeeper
 from hierfl.link.channel_options import HEARTBEAT_S, MAX_CALL_BYTES, make_channel_options
 from hierfl.link.host_names import NameNotResolved, resolve_target
+from hierfl.link.network_meter import StreamBytes
 from hierfl.link.proxy import parse_proxy_url, warn_of_unusable_proxy
 from hierfl.link.tls_probe import HANDSHAKE_TIMEOUT_S, is_tls_server
 from hierfl.membership.deadlines import MAX_RETRY_DELAY_S
@@ -104,6 +105,7 @@ class ConnectorOptions(TypedDict, total=False):
     model_holders: dict[str, str]
     repeat: Repeat | None
     ping_timeout: float | None
+    stream_bytes: StreamBytes
 
 
 @dataclass
@@ -130,6 +132,7 @@ class ParentConnector:
         model_holders: the fields of `Hello` that say who has a model of an earlier run.
         repeat: the topology's schedule, which limits the pauses between runs.
         learned_ping_s: see `Hello`.
+        stream_bytes: counts the messages of the node's streams to the parent.
         ping_timeout: see `make_channel_options`.
     """
 
@@ -153,6 +156,7 @@ class ParentConnector:
     repeat: Repeat | None = None
     learned_ping_s: float = 0.0
     ping_timeout: float | None = None
+    stream_bytes: StreamBytes = field(default_factory=StreamBytes)
 
     @property
     def hello_fields(self) -> dict[str, str]:

@@ -334,7 +334,10 @@ class LinkGrid(BaseGrid, StreamHandler):
         child.streamed = hello.instance
         child.outbox = outbox  # first, because other threads act on the event
         self.roster.readmit(child.name, hello.revision)
-        self._set_presence(child, outbox, f" at round {hello.round}, decision {hello.applied}")
+        if child.label == child.name:
+            self._set_presence(child, outbox, f" at round {hello.round}, decision {hello.applied}")
+        else:  # no topology says where this caller is, and it takes no steps
+            self._set_presence(child, outbox, f" from {child.host}")
 
     def receive(self, child: ChildRecord, frame: pb.Frame | WireFrame, size: int) -> None:
         if isinstance(frame, WireFrame):
@@ -385,7 +388,7 @@ class LinkGrid(BaseGrid, StreamHandler):
         self, child: ChildRecord, outbox: FrameOutbox | None, position: str = ""
     ) -> None:
         child.outbox = outbox
-        event = f"{child.name} {'disconnected' if outbox is None else f'connected{position}'}"
+        event = f"{child.label} {'disconnected' if outbox is None else f'connected{position}'}"
         self._throttle.log(log.info, child.name, event)
         if outbox is not None:
             self.exchange.handle_connect(child.node_id)

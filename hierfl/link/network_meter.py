@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from hierfl.link import link_pb2 as pb
 from hierfl.link.frames import REVISION_COUNTS_NETWORK
@@ -62,6 +63,26 @@ def count_ping_bytes(has_tls: bool) -> tuple[int, int]:
     return packet + HEADER_BYTES, packet
 
 
+@dataclass
+class StreamBytes:
+    """The bytes of gRPC's messages with their framing, without the headers of TLS, TCP and IP."""
+
+    up: int = 0
+    down: int = 0
+
+    @property
+    def total(self) -> int:
+        """The bytes in both directions."""
+        return self.up + self.down
+
+    def add_message(self, way: int, size: int) -> None:
+        """Count a gRPC message of `size` bytes that goes `UP` or `DOWN`."""
+        if way == UP:
+            self.up += size + GRPC_MESSAGE_BYTES
+        else:
+            self.down += size + GRPC_MESSAGE_BYTES
+
+
 class ConnectionMeter:
     """Counts the packets of one connection, in the event loop.
 
@@ -72,12 +93,14 @@ class ConnectionMeter:
 
     Attributes:
         is_shared: whether the connection can carry the streams of several children.
+        stream_bytes: the messages alone.
     """
 
     def __init__(
         self, counts: list[int], has_tls: bool, ping_intervals: tuple[float, float]
     ) -> None:
         self.is_shared = False
+        self.stream_bytes = StreamBytes()
         self._tier_counts = counts
         self._own_counts = [0, 0]
         self._taken = (0, 0)
@@ -104,6 +127,7 @@ class ConnectionMeter:
 
     def add_message(self, way: int, size: int) -> None:
         """Count a gRPC message of `size` bytes, and the heartbeats since the last one."""
+        self.stream_bytes.add_message(way, size)
         now = time.monotonic()
         if pings := int((now - self._sent_at[way]) / self._ping_intervals[way]):
             self.add_bytes(count_ping_bytes(self._has_tls), pings, 1 - way)

@@ -68,6 +68,7 @@ class ChildRecord:
     Attributes:
         name: the child's name.
         node_id: the child's node id in Flower's messages.
+        label: the child's name in the log; it differs where callers take turns under `name`.
 
         process: the id of the process that holds the name (`Hello.instance`); "" if unknown.
         host: the host from which that process connects.
@@ -104,6 +105,7 @@ class ChildRecord:
 
     name: str
     node_id: int = 0
+    label: str = field(init=False)
 
     process: str = ""
     host: str = ""
@@ -139,6 +141,7 @@ class ChildRecord:
     member: MemberState = field(init=False)
 
     def __post_init__(self) -> None:
+        self.label = self.name
         self.member = MemberState(self.name)
 
     @property
@@ -475,7 +478,7 @@ class ChildRoster:
                 "Are they running? Check their logs. The time limit is quorum.round_timeout.",
             )
         if not self.is_simulated:
-            log.warning("%s", format_waiting_message(names))
+            log.warning("%s", format_waiting_message([self[name].label for name in names]))
             return remaining
         # Simulated time passes quickly, so the warnings are limited in real time.
         if now >= self._quiet_until:
@@ -524,7 +527,7 @@ class ChildRoster:
             if exclusion is ExclusionLevel.RUN:
                 self.handle(events.ChildBanned(name))
         self.faults.add("rejected")
-        self._throttle.log(log.warning, name, f"{name} {exclusion.value}: {reason}")
+        self._throttle.log(log.warning, name, f"{child.label} {exclusion.value}: {reason}")
         return exclusion
 
     def _choose_exclusion(self, child: ChildRecord) -> ExclusionLevel:

@@ -27,6 +27,7 @@ from flwr.app import Message, RecordDict
 
 from hierfl.errors import PayloadError
 from hierfl.flower.classic.held_arrays import SentArrays
+from hierfl.flower.classic.observer import GridObserver
 from hierfl.flower.edges import bundle
 from hierfl.flower.edges.relay_grid import RelayGrid, readdress_reply
 from hierfl.flower.wire import get_error_reason
@@ -68,10 +69,12 @@ class MessageDispatcher:
 
     Attributes:
         max_timeout: the most seconds for which a client may work on a message.
+        observer: gets the events of this dispatcher and of its grid.
     """
 
     def __init__(self, grid: RelayGrid, link: LinkGrid) -> None:
         self.max_timeout = math.inf
+        self.observer = GridObserver()
         self.grid = grid
         self.link = link
         self._answers: deque[Message] = deque()  # of the children
@@ -93,6 +96,7 @@ class MessageDispatcher:
         sent = []
         for message in messages:
             set_message_id(message, uuid.uuid4().hex)
+            self.observer.note_requests([message])
             metadata = message.metadata
             if (child := routes.get(metadata.dst_node_id)) is None:
                 self._add_replies([make_missing_reply(message)])
@@ -178,6 +182,8 @@ class MessageDispatcher:
                     self._end_session(child, f"its edge has sent {error}")
 
     def _add_replies(self, replies: Iterable[Message]) -> None:
+        replies = list(replies)
+        self.observer.note_replies(replies)
         self._replies.update((one.metadata.reply_to_message_id, one) for one in replies)
 
     def _send_bundles(self) -> None:

@@ -22,6 +22,7 @@ from hierfl.flower.classic.statuses import format_dismissal, read_call_status
 from hierfl.flower.wire import get_error_reason
 from hierfl.link.connector import ParentConnector
 from hierfl.link.loop import LinkLoop
+from hierfl.link.network_meter import DOWN, UP
 from hierfl.process.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
@@ -117,7 +118,6 @@ class EachClientUplink:
             for client in self._clients.values():
                 if client.call is not None:
                     client.call.cancel()
-        self._server.log_traffic()
 
     def _has_calls(self) -> bool:
         return any(client.call for client in self._clients.values())
@@ -168,7 +168,7 @@ class EachClientUplink:
         self._clients[node_id] = _Client(call)
 
     def _read_instruction(self, node_id: int, data: bytes) -> None:
-        self._server.received_bytes += len(data)
+        self._count_message(node_id, DOWN, data)
         client = self._clients[node_id]
         assert client.call is not None  # its end is the last event of a call
         is_idle = not any(one.call and one.request for one in self._clients.values())
@@ -193,6 +193,10 @@ class EachClientUplink:
         else:
             client.rejoin_at = now + instruction.return_after_s
 
+    def _count_message(self, node_id: int, way: int, message: bytes) -> None:
+        self._connector.stream_bytes.add_message(way, len(message))
+        self._dispatcher.observer.note_plain_message(node_id, way, len(message))
+
     def _send_instructions(self) -> None:
         are_all_asked = all(client.request for client in self._clients.values())
         if self._unsent and (are_all_asked or time.monotonic() >= self._send_at):
@@ -209,7 +213,7 @@ class EachClientUplink:
             if client.call is None:
                 continue
             if (result := self._encode_result(reply)) is not None:
-                self._server.sent_bytes += len(result)
+                self._count_message(node_id, UP, result)
                 client.call.write(result)
             else:
                 client.is_leaving = True
@@ -227,7 +231,7 @@ class EachClientUplink:
                 return records.encode_result(kind, reply.content)
             except (PayloadError, AttributeError, KeyError, TypeError, ValueError) as error:
                 reason = f"its reply is no result of Flower's classic protocol: {error}"
-        log.warning("client %d failed: %s", node_id, reason)
+        log.warning("client-%d failed: %s", node_id, reason)
         is_connected = node_id in self._grid.find_connected_devices()
         return records.encode_failure(kind, reason) if is_connected else None
 
@@ -243,4 +247,4 @@ class EachClientUplink:
         is_own = status in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
         client.dismiss_at = time.monotonic() + (0.0 if is_own else DISMISSAL_DELAY_S)
         client.rejoin_at = client.dismiss_at + REJOIN_DELAY_S
-        self._throttle.log(log.warning, "server", f"client {node_id} is dropped: {client.error}")
+        self._throttle.log(log.warning, "server", f"client-{node_id} is dropped: {client.error}")

@@ -63,9 +63,11 @@ class ClassicGateway:
         self.node_ids.add(node_id)  # first, since other threads send to it once it is admitted
         try:
             stream = _ClientStream(self._link, context, node_id)
-            child = await self._link.admit_caller(f"client-{node_id}", context, stream)
-            host = parse_peer_host(context.peer())
-            self._throttle.log(log.info, host, f"{child.name} is an unchanged client at {host}")
+            name = f"client-{node_id}"
+            if not self._link.is_admitting:
+                host = parse_peer_host(context.peer())
+                self._throttle.log(log.info, name, f"{name} at {host} waits for the next run")
+            child = await self._link.admit_caller(name, context, stream)
             await stream.serve(child)
         finally:
             self.node_ids.discard(node_id)
@@ -140,7 +142,7 @@ class _ClientStream(ClientApp):
                 if not self._awaits_result:
                     if not self._is_over.is_set():
                         reason = "it sent a result without an instruction"
-                        log.warning("%s was disconnected: %s", self._child.name, reason)
+                        log.warning("%s was disconnected: %s", self._child.label, reason)
                         self._child.disconnect(link_pb2.Goodbye.REFUSED, reason)
                     break
                 self._awaits_result = False
@@ -188,7 +190,7 @@ class _ClientStream(ClientApp):
     def _warn_of_missing_result(self) -> None:
         # gRPC ends the call itself at an oversized message, and tells only the client why.
         log.warning(
-            "client %d left without a result: it has ended or lost its connection or, if its log "
+            "client-%d left without a result: it has ended or lost its connection or, if its log "
             "says RESOURCE_EXHAUSTED, a message was too long. Its grpc_max_message_length must "
             "cover the instruction (%s bytes) and the result, which may take up to half of this "
             "machine's memory, and 2 GiB at most.",

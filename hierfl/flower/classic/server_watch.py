@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 
 import grpc
@@ -12,9 +11,6 @@ from hierfl.flower.classic import classic_pb2 as pb
 from hierfl.link import frames
 from hierfl.link.channel_options import HEARTBEAT_S
 from hierfl.link.connector import ParentConnector, RetryPolicy
-from hierfl.units import format_bytes
-
-log = logging.getLogger(__name__)
 
 IDLE_HEARTBEAT_S = 720.0
 """Gives a ping every six minutes; Flower's server disconnects who pings within five."""
@@ -29,16 +25,10 @@ class ServerWatch:
 
     Args:
         connector: the server's address, its TLS, and the patience. It gets pings that suit Flower.
-
-    Attributes:
-        sent_bytes: the size of all results, which the caller counts.
-        received_bytes: that of all instructions.
     """
 
     def __init__(self, connector: ParentConnector) -> None:
         connector.idle_heartbeat = IDLE_HEARTBEAT_S
-        self.sent_bytes = 0
-        self.received_bytes = 0
         self._connector = connector
         self._retries = RetryPolicy(connector)
         self._seen_at = time.monotonic()
@@ -78,11 +68,6 @@ class ServerWatch:
                 "Is the address right? For a SuperLink or a topology, see `hierfl flower run`.",
             )
         return "the server has ended the call" if error is None else _describe_error(error)
-
-    def log_traffic(self) -> None:
-        """Log the bytes of all calls."""
-        sizes = map(format_bytes, (self.sent_bytes, self.received_bytes))
-        log.info("this edge sent %s to the server and received %s from it", *sizes)
 
 
 def _describe_error(error: grpc.RpcError) -> str:

@@ -29,6 +29,7 @@ from hierfl.link.client import SIGNAL_POLL_S
 from hierfl.link.connector import ParentConnector
 from hierfl.link.host_names import NameNotResolved
 from hierfl.link.link_grid import LinkGrid
+from hierfl.link.network_meter import DOWN, UP
 from hierfl.link.responder import log_failure
 from hierfl.link.stream_server import FLUSH_TIMEOUT_S
 from hierfl.process.log_throttle import LogThrottle
@@ -96,7 +97,6 @@ class ClassicUplink:
                 break
             log.info("the server asks this edge to return in %d s", pause)
             time.sleep(min(pause, threading.TIMEOUT_MAX / 2))
-        self._server.log_traffic()
 
     def _serve_call(self, channel: grpc.Channel) -> int:
         """Serve one call; return the seconds after which the server wants another, or 0."""
@@ -109,7 +109,7 @@ class ClassicUplink:
                         continue
                     call.finish()
                     raise _CallEnded("the edge has no client")
-                self._server.received_bytes += len(data)
+                self._connector.stream_bytes.add_message(DOWN, len(data))
                 try:
                     instruction = frames.parse_protobuf(pb.Instruction, data, "an instruction")
                     if instruction.HasField("leave"):
@@ -124,7 +124,7 @@ class ClassicUplink:
                 self._asking_call = call
                 if not call.ended.is_set():
                     result = self._ask_cluster(kind, content)
-                    self._server.sent_bytes += len(result)
+                    self._connector.stream_bytes.add_message(UP, len(result))
                     call.write(result)
                 self._asking_call = None
                 if not self._grid.find_connected_devices():  # or the server would ask in vain

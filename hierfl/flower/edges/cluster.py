@@ -92,6 +92,7 @@ class ClusterClientApp(ClientApp):
             on_round=self._finish_round,
             hold_nodes=self._hold_nodes,
             keeps_config=True,
+            name_prefix="client-",
         )
 
     def __call__(self, message: Message, context: Context, timeout: float | None = None) -> Message:
@@ -198,5 +199,5 @@ class _ClusterGrid(GridWrapper):
             self._on_reply(reply)
         asked = {message.metadata.dst_node_id for message in messages}
         for node_id in sorted(asked - {reply.metadata.src_node_id for reply in replies}):
-            log.warning("client %d did not reply in time; the edge goes on without it", node_id)
+            log.warning("client-%d did not reply in time; the edge goes on without it", node_id)
         return replies

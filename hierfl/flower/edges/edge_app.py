@@ -128,6 +128,7 @@ class EdgeClientApp(ClientApp):
         count_devices: returns the number of devices that belong to the edge now; None: all.
         min_replies: the fewest models with which a round counts, if as many devices were asked.
         hold_nodes: a context that yields the number of devices, which does not fall within it.
+        name_prefix: comes before the id of a node that has no name in the grid.
         keeps_config: whether devices get the cloud's `server-round`, or none, instead.
 
     Attributes:
@@ -148,6 +149,7 @@ class EdgeClientApp(ClientApp):
     min_replies: int = 0
     hold_nodes: Callable[[], AbstractContextManager[int]] | None = None
     keeps_config: bool = False
+    name_prefix: str = "node "
 
     def __post_init__(self) -> None:
         super().__init__()
@@ -335,7 +337,9 @@ class EdgeClientApp(ClientApp):
         faults |= {node: f"{flaw}: its reply is left out" for node, flaw in found.items()}
         replies = [reply for reply in replies if reply.metadata.src_node_id not in found]
         self.on_dropped([self._names[node] for node in found if node in self._names])
-        self.faults = {self._names.get(node, f"node {node}"): why for node, why in faults.items()}
+        self.faults = {
+            self._names.get(node, f"{self.name_prefix}{node}"): why for node, why in faults.items()
+        }
         for child, why in self.faults.items():
             self.report_fault(f"{child}: {why}")
         return replies

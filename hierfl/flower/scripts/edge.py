@@ -27,10 +27,10 @@ from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.edge_strategy import copy_edge_strategy, make_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
+from hierfl.flower.scripts.edge_log import EdgeLog
 from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, make_server_tls
 from hierfl.flower.scripts.measuring import PowerSettings, ScriptSensors, record_nodes
 from hierfl.flower.scripts.open_grid import OpenGrid, draw_node_id
-from hierfl.flower.scripts.rounds import describe_traffic
 from hierfl.flower.scripts.waiting import hold_waiting_edges, wait_for_server_run
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient
@@ -205,7 +205,7 @@ def run_script_edge(
                 grid.link.end_earlier_run()
             run_settings = replace(settings, strategy=source)
             try:
-                with grid.link:
+                with EdgeLog(grid, server, settings.min_clients) as edge_log, grid.link:
                     # It listens at once, since an unchanged client that finds nobody gives up.
                     grid.link.release_children("the edge waits for its server")
                     log.info("clients can connect at %s", grid.link.open())
@@ -213,6 +213,9 @@ def run_script_edge(
                     found = wait_for_server_run(
                         grid.link, server, root_certificates, patience, is_top=bool(each_client)
                     )
+                    found.options["stream_bytes"] = edge_log.traffic.server_link
+                    is_one_client = found.is_unchanged and each_client is None
+                    edge_log.shows_rounds = not (is_one_client or settings.runs_strategy)
                     connector = ParentConnector(server, "this edge", **found.options)
                     if found.is_unchanged and each_client is not None:
                         numbered = each_client.number_file(run + 1)
@@ -229,7 +232,7 @@ def run_script_edge(
                 if not stays:
                     raise
                 log.warning("%s", error.message)
-            log.info("the run is over; this edge %s", describe_traffic([grid]))
+            log.info("the run is over")
             if not stays:
                 return
 

@@ -18,7 +18,7 @@ from hierfl.flower.classic.gateway import ClassicGateway
 from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, RelayGrid
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionRefused
-from hierfl.link.exchange import MessageExchange, resolve_message_ids
+from hierfl.link.exchange import MessageExchange, make_missing_reply, resolve_message_ids
 from hierfl.link.frames import WireFrame
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRecord
@@ -144,9 +144,18 @@ class OpenGrid(RelayGrid):
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
         """Like `RelayGrid.send_and_receive`; own clients get none of the edges' extra time."""
+        messages = list(messages)
+        self.dispatcher.observer.note_requests(messages)
         groups = self._split_messages(messages)
         exchanges = [self._start_exchange(group, timeout) for group in groups if group]
-        replies = [reply for exchange in exchanges for reply in exchange.collect(wait=True)]
+        replies: list[Message] = []
+        try:
+            for exchange in exchanges:
+                replies += exchange.collect(wait=True)
+        finally:
+            answered = {reply.metadata.reply_to_message_id for reply in replies}
+            missed = [sent for sent in messages if sent.metadata.message_id not in answered]
+            self.dispatcher.observer.note_replies([*replies, *map(make_missing_reply, missed)])
         return sorted(replies, key=lambda reply: reply.metadata.src_node_id)
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
@@ -206,11 +215,14 @@ class OpenGrid(RelayGrid):
         # The name that has been free for longest, so that no message for its last holder is left.
         name = min(free, key=lambda child: (child.name in self._callers, child.kept_until)).name
         self._callers[name] = caller
+        self.link.roster[name].label = own_name
         self.link.roster[name].max_in_flight = 1
         return name
 
     def _handle_progress(self, child: str, progress: bytes) -> None:
         if self.reports.receive(child, progress):
+            node_ids = self.reports.get_devices(child)
+            self.dispatcher.observer.note_clients_below(self.link.roster[child], node_ids)
             return
         if progress == READY_NOTICE:
             node_id = self.link.roster[child].node_id
@@ -228,9 +240,11 @@ class OpenGrid(RelayGrid):
         self.dispatcher.receive_push(child, frame)
 
     def _handle_presence(self, child: str, is_attached: bool) -> None:
-        if is_attached:  # replies may have been lost with an edge's previous stream
-            node_id = self.link.roster[child].node_id
-            self.link.requests.inbox.call(self.dispatcher.note_ready_edge, node_id)
+        if is_attached:
+            record = self.link.roster[child]
+            self.dispatcher.observer.note_child(record)
+            # Replies may have been lost with an edge's previous stream.
+            self.link.requests.inbox.call(self.dispatcher.note_ready_edge, record.node_id)
         else:
             self.link.requests.inbox.call(self._give_up_child, child)
 

@@ -123,7 +123,7 @@ class ScriptRounds:
         for reply in replies:
             if reply.has_error():  # Flower only counts them
                 node_id = reply.metadata.src_node_id
-                flower_log.warning("client %d failed: %s", node_id, get_error_reason(reply))
+                flower_log.warning("client-%d failed: %s", node_id, get_error_reason(reply))
             elif CLUSTER_MEAN_KEY in reply.content and (
                 kind := find_per_model_strategy(self._server.strategy)
             ):
