@@ -54,6 +54,7 @@ class EdgeLog(GridObserver, PeriodicThread):
         self._open_requests: Counter[int] = Counter()  # by node id
         self._active_at: float | None = None  # of the last request or reply
         self._round: RoundTally | None = None
+        self._has_round_news = False
         self._bytes_down = 0  # on the wide links, at the last reply
         self._logged_bytes = 0
         grid.dispatcher.observer = self
@@ -91,6 +92,7 @@ class EdgeLog(GridObserver, PeriodicThread):
                 if is_of_round and not (self._round and self._round.includes(message)):
                     self._log_round()
                     self._round = RoundTally(message, self._round)
+                self._has_round_news |= is_of_round
 
     def note_replies(self, replies: Sequence[Message]) -> None:
         with self._lock:
@@ -108,7 +110,8 @@ class EdgeLog(GridObserver, PeriodicThread):
             self.traffic.plain_by_client[node_id].add_message(way, size)
 
     def _log_round(self) -> None:
-        if self._round and self.shows_rounds:
+        if self._round and self._has_round_news and self.shows_rounds:
+            self._has_round_news = False
             # Only the next request shows that a round is over, and it has come down by then.
             total = self._bytes_down + self.traffic.count_wide_links().up
             size = format_bytes(max(total - self._logged_bytes, 0))
@@ -117,7 +120,10 @@ class EdgeLog(GridObserver, PeriodicThread):
 
     def _log_wait(self) -> None:
         with self._lock:
-            self._waits.submit_line(self._describe_wait())
+            line = self._describe_wait()
+            if line and not self._open_requests.total():  # a next round may never come
+                self._log_round()
+            self._waits.submit_line(line)
 
     def _describe_wait(self) -> str:
         """Return who waits for what; "" while the run makes progress."""

@@ -60,6 +60,22 @@ def test_a_client_survives_a_reset_of_the_wide_link(tree):
     assert client.exchange() == (FIT, RESULT)
 
 
+@pytest.mark.medium
+def test_a_pushed_reply_brings_the_usage_for_nodes_csv(tree):
+    tree.top.record_usage(lambda costs: None)
+    tree.wire.cut()  # the next welcome asks for the usage
+    wait_until(lambda: tree.site.link.roster.usage.is_open)
+    client = tree.join()
+    future, _ = client.ask()
+    ledger = tree.top.link.roster.usage
+    wait_until(ledger.take_entries)  # the answer to the bundle
+    client.answer()
+    future.result(LIMIT_S)
+    entries = {entry.name.partition("-")[0]: entry for entry in ledger.take_entries()}
+    assert entries["client"].bytes_up > 0
+    assert entries["edge"].HasField("usage") and entries["edge"].bytes_up > 0
+
+
 def test_replies_are_fetched_if_an_end_does_not_know_of_pushes(tree, monkeypatch):
     monkeypatch.setattr(dispatcher, "SERIAL_OPTION", "unknown to the other end")
     client = tree.join()

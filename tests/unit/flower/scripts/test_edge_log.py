@@ -21,7 +21,7 @@ from hierfl.flower.scripts import edge_log
 from hierfl.flower.scripts.edge import EachClientSettings, run_script_edge
 from tests.link.counting_wire import CountingWire
 from tests.ports import reserve_address
-from tests.unit.flower.classic.edge_tree import LIMIT_S, make_result, wait_until
+from tests.unit.flower.classic.edge_tree import LIMIT_S, Tree, make_result, wait_until
 
 ROUNDS = 3
 WEIGHTS = np.random.default_rng(0).standard_normal(100_000, "f4")
@@ -173,6 +173,16 @@ def test_edges_say_who_waits_for_what_and_a_client_keeps_its_name(run, monkeypat
     assert run.find(f"^{name} failed")
     assert len(run.find(rf"^round 1: 2 trained, 1 failed \({name}\)")) == 2
     assert not run.find("node[- ][0-9]")
+
+
+@pytest.mark.medium
+def test_a_round_is_logged_although_the_server_waits_before_the_next(run, monkeypatch):
+    monkeypatch.setattr(edge_log, "QUIET_S", 0.0)
+    with Tree(depth=0) as tree, edge_log.EdgeLog(tree.top, run.server, 1):
+        tree.join().exchange()
+        run.wait_for("^1 client waits for the server's next request")
+        assert run.find("^round 1: 1 trained")
+    assert len(run.find("^round ")) == 1
 
 
 @pytest.mark.medium
