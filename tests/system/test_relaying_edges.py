@@ -82,12 +82,14 @@ def test_the_older_interface_runs_with_edges(edge_rounds, tmp_path):
 
 
 @pytest.mark.parametrize("options", ["", "--edge-rounds 2"])
-def test_one_bit_needs_no_change_of_the_app(options, tmp_path):
+@pytest.mark.parametrize("flag", ["--one-bit", "--compress"])
+def test_compression_needs_no_change_of_the_app(flag, options, tmp_path):
     write_app(tmp_path / "app", OLDER.replace("zeros(4)", "zeros(10_000)"))
-    command = f"flower run app --nodes 4 --edges 2 --one-bit --out run {options}"
+    command = f"flower run app --nodes 4 --edges 2 {flag} --out run {options}"
     done = hierfl(*command.split(), "--run-config", 'results="sums.json"', cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     found = summary(tmp_path / "run")
     assert found["loss"] == pytest.approx(90_000 if options else 45_000, rel=0.01)
+    assert ("is coarse" in done.stdout) == (flag == "--one-bit")
     for link in ("device_up", "edge_up"):
         assert found["bytes"][link] < found["float32"][link] / 5

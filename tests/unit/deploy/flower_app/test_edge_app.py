@@ -12,7 +12,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 
 from hierfl.errors import ConfigError
-from hierfl.flower import OneBit, onebit
+from hierfl.flower import Compressed, OneBit, onebit
+from hierfl.flower.compression.payloads import BOUNDED_KEY, has_flag
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import create_edge_strategy
 from hierfl.flower.edges.further_records import pop_left_out_names
@@ -126,6 +127,18 @@ def test_a_strategy_without_compression_after_one_with_it_is_exact() -> None:
     grid = tree([2, 2], mods=[onebit()])
     run(grid, OneBit(FedAvg()))
     assert vector(run(grid, FedAvg())) == pytest.approx(vector(run(flat(4), FedAvg())), abs=1e-6)
+
+
+@pytest.mark.parametrize("wrapper", [Compressed, OneBit])
+def test_an_edge_asks_its_devices_for_the_bound_if_the_cloud_does(wrapper: Any) -> None:
+    asked = set()
+
+    def note_bound(message: Message, context: Context, call_next: Any) -> Message:
+        asked.add(has_flag(message.content, BOUNDED_KEY))
+        return call_next(message, context)
+
+    run(tree([1, 1], mods=[note_bound, onebit()]), wrapper(FedAvg()), 1)
+    assert asked == {wrapper is Compressed}
 
 
 def test_an_edge_numbers_its_rounds_consecutively() -> None:

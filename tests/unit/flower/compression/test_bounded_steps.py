@@ -14,6 +14,7 @@ from benchmarks import onebit
 from hierfl.errors import ConfigError
 from hierfl.flower import Compressed, start_server
 from hierfl.flower.compression.bounded_end import BoundedServerEnd
+from hierfl.flower.compression.flat.mod import run_flat_mod
 from tests.effort import cases
 from tests.unit.flower.compression.federation import Federation, draw, rms
 from tests.unit.flower.compression.training import LAYOUTS, REGRESSIONS, compare
@@ -124,6 +125,19 @@ def test_a_frozen_array_is_sent_once_although_a_mean_changes_its_last_digits():
 def test_a_linear_regression_ends_near_the_plain_one(name, layout):
     with threadpool_limits(1):
         assert compare(REGRESSIONS[name], layout, end_class=BoundedServerEnd)[0] < 0.005
+
+
+def test_a_node_that_knows_only_the_flat_format_gets_and_sends_exact_arrays():
+    federation = Federation(
+        lambda index, arrays: [arrays[0] / 2],
+        1,
+        lambda index: [run_flat_mod],
+        end_class=BoundedServerEnd,
+    )
+    model = [draw(0)]
+    for _ in range(3):
+        (model,) = federation.exchange(model)
+    assert np.array_equal(model[0], draw(0) / 8)
 
 
 def test_both_options_together_are_refused():

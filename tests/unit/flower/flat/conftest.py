@@ -8,7 +8,7 @@ from hierfl.flower.compression.formats import make_compressor
 
 @pytest.fixture(autouse=True)
 def _flat_format(monkeypatch):
-    def make_flat_compressor(codec, downlink):
+    def make_flat_compressor(codec, downlink, **options):
         return make_compressor(codec or "sign", downlink)
 
     monkeypatch.setattr(strategy, "make_compressor", make_flat_compressor)
