@@ -22,6 +22,9 @@ os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 os.environ["OMP_NUM_THREADS"] = "1"
 os.environ["MKL_NUM_THREADS"] = "1"
+# As in a node: otherwise tests with `threads` spin on the cores that other tests need.
+os.environ["GOMP_SPINCOUNT"] = "10000"
+os.environ["KMP_BLOCKTIME"] = "1"
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a shell's background job
     signal.signal(signal.SIGINT, signal.default_int_handler)  # tests interrupt runs
