@@ -123,8 +123,10 @@ def test_a_frozen_array_is_sent_once_although_a_mean_changes_its_last_digits():
     [*product(REGRESSIONS, LAYOUTS[:1]), *product(["ten steps, skewed"], LAYOUTS[1:])],
 )
 def test_a_linear_regression_ends_near_the_plain_one(name, layout):
+    # With sampled nodes, the model keeps jumping by up to the skew, 0.3, so the steps do not fall.
+    limit = 0.3 / 16 if layout == "sampled" else 0.005
     with threadpool_limits(1):
-        assert compare(REGRESSIONS[name], layout, end_class=BoundedServerEnd)[0] < 0.005
+        assert compare(REGRESSIONS[name], layout, end_class=BoundedServerEnd)[0] < limit
 
 
 def test_a_node_that_knows_only_the_flat_format_gets_and_sends_exact_arrays():
