@@ -23,7 +23,7 @@ class StoredTrafficTotals:
     Args:
         file: where the totals are stored.
         line: the last line of metrics.jsonl. It has the bytes of all finished rounds if the file is
-            lost in a power cut, or if a release before 0.8.0 has begun the run.
+            lost in a power cut, or if 0.7.0 or earlier has begun the run.
 
     Attributes:
         earlier: the totals; without counts in a new run.
