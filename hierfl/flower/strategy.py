@@ -47,13 +47,6 @@ class CompressingStrategy(Strategy):
     _end_class: type[ServerEnd]
     _codecs: tuple[CodecSpec | None, CodecSpec | None] = None, None
 
-    def __new__(cls, strategy: Any = None, *arguments: Any, **options: Any) -> Any:
-        """Return an instance, or its counterpart for a strategy of the older interface."""
-        if isinstance(strategy, OlderStrategy):
-            signature(cls.__init__).bind(None, strategy, *arguments, **options)  # or TypeError
-            return OlderOneBit(strategy, *arguments, **options, end_class=cls._end_class)
-        return super().__new__(cls)
-
     def __init__(self, strategy: Strategy, *, exact_arrays: ExactArrays | None = None) -> None:
         if not isinstance(strategy, Strategy):
             raise ConfigError(
@@ -213,6 +206,13 @@ class Compressed(CompressingStrategy):
 
     _end_class = BoundedServerEnd
 
+    def __new__(cls, strategy: Any = None, *arguments: Any, **options: Any) -> Any:
+        """Return an instance, or its counterpart for a strategy of the older interface."""
+        if isinstance(strategy, OlderStrategy):
+            signature(cls.__init__).bind(None, strategy, *arguments, **options)  # refuses codecs
+            return OlderOneBit(strategy, *arguments, **options, end_class=cls._end_class)
+        return super().__new__(cls)
+
 
 class OneBit(CompressingStrategy):
     """Like `Compressed`, but with coarse steps that save more bytes and have no bound.
@@ -234,6 +234,12 @@ class OneBit(CompressingStrategy):
     """
 
     _end_class = ServerEnd
+
+    def __new__(cls, strategy: Any = None, *arguments: Any, **options: Any) -> Any:
+        """Return an instance, or its counterpart for a strategy of the older interface."""
+        if isinstance(strategy, OlderStrategy):
+            return OlderOneBit(strategy, *arguments, **options)
+        return super().__new__(cls)
 
     def __init__(
         self,
