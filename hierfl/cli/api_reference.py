@@ -83,7 +83,7 @@ def _format_signature(value: Any) -> str:
     parameters = [
         parameter.replace(
             annotation=_unquote_annotation(parameter.annotation),
-            default=_SourceText("...") if callable(parameter.default) else parameter.default,
+            default=_shorten_default(parameter.default),
         )
         if parameter.default is not parameter.empty
         else parameter.replace(annotation=_unquote_annotation(parameter.annotation))
@@ -92,6 +92,11 @@ def _format_signature(value: Any) -> str:
     ]
     result = signature.empty if inspect.isclass(value) else signature.return_annotation
     return str(inspect.Signature(parameters, return_annotation=_unquote_annotation(result)))
+
+
+def _shorten_default(default: object) -> object:
+    """Return `...` for a function or a sentinel, whose text would be an address in memory."""
+    return _SourceText("...") if callable(default) or type(default) is object else default
 
 
 def _unquote_annotation(annotation: object) -> object:
