@@ -354,7 +354,8 @@ def wrap_strategy(strategy: Strategy, method: str) -> Strategy:
     if method == "sign":
         return OneBit(strategy, codec="sign")
     if method == "compress":
-        return Compressed(strategy)
+        wrapped: Strategy = Compressed(strategy)
+        return wrapped
     return OneBit(strategy) if method == "onebit" else strategy
 
 
