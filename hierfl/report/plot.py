@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ import numpy.typing as npt
 
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.quoting import escape_unprintable
+from hierfl.report.chart import MAX_TICK_INTERVALS, choose_ticks
 from hierfl.runs.results import ENERGY_AXIS, RunResult
 
 X_AXIS_LABELS = {
@@ -21,10 +23,13 @@ X_AXIS_LABELS = {
     "steps": "step",
     "time": "time (s)",
     "wall_s": "time (s)",
-    "bytes": "payload of a device, up and down (bytes)",
-    "bytes_all": "payload on all links (bytes)",
+    "bytes": "payload of a device, up and down",
+    "bytes_all": "payload on all links",
     ENERGY_AXIS: "energy (J)",
 }
+
+BYTE_COLUMN_PREFIXES = ("bytes.", "network_bytes.", "wire.", "float32.")
+"""How the columns of metrics.jsonl begin that count the bytes of a link."""
 
 PANEL_SIZE_INCHES = (5.0, 3.2)
 """The width and the height of a panel."""
@@ -69,6 +74,7 @@ class PlotPanel:
         log_x: whether the x axis is logarithmic.
         from_zero: whether the y axis starts at 0.
         log_y: whether the y axis is logarithmic.
+        x_in_bytes, y_in_bytes: whether the values of that axis are bytes.
     """
 
     curves: Sequence[PlotCurve]
@@ -78,6 +84,8 @@ class PlotPanel:
     log_x: bool = False
     from_zero: bool = False
     log_y: bool = False
+    x_in_bytes: bool = False
+    y_in_bytes: bool = False
 
 
 def draw_panels(rows: Sequence[Sequence[PlotPanel]]) -> Any:
@@ -203,8 +211,44 @@ def _configure_axes(axes: Any, panel: PlotPanel) -> None:
         formatter.minor_thresholds = (1, 2)
     elif panel.x_label in (X_AXIS_LABELS["round"], X_AXIS_LABELS["steps"]):
         axes.locator_params("x", integer=True)
+    if panel.x_in_bytes:
+        label_byte_ticks(axes.xaxis)
+    if panel.y_in_bytes:
+        label_byte_ticks(axes.yaxis)
     if panel.from_zero:
         axes.set_ylim(0, 1.05 * axes.get_ylim()[1])
+
+
+def label_byte_ticks(axis: Any) -> None:
+    """Make the ticks of a matplotlib Axis read "500 kB" or "2 MB"; its scale must be set before."""
+    from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullLocator
+
+    class SparseLogLocator(LogLocator):
+        def tick_values(self, vmin: float, vmax: float) -> Any:
+            return _choose_log_ticks(min(vmin, vmax), max(vmin, vmax))
+
+    # With their units, as many labels as matplotlib chooses would overlap.
+    if axis.get_scale() == "log":
+        axis.set_major_locator(SparseLogLocator())
+    else:
+        axis.set_major_locator(MaxNLocator(MAX_TICK_INTERVALS, steps=(1, 2, 5, 10)))
+    axis.set_minor_locator(NullLocator())
+    axis.set_major_formatter(EngFormatter(unit="B"))
+
+
+def _choose_log_ticks(low: float, high: float) -> list[float]:
+    """Return a few round values in [low, high], which is positive; if possible, powers of ten.
+
+    >>> _choose_log_ticks(7e5, 5e8), _choose_log_ticks(15, 300)
+    ([1000000.0, 10000000.0, 100000000.0], [20.0, 50.0, 100.0, 200.0])
+    """
+    exponents = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+    for factors in ((1,), (1, 2, 5)):
+        values = (factor * 10.0**exponent for exponent in exponents for factor in factors)
+        ticks = [value for value in values if low <= value <= high]
+        if len(ticks) > 1:
+            return ticks[:: math.ceil(len(ticks) / MAX_TICK_INTERVALS)]
+    return choose_ticks(low, high)
 
 
 def write_panels(rows: Sequence[Sequence[PlotPanel]], *files: Path) -> str | None:
@@ -245,7 +289,16 @@ def build_runs_panel(runs: Sequence[RunResult], x: str, y: str, title: str = "")
         positions, values = align_seed_curves([run for run in runs if run.label == label], x, y)
         spread = values.std(axis=0, ddof=1) if len(values) > 1 else None
         drawn.append(PlotCurve(label, positions, values.mean(axis=0), spread))
-    return PlotPanel(drawn, x_label, y, title, log_x=x.startswith("bytes"))
+    x_in_bytes = x.startswith("bytes")
+    return PlotPanel(
+        drawn,
+        x_label,
+        y,
+        title,
+        log_x=x_in_bytes,
+        x_in_bytes=x_in_bytes,
+        y_in_bytes=y.startswith(BYTE_COLUMN_PREFIXES),
+    )
 
 
 def _mark_if_simulated(run: RunResult) -> RunResult:

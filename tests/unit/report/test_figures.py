@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -118,6 +119,44 @@ def test_the_scales_of_both_axes_can_be_chosen(tmp_path: Path) -> None:
     assert (axes.get_xscale(), axes.get_yscale()) == ("linear", "log")
     with pytest.raises(ConfigError, match="loss has values of 0 or less"):
         plot_runs(runs, "round", "loss", log_y=True)
+
+
+def read_tick_labels(axis) -> list[tuple[float, str, object]]:
+    """Return the value, the text and the box of each visible label, in the order of the values."""
+    axis.figure.draw_without_rendering()
+    low, high = axis.get_view_interval()
+    return sorted(
+        (tick.get_loc(), tick.label1.get_text(), tick.label1.get_window_extent())
+        for tick in [*axis.get_major_ticks(), *axis.get_minor_ticks()]
+        if low <= tick.get_loc() <= high and tick.label1.get_text()
+    )
+
+
+@pytest.mark.some(2)
+@pytest.mark.parametrize("log_x", [True, False])
+@pytest.mark.parametrize(
+    "sizes", [(15e3, 300e3), (40, 3e9), (1.1e6, 1.9e6), (0.9e6, 1.2e6), (11e6, 26e6), (3600, 3770)]
+)
+def test_the_ticks_of_bytes_have_true_units_and_do_not_overlap(sizes, log_x: bool) -> None:
+    pytest.importorskip("matplotlib")
+    panel = PlotPanel([PlotCurve("a", sizes, [0, 1])], "x", "y", log_x=log_x, x_in_bytes=True)
+    ticks = read_tick_labels(draw_panels([[panel]]).axes[0].xaxis)
+    assert len(ticks) >= 2
+    for value, text, _ in ticks:
+        number, unit = text.split()
+        assert float(number) * 1000 ** ["B", "kB", "MB", "GB"].index(unit) == pytest.approx(value)
+    assert all(left[2].x1 < right[2].x0 for left, right in pairwise(ticks))
+
+
+@pytest.mark.medium
+def test_each_axis_that_shows_the_bytes_of_a_run_has_units(tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib")
+    runs = load_run_results([write_run(tmp_path / "a", [0.5] * 12)])
+    (axes,) = plot_runs(runs, "bytes", "bytes.device_up").axes
+    assert [text for _, text, _ in read_tick_labels(axes.xaxis)] == ["1 MB", "10 MB"]
+    assert [text for _, text, _ in read_tick_labels(axes.yaxis)] == ["5 MB", "10 MB"]
+    (axes,) = plot_runs(runs, "round", "accuracy").axes
+    assert not any("B" in text for _, text, _ in read_tick_labels(axes.yaxis))
 
 
 @pytest.mark.some(1)
