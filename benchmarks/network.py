@@ -55,6 +55,7 @@ from hierfl.learning.runtime.dataset_sources import DATASET_SOURCES, find_datase
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.link.network_meter import count_packet_bytes
 from hierfl.planning.plan import resolve_config
+from hierfl.report.plot import label_byte_ticks
 from hierfl.scaffold.training_settings import make_metered_algorithm
 
 FASHION = "fashion-mnist"
@@ -66,8 +67,11 @@ LABELS = {
     "vote": "a vote at every step",
     "metered": "--metered",
     "tuned": "--metered, tuned",
-    "fedavg": "FedAvg, tuned",
+    "fedavg": "float32 FedAvg, tuned",
 }
+COLOURS = {"fedavg": "C0", "vote": "C1", "metered": "C2", "tuned": "C3"}
+"""Float32 has matplotlib's first colour in all figures of the manual."""
+
 FIRST_EDGE_PORT = 4701
 
 
@@ -254,12 +258,13 @@ def draw_curves(results_by_set: dict[str, DataSetResults], file: Path) -> None:
     for panel, (name, results) in zip(panels, results_by_set.items(), strict=True):
         for method, runs in results.runs.items():
             sizes, scores = np.mean([run["curve"] for run in runs], axis=0).T
-            panel.plot(sizes, scores, ".-", label=LABELS[method])
+            panel.plot(sizes, scores, ".-", color=COLOURS[method], label=LABELS[method])
         panel.axvline(results.upload_bytes, color="grey", label="uploading the data")
         target = fmean(one.value for one in results.targets)
         panel.axhline(target, color="black", linestyle=":", label="target")
         metric = results.targets[0].metric
         panel.set(title=name, xscale="log", xlabel="IP bytes of a device", ylabel=metric)
+        label_byte_ticks(panel.xaxis)
     fullest = max(panels, key=lambda panel: len(panel.lines))
     figure.legend(*fullest.get_legend_handles_labels(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=90)
