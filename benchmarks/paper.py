@@ -2,14 +2,16 @@
 
     python -m benchmarks.paper --out runs/paper
 
-Each setting gets the search of `benchmarks.baselines` for its learning rate: with the first seed,
-on a tenth of the training set on which nothing trains. All seeds then run at that rate, and are
-scored on the test set. No algorithm has momentum. Finished runs in --out are not repeated.
+Each setting, with each batch size, gets the search of `benchmarks.baselines` for its learning rate:
+with the first seed, on a tenth of the training set on which nothing trains. All seeds then run at
+that rate, and are scored on the test set. No algorithm has momentum. Finished runs in --out are not
+repeated.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -34,7 +36,11 @@ from hierfl.experiments.table_formats import format_markdown_table
 from hierfl.experiments.trials import make_folder_name
 from hierfl.learning.runtime.torch_settings import configure_torch, use_single_thread
 from hierfl.planning.plan import resolve_config
+from hierfl.report.plot import label_byte_ticks
 from hierfl.units import format_bytes
+
+BATCH_SIZES = (32, 400)
+"""A small and a large minibatch: a gradient's sign is reliable only if it has little noise."""
 
 FIRST_RATES = {"hier-sgd": 0.4, "hier-signsgd": 0.003, "dc-hier-signsgd": 0.003}
 """The rate at which each algorithm's search begins."""
@@ -44,24 +50,31 @@ LEGEND = {
     "hier-signsgd": "HierSignSGD",
     "dc-hier-signsgd": "DC-HierSignSGD",
 }
+"""Float32 comes first, and so has the same colour as in the manual's other figures."""
+
 SPLIT_TITLES = {"iid": "similar data", "dir": "devices differ", "inter": "edges differ"}
 
 
 class PaperSetting(NamedTuple):
-    """A row of the table: an algorithm, a key of `SPLITS`, and further keys of the topology."""
+    """A row of the table: algorithm, key of `SPLITS`, batch size, and further topology keys."""
 
     algorithm: str
     split: str
+    batch_size: int
     sets: tuple[str, ...] = ()
 
 
-SETTINGS = [
-    *(PaperSetting(algorithm, split) for split in SPLIT_TITLES for algorithm in FIRST_RATES),
-    PaperSetting("hier-signsgd", "iid", ("downlink.codec=topk-sign", "downlink.fraction=0.1")),
-    PaperSetting("hier-signsgd", "iid", ("downlink.codec=topk-sign", "downlink.fraction=0.01")),
-    PaperSetting("hier-signsgd", "inter", ("algorithm.rounds=160",)),
-    PaperSetting("dc-hier-signsgd", "inter", ("algorithm.rounds=160",)),
-]
+def list_settings(batch_size: int) -> list[PaperSetting]:
+    """Return each algorithm on each partition, then the sparse downlinks and the longer runs."""
+    sparse = "downlink.codec=topk-sign"
+    longer = "algorithm.rounds=160"
+    return [
+        *(PaperSetting(name, split, batch_size) for split in SPLIT_TITLES for name in FIRST_RATES),
+        PaperSetting("hier-signsgd", "iid", batch_size, (sparse, "downlink.fraction=0.1")),
+        PaperSetting("hier-signsgd", "iid", batch_size, (sparse, "downlink.fraction=0.01")),
+        PaperSetting("hier-signsgd", "inter", batch_size, (longer,)),
+        PaperSetting("dc-hier-signsgd", "inter", batch_size, (longer,)),
+    ]
 
 
 def measure_run(task: Sequence[str], setting: PaperSetting, lr: float, seed: int) -> Result:
@@ -78,6 +91,7 @@ def measure_run(task: Sequence[str], setting: PaperSetting, lr: float, seed: int
         "evaluate.every=2",
         "algorithm.momentum=0",
         f"algorithm.name={setting.algorithm}",
+        f"algorithm.batch_size={setting.batch_size}",
         f"algorithm.lr={lr:g}",
         f"data.partition={SPLITS[setting.split]}",
         f"seed={seed}",
@@ -102,7 +116,9 @@ def measure_setting(setting: PaperSetting, seeds: Sequence[int], out: Path) -> l
     """Search the setting's rate, and return each seed's run at that rate."""
 
     def measure(lr: float, seed: int) -> Result:
-        name = make_folder_name(setting.algorithm, setting.split, *setting.sets, lr, seed)
+        name = make_folder_name(
+            setting.algorithm, setting.split, setting.batch_size, *setting.sets, lr, seed
+        )
         run = partial(measure_run, TASKS["fashion-mnist"], setting, lr, seed)
         return load_or_measure(out / f"{name}.json", run)
 
@@ -110,35 +126,60 @@ def measure_setting(setting: PaperSetting, seeds: Sequence[int], out: Path) -> l
     return [measure(lr, seed) for seed in seeds]
 
 
+def list_final_accuracies(runs: Sequence[Result]) -> list[float]:
+    """Return each run's last test accuracy, 0 to 1."""
+    return [run["test"][-1] for run in runs]
+
+
 def format_row(setting: PaperSetting, runs: Sequence[Result]) -> list[str]:
     """Return the setting, its rate, the final test accuracy and a device's payload."""
     return [
         " ".join([setting.algorithm, *setting.sets]),
         setting.split,
+        str(setting.batch_size),
         f"{runs[0]['lr']:g}",
-        format_mean_and_std(compute_mean_and_std([run["test"][-1] for run in runs])),
+        format_mean_and_std(compute_mean_and_std(list_final_accuracies(runs))),
         format_bytes(round(runs[0]["bytes"][-1])),
     ]
 
 
+def format_verdict(signs: Sequence[Result], floats: Sequence[Result]) -> str:
+    """Compare the final accuracies of two algorithms, whose runs have the same seeds in one order.
+
+    An algorithm is ahead only if it is so with every seed.
+    """
+    leads = 100 * np.subtract(list_final_accuracies(signs), list_final_accuracies(floats))
+    if leads.min() <= 0 <= leads.max():
+        return "level with float32"
+    return f"{abs(leads.mean()):.1f} points {'ahead' if leads.mean() > 0 else 'behind'}"
+
+
 def draw_curves(runs_by_setting: Mapping[PaperSetting, Sequence[Result]], file: Path) -> None:
-    """Draw a panel for each partition, with the mean of the seeds and their range."""
+    """Draw a panel for each batch size and partition: the seeds' mean and range, and a verdict."""
     from matplotlib.figure import Figure
 
-    figure = Figure((9, 3.4), layout="constrained")
-    panels = figure.subplots(1, len(SPLIT_TITLES), sharey=True, squeeze=False)[0]
-    for panel, (split, title) in zip(panels, SPLIT_TITLES.items(), strict=True):
+    batch_sizes = sorted({setting.batch_size for setting in runs_by_setting})
+    figure = Figure((10, 0.5 + 3 * len(batch_sizes)), layout="constrained")
+    panels = figure.subplots(
+        len(batch_sizes), len(SPLIT_TITLES), sharex=True, sharey=True, squeeze=False
+    )
+    conditions = itertools.product(batch_sizes, SPLIT_TITLES)
+    for panel, (batch_size, split) in zip(panels.flat, conditions, strict=True):
+        runs = {name: runs_by_setting[PaperSetting(name, split, batch_size)] for name in LEGEND}
         for algorithm, label in LEGEND.items():
-            runs = runs_by_setting[PaperSetting(algorithm, split)]
-            megabytes = np.mean([run["bytes"] for run in runs], axis=0) / 1e6
-            percent = 100 * np.array([run["test"] for run in runs])
-            panel.plot(megabytes, percent.mean(0), label=label)
-            panel.fill_between(megabytes, percent.min(0), percent.max(0), alpha=0.25)
-        panel.set(title=f"{title} ({split})", xscale="log", xlabel="MB of a device, up and down")
-        panel.xaxis.set_major_formatter("{x:g}")
+            sizes = np.mean([run["bytes"] for run in runs[algorithm]], axis=0)
+            percent = 100 * np.array([run["test"] for run in runs[algorithm]])
+            panel.plot(sizes, percent.mean(0), label=label)
+            panel.fill_between(sizes, percent.min(0), percent.max(0), alpha=0.25)
+        verdict = format_verdict(runs["hier-signsgd"], runs["hier-sgd"])
+        title = f"{SPLIT_TITLES[split]} ({split}), batches of {batch_size}:"
+        panel.set_title(f"{title}\nHierSignSGD ends {verdict}", fontsize="medium")
+        panel.set(xscale="log", ylim=(50, 90))
+        panel.set(xlabel="payload of a device, up and down", ylabel="test accuracy, %")
+        panel.label_outer()
+        label_byte_ticks(panel.xaxis)
         panel.grid(alpha=0.3)
-    panels[0].set(ylabel="test accuracy, %", ylim=(50, 90))
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
+    figure.legend(*panels[0, 0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=90)
 
 
@@ -146,12 +187,17 @@ def main() -> None:
     """Run what is missing, print the table, and write paper.png."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--batch-sizes", nargs="+", type=int, default=BATCH_SIZES)
     parser.add_argument("--out", type=Path, default=Path("runs/paper"))
     arguments = parser.parse_args()
     configure_torch()
-    runs = {one: measure_setting(one, arguments.seeds, arguments.out) for one in SETTINGS}
-    rows = [format_row(setting, runs[setting]) for setting in SETTINGS]
-    print(format_markdown_table(["algorithm", "partition", "lr", "accuracy", "payload"], rows))
+    runs = {
+        setting: measure_setting(setting, arguments.seeds, arguments.out)
+        for batch_size in arguments.batch_sizes
+        for setting in list_settings(batch_size)
+    }
+    header = ["algorithm", "partition", "batch size", "lr", "accuracy", "payload"]
+    print(format_markdown_table(header, [format_row(*item) for item in runs.items()]))
     draw_curves(runs, arguments.out / "paper.png")
 
 
