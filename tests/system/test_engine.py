@@ -53,7 +53,7 @@ def test_one_flwr_run_trains_the_whole_tree_over_tls(direct: str, tmp_path: Path
         asked = {"out": str(out), "certs": str(certs), "metrics.otlp": url}
         with here.run(**TINY, **asked) as run:
             seen(run, "round 4/4")
-            assert direct in seen(run, "model ")
+            seen(run, "model " + direct)
             run.wait(LIMIT_S)
         assert here.status("cloud") == ["finished:completed"]
         assert here.status("east") == here.status("west") == ["finished:completed"]
@@ -69,7 +69,7 @@ def test_a_tree_with_a_region_has_the_bits_of_the_direct_run(tmp_path: Path) -> 
     expected = in_memory(TINY, tmp_path / "memory", "--set", tree)
     with engine(tmp_path / "home", "--set", tree) as here:
         with here.run(**TINY, out=str(tmp_path / "run")) as run:
-            assert expected in seen(run, "model ")
+            seen(run, "model " + expected)
             run.wait(LIMIT_S)
         for superlink in ("cloud", "north", "east", "west", "south"):
             assert here.status(superlink) == ["finished:completed"]
@@ -110,7 +110,7 @@ def test_own_code_travels_with_the_app(tmp_path: Path) -> None:
     with engine(tmp_path / "home") as here:
         here.app = app
         with here.run(**config, out=str(out)) as run:
-            assert expected in seen(run, "model ")
+            seen(run, "model " + expected)
             run.wait(LIMIT_S)
 
 
@@ -327,6 +327,6 @@ def test_devices_with_data_of_their_own_enrol_and_train(link: str, tmp_path: Pat
     with engine(tmp_path / "home", *root) as here:
         here.app = app
         with here.run(**OWN_DATA, devices=3, link=link, out=str(out)) as run:
-            assert expected["model_sha256"] in seen(run, "model ")
+            seen(run, "model " + expected["model_sha256"])
             run.wait(LIMIT_S)
     assert summary(out)["mae"] == expected["mae"]

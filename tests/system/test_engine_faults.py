@@ -120,7 +120,7 @@ def test_a_superlink_that_is_killed_changes_no_bit(tmp_path: Path) -> None:
         seen(run, "round  2/")
         (east,) = [pid for pid, c in here.processes().items() if "/state/east.db" in c]
         os.kill(east, signal.SIGKILL)
-        assert expected in seen(run, "model ")
+        seen(run, "model " + expected)
         run.wait(LIMIT_S)
 
 
@@ -139,7 +139,7 @@ def test_a_run_whose_cloud_is_gone_is_continued_by_the_same_command(tmp_path: Pa
         done = len(metrics(tmp_path / "run"))
         wait_until(lambda: here.is_listening("cloud"))  # `flower up` has restarted it
         with here.run(**long, out=out) as run:
-            assert expected in seen(run, "model ")
+            seen(run, "model " + expected)
             run.wait(LIMIT_S)
     assert 0 < done < 90 and len(metrics(tmp_path / "run")) == 90
 
