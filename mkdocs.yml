@@ -71,6 +71,7 @@ nav:
       - Python API: api.md
       - Rules for data: data-rules.md
       - Rules for models: model-rules.md
+      - Rules for machines: machine-rules.md
       - Files and metrics of a run: run-files.md
       - Rules for Flower apps: flower-rules.md
       - Other ways to add edges: flower-edges.md
