@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+import yaml
 from PIL import Image
 
 import hierfl
@@ -101,6 +102,13 @@ def _topology(file: Path) -> None:
     file.write_text(next(b.text for b in blocks((ROOT / "docs/index.md").read_text()) if b.file))
 
 
+def _board_topology(file: Path) -> None:
+    """The topology of micro.md, whose second block replaces some keys of the first."""
+    page = blocks((ROOT / "docs/micro.md").read_text())
+    first, second = (yaml.safe_load(block.text) for block in page if block.file == file.name)
+    file.write_text(yaml.safe_dump(first | second))
+
+
 def _run(folder: Path, **keys: object) -> None:
     short = {"model": "mlp", "algorithm": {"rounds": 1, "edge_steps": 2}}
     keys = {"data": {"dataset": "digits"}, **short, **keys}
@@ -131,6 +139,7 @@ MAKERS: dict[str, Callable[[Path], None]] = {
     "meters": _each(_meter, "meter.pt"),
     "writers": _writers,
     "tree.yaml": _topology,
+    "garden.yaml": _board_topology,
     "runs/first": _run,
     "runs/second": _run,
     "runs/weather": _weather,
