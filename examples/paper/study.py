@@ -6,7 +6,7 @@ from pathlib import Path
 
 import hierfl
 
-ALGORITHMS = {"hier-signsgd": "one bit", "hier-sgd": "float32"}
+ALGORITHMS = {"hier-sgd": "float32", "hier-signsgd": "one bit"}
 CONDITIONS = {
     "ideal": [],
     "bit errors": ["channel={kind: errors, bit_error_rate: 0.001}"],
