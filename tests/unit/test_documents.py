@@ -87,7 +87,7 @@ NOBODY = re.compile(r"127\.|0\.0\.0\.0|192\.0\.2\.")
 def test_addresses_in_examples_reach_no_foreign_host() -> None:
     files = [*PAGES, *(ROOT / "examples").rglob("*.*"), *(ROOT / "deploy/project").rglob("*.*")]
     for file in files:
-        if file.suffix in (".md", ".yaml", ".py", ".toml") and file.name != "experiments.md":
+        if file.suffix in (".md", ".yaml", ".py", ".toml") and file.name != "machine-rules.md":
             for address in re.findall(r"\b\d+\.\d+\.\d+\.\d+\b|[\w-]+\.local:", file.read_text()):
                 assert NOBODY.match(address), f"{file}: {address}"
 
