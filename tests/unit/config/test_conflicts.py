@@ -78,6 +78,7 @@ SETTINGS = {
     "`evaluate`": ["evaluate.every=2"],
     "`adapt`": ["adapt=true"],
     "`device`": ["device=auto"],
+    "`threads`": ["threads=auto"],
     "`algorithm`": ["algorithm.rounds=3"],
     "`weights`": ["weights=equal"],
     "`downlink`": ["downlink.codec=sign"],
@@ -261,6 +262,13 @@ def read_remedy(error):
     """Return the options that an error advises, as a shell would pass them."""
     _, found, command = str(error.hint).partition("or add: ")
     return shlex.split(command.splitlines()[0])[1::2] if found else []
+
+
+def test_each_feature_in_a_conflict_can_be_switched_on():
+    """Of the tests that need this, `make test` runs only some rows."""
+    features = [side for row in ALL_CONFLICTS for side in (row.first, row.second)]
+    names = {feature.name for feature in features if feature.mode is feature.trait is None}
+    assert not names - SETTINGS.keys()
 
 
 @pytest.mark.some(16)
