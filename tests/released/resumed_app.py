@@ -1,6 +1,6 @@
 """A Flower app that any release can run, and whose cloud dies in round 5 of 6 if it is told to.
 
-It notes the rounds that nodes train in the file `trained`, and the server's models in `models`.
+It notes the nodes' rounds in the files `trained` and `evaluated`, and the models in `models`.
 """
 
 import os
@@ -69,6 +69,7 @@ def train(message, context):
 
 @client.evaluate()
 def evaluate(message, context):
+    note("evaluated", message.content["config"]["server-round"])
     return Message(RecordDict({"m": MetricRecord({"num-examples": 1})}), reply_to=message)
 
 

@@ -161,12 +161,15 @@ def test_the_bytes_of_a_run_do_not_depend_on_a_restart_of_its_cloud(hierfl, rest
     hierfl("now", f"run tree.yaml --out run --set restart={restart}")
     if restart == "never":
         hierfl("now", RESUME)
-    trained = len(Path("trained").read_text().split())  # round 5 may have been repeated
+    # The kill races with saving the last replies, so a part of round 5 may have been sent twice.
+    trained, evaluated = (len(Path(file).read_text().split()) for file in ("trained", "evaluated"))
+    repetition = {"up": trained / 24, "down": (trained + evaluated) / 48}
     hierfl("now", "run tree.yaml --out whole")
     resumed, whole = (json.loads(Path(out, "summary.json").read_text()) for out in (RUN, "whole"))
     for kind in ("bytes", "float32", "messages"):
         for link, count in whole[kind].items():
-            assert 0.99 * count <= resumed[kind][link] <= 1.01 * count * trained / 24, (kind, link)
+            most = 1.01 * count * repetition[link.rpartition("_")[2]]
+            assert 0.99 * count <= resumed[kind][link] <= most, (kind, link)
 
 
 def test_compressed_replies_of_a_release_that_do_not_fit_are_kept_for_it(hierfl):
