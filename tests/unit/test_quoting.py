@@ -113,6 +113,7 @@ def check_project(text):
     topology = yaml.safe_load(files["topology.yaml"])
     assert {*topology} == {
         "name",
+        "include_files",
         "task",
         "model",
         "data",
