@@ -2,10 +2,10 @@
 
     python -m benchmarks.paper --out runs/paper
 
-Each setting, with each batch size, gets the search of `benchmarks.baselines` for its learning rate:
-with the first seed, on a tenth of the training set on which nothing trains. All seeds then run at
-that rate, and are scored on the test set. No algorithm has momentum. Finished runs in --out are not
-repeated.
+Each algorithm runs on each partition with a small and a large batch. Every setting gets the search
+of `benchmarks.baselines` for its learning rate: with the first seed, on a tenth of the training set
+on which nothing trains. All seeds then run at that rate, and are scored on the test set. No
+algorithm has momentum. Finished runs in --out are not repeated.
 """
 
 from __future__ import annotations
@@ -64,17 +64,18 @@ class PaperSetting(NamedTuple):
     sets: tuple[str, ...] = ()
 
 
-def list_settings(batch_size: int) -> list[PaperSetting]:
-    """Return each algorithm on each partition, then the sparse downlinks and the longer runs."""
-    sparse = "downlink.codec=topk-sign"
-    longer = "algorithm.rounds=160"
-    return [
-        *(PaperSetting(name, split, batch_size) for split in SPLIT_TITLES for name in FIRST_RATES),
-        PaperSetting("hier-signsgd", "iid", batch_size, (sparse, "downlink.fraction=0.1")),
-        PaperSetting("hier-signsgd", "iid", batch_size, (sparse, "downlink.fraction=0.01")),
-        PaperSetting("hier-signsgd", "inter", batch_size, (longer,)),
-        PaperSetting("dc-hier-signsgd", "inter", batch_size, (longer,)),
-    ]
+SETTINGS = [
+    *(
+        PaperSetting(algorithm, split, batch_size)
+        for batch_size, split, algorithm in itertools.product(
+            BATCH_SIZES, SPLIT_TITLES, FIRST_RATES
+        )
+    ),
+    PaperSetting("hier-signsgd", "iid", 32, ("downlink.codec=topk-sign", "downlink.fraction=0.1")),
+    PaperSetting("hier-signsgd", "iid", 32, ("downlink.codec=topk-sign", "downlink.fraction=0.01")),
+    PaperSetting("hier-signsgd", "inter", 32, ("algorithm.rounds=160",)),
+    PaperSetting("dc-hier-signsgd", "inter", 32, ("algorithm.rounds=160",)),
+]
 
 
 def measure_run(task: Sequence[str], setting: PaperSetting, lr: float, seed: int) -> Result:
@@ -158,12 +159,9 @@ def draw_curves(runs_by_setting: Mapping[PaperSetting, Sequence[Result]], file: 
     """Draw a panel for each batch size and partition: the seeds' mean and range, and a verdict."""
     from matplotlib.figure import Figure
 
-    batch_sizes = sorted({setting.batch_size for setting in runs_by_setting})
-    figure = Figure((10, 0.5 + 3 * len(batch_sizes)), layout="constrained")
-    panels = figure.subplots(
-        len(batch_sizes), len(SPLIT_TITLES), sharex=True, sharey=True, squeeze=False
-    )
-    conditions = itertools.product(batch_sizes, SPLIT_TITLES)
+    figure = Figure((10, 6), layout="constrained")
+    panels = figure.subplots(len(BATCH_SIZES), len(SPLIT_TITLES), sharex=True, sharey=True)
+    conditions = itertools.product(BATCH_SIZES, SPLIT_TITLES)
     for panel, (batch_size, split) in zip(panels.flat, conditions, strict=True):
         runs = {name: runs_by_setting[PaperSetting(name, split, batch_size)] for name in LEGEND}
         for algorithm, label in LEGEND.items():
@@ -187,15 +185,10 @@ def main() -> None:
     """Run what is missing, print the table, and write paper.png."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    parser.add_argument("--batch-sizes", nargs="+", type=int, default=BATCH_SIZES)
     parser.add_argument("--out", type=Path, default=Path("runs/paper"))
     arguments = parser.parse_args()
     configure_torch()
-    runs = {
-        setting: measure_setting(setting, arguments.seeds, arguments.out)
-        for batch_size in arguments.batch_sizes
-        for setting in list_settings(batch_size)
-    }
+    runs = {one: measure_setting(one, arguments.seeds, arguments.out) for one in SETTINGS}
     header = ["algorithm", "partition", "batch size", "lr", "accuracy", "payload"]
     print(format_markdown_table(header, [format_row(*item) for item in runs.items()]))
     draw_curves(runs, arguments.out / "paper.png")

@@ -53,14 +53,13 @@ def test_a_larger_batch_changes_the_training_but_not_the_bytes():
     assert small["test"][-1] < large["test"][-1]
 
 
-def test_each_batch_size_has_the_same_settings_and_its_own_search(monkeypatch, tmp_path):
+def test_each_batch_size_has_its_own_search(monkeypatch, tmp_path):
     def measure_run(task, setting, lr, seed):
         return {"lr": lr, "validation": -abs(lr - {32: 0.1, 400: 1.6}[setting.batch_size])}
 
     monkeypatch.setattr(paper, "measure_run", measure_run)
-    small, large = map(paper.list_settings, paper.BATCH_SIZES)
-    assert [setting._replace(batch_size=400) for setting in small] == large
-    runs = [paper.measure_setting(settings[0], [1], tmp_path) for settings in (small, large)]
+    settings = [PaperSetting("hier-sgd", "iid", size) for size in paper.BATCH_SIZES]
+    runs = [paper.measure_setting(setting, [1], tmp_path) for setting in settings]
     assert [run["lr"] for (run,) in runs] == [0.1, 1.6]
 
 
