@@ -11,8 +11,9 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.data_files import list_data_files
 from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.project_files import list_data_files, list_project_files
+from hierfl.config.project_files import list_project_files
 from hierfl.errors import ConfigError
 from hierfl.units import join_names
 

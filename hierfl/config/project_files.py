@@ -12,22 +12,25 @@ from __future__ import annotations
 
 import os
 import re
-import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
-from packaging.requirements import InvalidRequirement, Requirement
 from pathspec import GitIgnoreSpec
 
-from hierfl.code_copy import compute_once, read_user_file
+from hierfl.code_copy import compute_once
+from hierfl.config.code_bundle import UserCodeBundle, is_code, read_project_file
 from hierfl.config.data_owners import DataOwners, find_data_owners
-from hierfl.config.file_notice import describe_files, find_git_ignored
 from hierfl.config.private_files import is_leftover, is_private_file, is_private_folder
+from hierfl.config.project_dependencies import (
+    drop_simulation_extra,
+    imports_ray,
+    make_bundle,
+    read_pyproject,
+    read_requirements,
+)
 from hierfl.config.schema import Config
-from hierfl.config.tree import CLOUD
 from hierfl.config.user_modules import (
     find_import_root,
     find_module_source,
@@ -37,122 +40,8 @@ from hierfl.config.user_modules import (
 from hierfl.errors import ConfigError
 from hierfl.loader import get_search_folders
 
-MAX_CODE_BYTES = 32 << 20
-"""The maximum total size in bytes of the user's copied code; data belong in `data.root`."""
-
-SAFE_PATH_PATTERN = re.compile(r"[A-Za-z0-9._+/-]+")
-"""Matches the relative paths of files that may be copied to other machines."""
-
-_HIERFL_REQUIREMENT_PATTERN = re.compile(
-    r"\s*hierfl(?![\w.-])\s*(\[(?P<extras>[^]]*)\])?", re.IGNORECASE
-)
-
-_CODE_SUFFIXES = (".py", ".so", ".pyd")
 _SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
 _VERSION_SUFFIXES = (".py", *_SETTINGS_SUFFIXES)
-_HIDDEN_SECRET_PATTERN = re.compile(r"\.(env(\..*)?|git|ssh|netrc|hierfl)")
-
-
-@dataclass(frozen=True)
-class UserCodeBundle:
-    """The files of a project that travel, and its dependencies. Paths are relative to `root`.
-
-    Attributes:
-        root: the folder from which the modules are imported, or the folder above an app's.
-        sources: the modules' files and the folders of the packages or of the app, sorted. Never
-            copy these folders: they also have what must not travel.
-        requirements: the dependencies in the project's pyproject.toml, without hierfl.
-        extras: the extras of hierfl that these dependencies name.
-        paths: the files that every node and every export gets, sorted.
-        node_data: the files among the code that are data, each with the nodes that get it.
-        left_out: the files that would travel if `include_files` named them.
-        app_name: the name of an app's folder, with which all paths begin; "" without an app.
-        empty_folders: the folders without visible entries, which a loader may count as classes,
-            each with the nodes that get it; an empty set: all do.
-    """
-
-    root: Path
-    sources: tuple[Path, ...] = ()
-    requirements: tuple[str, ...] = ()
-    extras: tuple[str, ...] = ()
-    paths: tuple[str, ...] = ()
-    node_data: Mapping[str, frozenset[str]] = field(default_factory=dict, hash=False)
-    left_out: tuple[str, ...] = ()
-    app_name: str = ""
-    empty_folders: Mapping[str, frozenset[str]] = field(default_factory=dict, hash=False)
-
-    @property
-    def other_paths(self) -> list[str]:
-        """Those of `paths` that are not code."""
-        project = f"{self.app_name}/pyproject.toml"
-        return [path for path in self.paths if not _is_code(path) and path != project]
-
-    def list_paths(self, nodes: Collection[str] = ()) -> list[str]:
-        """Return `paths`, and the data among the code that belong to one of `nodes`."""
-        own = (path for path, owners in self.node_data.items() if not owners.isdisjoint(nodes))
-        return [*self.paths, *own]
-
-    def list_empty_folders(self, nodes: Collection[str] = ()) -> list[str]:
-        """Return those of `empty_folders` that are for all, or for one of `nodes`."""
-        return [
-            path
-            for path, owners in self.empty_folders.items()
-            if not owners or not owners.isdisjoint(nodes)
-        ]
-
-    def read_files(self, nodes: Collection[str] = ()) -> Mapping[str, bytes]:
-        """Return the contents of the files of `list_paths`, by path.
-
-        Raises:
-            ConfigError: if they are too large, a file cannot be read, or its name has characters
-                other than those of `SAFE_PATH_PATTERN`.
-        """
-        contents: dict[str, bytes] = {}
-        size = 0
-        for path in self.list_paths(nodes):
-            file = self.root / path
-            if SAFE_PATH_PATTERN.fullmatch(path) is None:
-                raise ConfigError(str(file), "its name may only have letters, digits and ._+-")
-            contents[path] = _read_file(file)
-            size += len(contents[path])
-            if size > MAX_CODE_BYTES:
-                raise ConfigError(
-                    str(self.root / max(contents, key=lambda path: len(contents[path]))),
-                    f"the project's code has more than {MAX_CODE_BYTES >> 20} MB, too much to copy "
-                    "it",
-                    "Keep data outside of the package: data.root is the folder of each node's "
-                    "data. include_files chooses among the other files.",
-                )
-        return contents
-
-    def describe_other_files(self, *, to_nodes: bool = True) -> list[str]:
-        """Return the lines to print before the files leave; none if there is only code.
-
-        Args:
-            to_nodes: whether the files go to nodes, which also get `node_data`.
-        """
-        others = [self.root / path for path in self.other_paths]
-        ignored = find_git_ignored(others)
-        groups = {
-            "These files are not code, and are copied with it (include_files chooses them):": [
-                file for file in others if file not in ignored
-            ],
-            "warning: these files are in .gitignore, but are copied (see include_files):": [
-                file for file in others if file in ignored
-            ],
-            "These data lie among the code, and go to each node that reads them:": [
-                self.root / path for path in self.node_data if to_nodes
-            ],
-            "These files are left out, since include_files does not name them:": [
-                self.root / path for path in self.left_out
-            ],
-        }
-        return [
-            line
-            for title, files in groups.items()
-            if files
-            for line in (title, *describe_files(files, self.root / self.app_name))
-        ]
 
 
 def list_project_files(config: Config, private: Iterable[Path | None] = ()) -> UserCodeBundle:
@@ -183,7 +72,7 @@ def list_project_files(config: Config, private: Iterable[Path | None] = ()) -> U
     paths = (
         path
         for path in bundle.paths
-        if _is_code(path) or staying.isdisjoint(_list_enclosing((bundle.root / path).resolve()))
+        if is_code(path) or staying.isdisjoint(_list_enclosing((bundle.root / path).resolve()))
     )
     return replace(bundle, paths=tuple(paths))
 
@@ -233,85 +122,6 @@ def list_app_files(folder: Path) -> UserCodeBundle:
     return _ProjectLister(folder.resolve(), None, {}, None).list_app()
 
 
-@dataclass(frozen=True)
-class DataListing:
-    """What some nodes may get of a path with data. All paths begin with that path.
-
-    Attributes:
-        files: the files, sorted.
-        folders: the folders, also the empty ones, each before its contents.
-        withheld: the files and whole folders that they must not get.
-        other_readers: the devices elsewhere whose data these are, too.
-    """
-
-    files: tuple[Path, ...]
-    folders: tuple[Path, ...]
-    withheld: tuple[Path, ...]
-    other_readers: frozenset[str]
-
-
-def list_data_files(
-    config: Config, path: Path, nodes: Collection[str], private: Iterable[Path | None] = ()
-) -> DataListing:
-    """Return what `nodes` may get of a file or folder with their data; links are followed.
-
-    Withheld are keys, topologies, hosts files, runs, virtual environments and other nodes' data.
-    Formats such as Zarr have hidden files, so in a folder that does not hold the project, only the
-    hidden files that are known for secrets are withheld.
-
-    Args:
-        config: the topology as the user wrote it.
-        path: the data; if it is missing, the listing is empty.
-        nodes: the nodes of one machine or container.
-        private: further files and folders that must stay.
-
-    Raises:
-        OSError: if a folder cannot be read.
-        ConfigError: if `app.node_config` is wrong.
-    """
-    owners = find_data_owners(config)
-    staying = {entry.expanduser().resolve() for entry in (*private, config.security.certs) if entry}
-    holds_project = (config.folder or Path()).resolve().is_relative_to(path.resolve())
-    files, folders, withheld = [], [], []
-    readers: set[str] = set()
-
-    def visit(entry: Path, real: Path, above: tuple[Path, ...]) -> None:
-        is_folder = entry.is_dir()
-        if real in above or not (is_folder or entry.is_file()):  # a loop or a broken link
-            return
-        is_hidden = bool(above) and entry.name.startswith(".")
-        found = _find_owners(real, owners) if not above or entry.is_symlink() else owners.get(real)
-        is_foreign = found is not None and found.nodes.isdisjoint(nodes)
-        # With data/{edge}, the cloud's data are data/, into which a device's own link may lead.
-        if found and found.nodes == {CLOUD} and real not in owners:
-            is_foreign = False
-        if (
-            (real in staying and not (holds_project and not above))
-            or (is_hidden and (holds_project or _HIDDEN_SECRET_PATTERN.fullmatch(entry.name)))
-            or (holds_project and is_leftover(entry.name))
-            or is_foreign
-            or (not is_folder and is_private_file(real))
-        ):
-            withheld.append(entry)
-            return
-        readers.update(found.nodes if found else ())
-        if not is_folder:
-            files.append(entry)
-            return
-        names = sorted(os.listdir(entry))
-        if above and is_private_folder(entry, names):
-            withheld.append(entry)
-            return
-        folders.append(entry)
-        for name in names:
-            child = entry / name
-            visit(child, child.resolve() if child.is_symlink() else real / name, (*above, real))
-
-    visit(path, path.resolve(), ())
-    others = frozenset(readers.difference(nodes, [CLOUD]))
-    return DataListing(tuple(files), tuple(folders), tuple(withheld), others)
-
-
 class _ProjectLister:
     """Sorts the files below one folder into those for all, those for some nodes, and the rest.
 
@@ -337,7 +147,7 @@ class _ProjectLister:
     def list_app(self) -> UserCodeBundle:
         """List the folder as a Flower app."""
         project_file = self._folder / "pyproject.toml"
-        table = _read_project(project_file).get("tool", {}).get("flwr", {}).get("app", {})
+        table = read_pyproject(project_file).get("tool", {}).get("flwr", {}).get("app", {})
         is_bundled = self._compile("fab-include", table.get("fab-include") or ["*"])
         is_excluded = self._compile("fab-exclude", table.get("fab-exclude", ()))
         files = [
@@ -347,10 +157,10 @@ class _ProjectLister:
             or ((is_bundled(file) or self._is_included(file)) and not is_excluded(file))
         ]
         named = {project_file, *(files if table.get("fab-include") else ())}
-        requirements = _read_requirements(self._folder)
-        if not any(map(_imports_ray, files)):
-            requirements = tuple(map(_drop_simulation_extra, requirements))
-        bundle = _make_bundle(self._folder.parent, [Path(self._folder.name)], requirements)
+        requirements = read_requirements(self._folder)
+        if not any(map(imports_ray, files)):
+            requirements = tuple(map(drop_simulation_extra, requirements))
+        bundle = make_bundle(self._folder.parent, [Path(self._folder.name)], requirements)
         return self._sort_files(replace(bundle, app_name=self._folder.name), files, named)
 
     def list_modules(self, modules: Iterable[str]) -> UserCodeBundle:
@@ -369,7 +179,7 @@ class _ProjectLister:
         files = {file for found in files_by_source.values() for file in found}
         if self._patterns:  # they may name a file beside a module
             files.update(filter(self._is_included, self._iter_files(self._folder)))
-        bundle = _make_bundle(self._folder, files_by_source, _read_requirements(self._folder))
+        bundle = make_bundle(self._folder, files_by_source, read_requirements(self._folder))
         return self._sort_files(bundle, files, ())
 
     def _list_imports(self, file: Path) -> list[str]:
@@ -377,7 +187,7 @@ class _ProjectLister:
             return []
         try:
             package = file.relative_to(self._folder).parts[:-1]
-            return [*iter_imported_modules(_read_file(file), package)]
+            return [*iter_imported_modules(read_project_file(file), package)]
         except SyntaxError as error:
             if self._suffixes:
                 return []
@@ -394,11 +204,11 @@ class _ProjectLister:
         for file in sorted(files):
             path = file.relative_to(bundle.root).as_posix()
             real = file.resolve()
-            if _is_code(path):  # also in a folder of data, since all nodes need the same code
+            if is_code(path):  # also in a folder of data, since all nodes need the same code
                 paths.append(path)
             elif owners := (
-                _find_owners(file.parent.resolve() / file.name, self._owners)
-                or _find_owners(real, self._owners)
+                find_owners(file.parent.resolve() / file.name, self._owners)
+                or find_owners(real, self._owners)
             ):
                 if owners.is_read_from_code and not is_private_file(real):
                     node_data[path] = owners.nodes
@@ -425,7 +235,7 @@ class _ProjectLister:
             )
             if not is_inside or "/." in f"/{path}" or not SAFE_PATH_PATTERN.fullmatch(path):
                 continue
-            if owners := _find_owners(folder.resolve(), self._owners):
+            if owners := find_owners(folder.resolve(), self._owners):
                 if owners.is_read_from_code:
                     yield path, owners.nodes
             elif self._patterns is None or self._is_included(folder):
@@ -475,15 +285,11 @@ def _make_lister(
     return _ProjectLister(folder, config.include_files, owners, config.security.certs, suffixes)
 
 
-def _is_code(path: str) -> bool:
-    return path.endswith(_CODE_SUFFIXES)
-
-
 def _list_enclosing(path: Path) -> list[Path]:
     return [path, *path.parents]
 
 
-def _find_owners(path: Path, owners: Mapping[Path, DataOwners]) -> DataOwners | None:
+def find_owners(path: Path, owners: Mapping[Path, DataOwners]) -> DataOwners | None:
     """Return the owners of the innermost data that have a resolved path."""
     return next(filter(None, map(owners.get, _list_enclosing(path))), None)
 
@@ -506,63 +312,3 @@ def _locate_modules(config: Config) -> tuple[Path, list[str]] | None:
         several = " and ".join(map(str, sorted(modules_by_root)))
         raise ConfigError("", f"the modules that it names are in several folders: {several}")
     return modules_by_root.popitem() if modules_by_root else None
-
-
-def _imports_ray(file: Path) -> bool:
-    """Return whether a file is a module that imports Ray."""
-    try:
-        names = iter_imported_modules(file.read_bytes(), ()) if file.suffix == ".py" else ()
-        return any(name.partition(".")[0] == "ray" for name in names)
-    except (OSError, SyntaxError, ValueError):  # such a file cannot be imported
-        return False
-
-
-def _drop_simulation_extra(text: str) -> str:
-    """Return a requirement without Flower's extra for simulations, which only installs Ray.
-
-    >>> _drop_simulation_extra("flwr[simulation]>=1.20"), _drop_simulation_extra("a[simulation]")
-    ('flwr>=1.20', 'a[simulation]')
-    """
-    with suppress(InvalidRequirement):  # `parse_requirements` reports it
-        requirement = Requirement(text)
-        if requirement.name.lower() == "flwr" and "simulation" in requirement.extras:
-            requirement.extras.remove("simulation")
-            return str(requirement)
-    return text
-
-
-def _make_bundle(root: Path, sources: Iterable[Path], needed: Iterable[str]) -> UserCodeBundle:
-    """Return a bundle in which only the extras remain of the requirements of hierfl itself."""
-    requirements = []
-    extras: set[str] = set()
-    for text in needed:
-        if match := _HIERFL_REQUIREMENT_PATTERN.match(text):
-            extras.update(re.findall(r"[\w.-]+", match["extras"] or ""))
-        else:
-            requirements.append(text)
-    return UserCodeBundle(root, tuple(sorted(sources)), tuple(requirements), tuple(sorted(extras)))
-
-
-def _read_requirements(root: Path) -> tuple[str, ...]:
-    """Return the dependencies in pyproject.toml, which is beside the code or above `src`."""
-    for folder in (root, root.parent) if root.name == "src" else (root,):
-        if (file := folder / "pyproject.toml").is_file():
-            project = _read_project(file).get("project", {})
-            is_hierfl = project.get("name") == "hierfl"
-            return () if is_hierfl else tuple(map(str, project.get("dependencies", ())))
-    return ()
-
-
-def _read_project(file: Path) -> dict[str, Any]:
-    """Return the tables of a pyproject.toml; none if it is missing."""
-    try:
-        return tomllib.loads(_read_file(file).decode()) if file.is_file() else {}
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(str(file), f"is not valid TOML: {error}") from None
-
-
-def _read_file(file: Path) -> bytes:
-    try:
-        return read_user_file(file)
-    except OSError as error:
-        raise ConfigError(str(file), f"cannot be read: {error.strerror}") from None

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from hierfl.config.project_files import UserCodeBundle, list_project_files
+from hierfl.config.code_bundle import UserCodeBundle
+from hierfl.config.project_files import list_project_files
 from hierfl.config.schema import Config
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.config.sections import MetricExporters

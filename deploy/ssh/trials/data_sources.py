@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.data_files import list_data_files
 from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.project_files import list_data_files
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
 from hierfl.units import join_names

@@ -13,7 +13,8 @@ import pytest
 import yaml
 
 from hierfl.config import Config, load_config
-from hierfl.config.project_files import MAX_CODE_BYTES, list_project_files
+from hierfl.config.code_bundle import MAX_CODE_BYTES
+from hierfl.config.project_files import list_project_files
 from hierfl.config.read import read_config
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.desired_state import DesiredHostState

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import Config, load_config
-from hierfl.config.project_files import list_data_files, list_project_files
+from hierfl.config.data_files import list_data_files
+from hierfl.config.project_files import list_project_files
 from hierfl.errors import ConfigError
 from tests.marked_projects import write_files
 

@@ -1,0 +1,134 @@
+"""The files of a user's project that travel, and their contents."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from hierfl.code_copy import read_user_file
+from hierfl.config.file_notice import describe_files, find_git_ignored
+from hierfl.errors import ConfigError
+
+MAX_CODE_BYTES = 32 << 20
+"""The maximum total size in bytes of the user's copied code; data belong in `data.root`."""
+
+SAFE_PATH_PATTERN = re.compile(r"[A-Za-z0-9._+/-]+")
+"""Matches the relative paths of files that may be copied to other machines."""
+
+
+_CODE_SUFFIXES = (".py", ".so", ".pyd")
+
+
+@dataclass(frozen=True)
+class UserCodeBundle:
+    """The files of a project that travel, and its dependencies. Paths are relative to `root`.
+
+    Attributes:
+        root: the folder from which the modules are imported, or the folder above an app's.
+        sources: the modules' files and the folders of the packages or of the app, sorted. Never
+            copy these folders: they also have what must not travel.
+        requirements: the dependencies in the project's pyproject.toml, without hierfl.
+        extras: the extras of hierfl that these dependencies name.
+        paths: the files that every node and every export gets, sorted.
+        node_data: the files among the code that are data, each with the nodes that get it.
+        left_out: the files that would travel if `include_files` named them.
+        app_name: the name of an app's folder, with which all paths begin; "" without an app.
+        empty_folders: the folders without visible entries, which a loader may count as classes,
+            each with the nodes that get it; an empty set: all do.
+    """
+
+    root: Path
+    sources: tuple[Path, ...] = ()
+    requirements: tuple[str, ...] = ()
+    extras: tuple[str, ...] = ()
+    paths: tuple[str, ...] = ()
+    node_data: Mapping[str, frozenset[str]] = field(default_factory=dict, hash=False)
+    left_out: tuple[str, ...] = ()
+    app_name: str = ""
+    empty_folders: Mapping[str, frozenset[str]] = field(default_factory=dict, hash=False)
+
+    @property
+    def other_paths(self) -> list[str]:
+        """Those of `paths` that are not code."""
+        project = f"{self.app_name}/pyproject.toml"
+        return [path for path in self.paths if not is_code(path) and path != project]
+
+    def list_paths(self, nodes: Collection[str] = ()) -> list[str]:
+        """Return `paths`, and the data among the code that belong to one of `nodes`."""
+        own = (path for path, owners in self.node_data.items() if not owners.isdisjoint(nodes))
+        return [*self.paths, *own]
+
+    def list_empty_folders(self, nodes: Collection[str] = ()) -> list[str]:
+        """Return those of `empty_folders` that are for all, or for one of `nodes`."""
+        return [
+            path
+            for path, owners in self.empty_folders.items()
+            if not owners or not owners.isdisjoint(nodes)
+        ]
+
+    def read_files(self, nodes: Collection[str] = ()) -> Mapping[str, bytes]:
+        """Return the contents of the files of `list_paths`, by path.
+
+        Raises:
+            ConfigError: if they are too large, a file cannot be read, or its name has characters
+                other than those of `SAFE_PATH_PATTERN`.
+        """
+        contents: dict[str, bytes] = {}
+        size = 0
+        for path in self.list_paths(nodes):
+            file = self.root / path
+            if SAFE_PATH_PATTERN.fullmatch(path) is None:
+                raise ConfigError(str(file), "its name may only have letters, digits and ._+-")
+            contents[path] = read_project_file(file)
+            size += len(contents[path])
+            if size > MAX_CODE_BYTES:
+                raise ConfigError(
+                    str(self.root / max(contents, key=lambda path: len(contents[path]))),
+                    f"the project's code has more than {MAX_CODE_BYTES >> 20} MB, too much to copy "
+                    "it",
+                    "Keep data outside of the package: data.root is the folder of each node's "
+                    "data. include_files chooses among the other files.",
+                )
+        return contents
+
+    def describe_other_files(self, *, to_nodes: bool = True) -> list[str]:
+        """Return the lines to print before the files leave; none if there is only code.
+
+        Args:
+            to_nodes: whether the files go to nodes, which also get `node_data`.
+        """
+        others = [self.root / path for path in self.other_paths]
+        ignored = find_git_ignored(others)
+        groups = {
+            "These files are not code, and are copied with it (include_files chooses them):": [
+                file for file in others if file not in ignored
+            ],
+            "warning: these files are in .gitignore, but are copied (see include_files):": [
+                file for file in others if file in ignored
+            ],
+            "These data lie among the code, and go to each node that reads them:": [
+                self.root / path for path in self.node_data if to_nodes
+            ],
+            "These files are left out, since include_files does not name them:": [
+                self.root / path for path in self.left_out
+            ],
+        }
+        return [
+            line
+            for title, files in groups.items()
+            if files
+            for line in (title, *describe_files(files, self.root / self.app_name))
+        ]
+
+
+def is_code(path: str) -> bool:
+    return path.endswith(_CODE_SUFFIXES)
+
+
+def read_project_file(file: Path) -> bytes:
+    try:
+        return read_user_file(file)
+    except OSError as error:
+        raise ConfigError(str(file), f"cannot be read: {error.strerror}") from None

@@ -1,0 +1,75 @@
+"""Reads the dependencies of a user's project from its pyproject.toml."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from packaging.requirements import InvalidRequirement, Requirement
+
+from hierfl.config.code_bundle import UserCodeBundle, read_project_file
+from hierfl.config.user_modules import (
+    iter_imported_modules,
+)
+from hierfl.errors import ConfigError
+
+_HIERFL_REQUIREMENT_PATTERN = re.compile(
+    r"\s*hierfl(?![\w.-])\s*(\[(?P<extras>[^]]*)\])?", re.IGNORECASE
+)
+
+
+def imports_ray(file: Path) -> bool:
+    """Return whether a file is a module that imports Ray."""
+    try:
+        names = iter_imported_modules(file.read_bytes(), ()) if file.suffix == ".py" else ()
+        return any(name.partition(".")[0] == "ray" for name in names)
+    except (OSError, SyntaxError, ValueError):  # such a file cannot be imported
+        return False
+
+
+def drop_simulation_extra(text: str) -> str:
+    """Return a requirement without Flower's extra for simulations, which only installs Ray.
+
+    >>> drop_simulation_extra("flwr[simulation]>=1.20"), drop_simulation_extra("a[simulation]")
+    ('flwr>=1.20', 'a[simulation]')
+    """
+    with suppress(InvalidRequirement):  # `parse_requirements` reports it
+        requirement = Requirement(text)
+        if requirement.name.lower() == "flwr" and "simulation" in requirement.extras:
+            requirement.extras.remove("simulation")
+            return str(requirement)
+    return text
+
+
+def make_bundle(root: Path, sources: Iterable[Path], needed: Iterable[str]) -> UserCodeBundle:
+    """Return a bundle in which only the extras remain of the requirements of hierfl itself."""
+    requirements = []
+    extras: set[str] = set()
+    for text in needed:
+        if match := _HIERFL_REQUIREMENT_PATTERN.match(text):
+            extras.update(re.findall(r"[\w.-]+", match["extras"] or ""))
+        else:
+            requirements.append(text)
+    return UserCodeBundle(root, tuple(sorted(sources)), tuple(requirements), tuple(sorted(extras)))
+
+
+def read_requirements(root: Path) -> tuple[str, ...]:
+    """Return the dependencies in pyproject.toml, which is beside the code or above `src`."""
+    for folder in (root, root.parent) if root.name == "src" else (root,):
+        if (file := folder / "pyproject.toml").is_file():
+            project = read_pyproject(file).get("project", {})
+            is_hierfl = project.get("name") == "hierfl"
+            return () if is_hierfl else tuple(map(str, project.get("dependencies", ())))
+    return ()
+
+
+def read_pyproject(file: Path) -> dict[str, Any]:
+    """Return the tables of a pyproject.toml; none if it is missing."""
+    try:
+        return tomllib.loads(read_project_file(file).decode()) if file.is_file() else {}
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise ConfigError(str(file), f"is not valid TOML: {error}") from None
