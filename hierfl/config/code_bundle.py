@@ -124,10 +124,12 @@ class UserCodeBundle:
 
 
 def is_code(path: str) -> bool:
+    """Return whether a path is that of a module, in Python or compiled."""
     return path.endswith(_CODE_SUFFIXES)
 
 
 def read_project_file(file: Path) -> bytes:
+    """Return a file's content; raise ConfigError if it cannot be read."""
     try:
         return read_user_file(file)
     except OSError as error:

@@ -20,7 +20,7 @@ from pathlib import Path
 from pathspec import GitIgnoreSpec
 
 from hierfl.code_copy import compute_once
-from hierfl.config.code_bundle import UserCodeBundle, is_code, read_project_file
+from hierfl.config.code_bundle import SAFE_PATH_PATTERN, UserCodeBundle, is_code, read_project_file
 from hierfl.config.data_owners import DataOwners, find_data_owners
 from hierfl.config.private_files import is_leftover, is_private_file, is_private_folder
 from hierfl.config.project_dependencies import (
