@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from importlib.util import decode_source
+from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, TypeVar, cast
@@ -32,15 +32,30 @@ class CodeCopy(MetaPathFinder):
 
     def __init__(self) -> None:
         self._contents: dict[str, bytes] = {}
+        self._names_by_folder: dict[str, set[str]] = {}
         self.results: dict[str, Any] = {}  # of `compute_once`
 
     def read(self, file: Path, *, keep: bool = True) -> bytes:
         """Return a file's content from the copy, or else from the disk; `keep` then copies it."""
-        path = os.path.realpath(file)
-        if path in self._contents:
-            return self._contents[path]
-        content = file.read_bytes()
-        return self._contents.setdefault(path, content) if keep else content
+        paths = (os.path.abspath(file), os.path.realpath(file))  # a link may be gone later
+        known = [self._contents[path] for path in paths if path in self._contents]
+        content = known[0] if known else file.read_bytes()
+        for path in paths if keep else ():
+            self._add_file(path, content)
+        return content
+
+    def has_file(self, file: Path | str) -> bool:
+        """Return whether a file is in the copy."""
+        return os.path.abspath(file) in self._contents
+
+    def list_folder(self, folder: Path | str) -> set[str]:
+        """Return the names of the copy's files and folders in a folder."""
+        return self._names_by_folder.get(os.path.abspath(folder), set())
+
+    def _add_file(self, path: str, content: bytes) -> None:
+        self._contents[path] = content
+        for place in (Path(path), *Path(path).parents[:-1]):
+            self._names_by_folder.setdefault(str(place.parent), set()).add(place.name)
 
     def serialize(self) -> bytes:
         """Return the content of a file for `load`."""
@@ -54,12 +69,16 @@ class CodeCopy(MetaPathFinder):
         except (OSError, ValueError) as error:
             problem = f"{file}, the copy of your code, cannot be read: {error}"
             raise RunFailed(problem, "Repeat the command.") from None
-        self._contents |= {path: text.encode("latin-1") for path, text in texts.items()}
+        for path, text in texts.items():
+            self._add_file(path, text.encode("latin-1"))
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Find a module as Python does; a module whose file was copied is loaded from the copy."""
+        if copied := self._find_copied_module(fullname, [*(sys.path if path is None else path)]):
+            return copied
+        # Another finder, such as that of an editable installation, may lead to a copied file.
         finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
         specs = (
             one.find_spec(fullname, path, target) for one in finders if hasattr(one, "find_spec")
@@ -70,6 +89,27 @@ class CodeCopy(MetaPathFinder):
             if source is not None:
                 spec.loader = _CopiedSourceLoader(fullname, spec.loader.path, source)
         return spec
+
+    def _find_copied_module(self, fullname: str, folders: list[str]) -> ModuleSpec | None:
+        """Find a module in the copy, also if its file has been renamed or removed since."""
+        for index, folder in enumerate(folders):
+            stem = os.path.abspath(os.path.join(folder, fullname.rpartition(".")[2]))
+            file = next(
+                filter(self.has_file, (os.path.join(stem, "__init__.py"), f"{stem}.py")), ""
+            )
+            is_lost_namespace = self.list_folder(stem) and not os.path.isdir(stem)
+            if not (file or is_lost_namespace):
+                continue
+            earlier = PathFinder.find_spec(fullname, folders[:index])
+            if earlier is not None and earlier.loader is not None:
+                return None
+            if file:
+                loader = _CopiedSourceLoader(fullname, file, self._contents[file])
+                return spec_from_file_location(fullname, file, loader=loader)
+            spec = ModuleSpec(fullname, None)
+            spec.submodule_search_locations = [stem]
+            return spec
+        return None
 
 
 class _CopiedSourceLoader(SourceFileLoader):
@@ -124,6 +164,34 @@ def read_user_file(file: Path, *, keep: bool = True) -> bytes:
     """
     copy = activate_code_copy()
     return copy.read(file, keep=keep) if copy else file.read_bytes()
+
+
+def is_user_file(file: Path) -> bool:
+    """Return whether a file is in the command's copy, or on the disk."""
+    if copy := activate_code_copy():
+        if copy.has_file(file):
+            return True
+        if file.name == "__init__.py" and copy.has_file(f"{file.parent}.py"):
+            return False  # a copied module has become a package
+    return os.path.isfile(file)
+
+
+def is_user_folder(folder: Path) -> bool:
+    """Return whether a folder is on the disk, or in the command's copy."""
+    return os.path.isdir(folder) or bool(
+        (copy := activate_code_copy()) and copy.list_folder(folder)
+    )
+
+
+def list_user_folder(folder: Path) -> set[str]:
+    """Return the names in a folder, on the disk and in the command's copy.
+
+    Raises:
+        OSError: if the folder cannot be read.
+    """
+    copy = activate_code_copy()
+    copied = copy.list_folder(folder) if copy else set()
+    return copied.union(os.listdir(folder) if os.path.isdir(folder) else ())
 
 
 def compute_once(key: str, compute: Callable[[], _Result]) -> _Result:

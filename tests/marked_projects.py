@@ -10,11 +10,30 @@ import yaml
 
 from tests.system.flower_apps import EMPTY, write_app
 
-LAYOUTS = ("flat", "package", "src", "app")
+MODULE_LAYOUTS = ("flat", "package", "src", "misleading", "named")
+LAYOUTS = (*MODULE_LAYOUTS, "app")
 NODES_BY_HOST = {"m1": ["cloud", "east"], "m2": ["a"], "m3": ["b"]}
 
 NETWORK = "import torch\n\ndef build(url=None):\n    return torch.nn.Linear(2, 2)\n"
 PRIVATE_FILES = (".env", "nets.py~", "#nets.py#", "env/pyvenv.cfg", "env/x.py", "old/metrics.jsonl")
+ORDINARY_FILES = {
+    "scaler.save": "MARKER",
+    "answers.key": "0 dry\n1 MARKER",
+    "plant.json": '{"devices": ["MARKER"], "edges": [{"name": "pipe", "from": 0, "to": 1}]}',
+    "teacher/config.yaml": "layers: MARKER",
+    "teacher/metrics.jsonl": "MARKER",
+    "data/README": "MARKER",
+}
+"""Files that the code needs, and that are a little like backups, keys, topologies, runs or data."""
+
+NAMED_FILES = {
+    "words.txt.orig": "MARKER",
+    "license.key": "MARKER",
+    "mesh.yaml": "edges: [{name: MARKER, devices: [pump]}]",
+    "base/config.yaml": "format: 7\nrelease: MARKER",
+    "data/common/units.txt": "MARKER",
+}
+"""Files that the code needs, and that travel only because `include_files` names them."""
 
 
 def write_files(folder: Path, texts: Mapping[str, str]) -> None:
@@ -24,7 +43,9 @@ def write_files(folder: Path, texts: Mapping[str, str]) -> None:
 
 
 def read_below(path: Path) -> list[bytes]:
-    return [file.read_bytes() for file in (path, *path.rglob("*")) if file.is_file()]
+    """Read a path as a container does: links inside a mount do not reach the host's files."""
+    inner = (file for file in path.rglob("*") if not file.is_symlink())
+    return [file.read_bytes() for file in (path, *inner) if file.is_file()]
 
 
 class MarkedProject:
@@ -33,7 +54,8 @@ class MarkedProject:
     def __init__(self, folder: Path, layout: str) -> None:
         self._markers: dict[str, str] = {}
         self.is_app = layout == "app"
-        inner = {"package": "marked", "src": "src/marked"}.get(layout, ".")
+        inner = {"flat": ".", "app": ".", "src": "src/marked"}.get(layout, "marked")
+        self.needed = {"code", "words"}
         code = folder / inner
         self.topology = folder / "tree.yaml"
         self.hosts = code / "machines.yaml"
@@ -62,7 +84,7 @@ class MarkedProject:
                     "partition": {"kind": "own"},
                 },
             }
-        for name in "ab":
+        for name in ("a", "b", "gone") if layout in ("misleading", "named") else "ab":
             marker = self._mark(f"data of {name}")
             rows = (f"{row},{row % 3},{row % 2},{marker}\n" for row in range(40))
             files[f"data/{name}/rows.csv"] = "u,v,y,patient\n" + "".join(rows)
@@ -77,7 +99,35 @@ class MarkedProject:
             self.hosts.name: f"# {self._mark('hosts file')}\n{yaml.dump({'hosts': hosts})}",
         }
         write_files(code, files)
+        if layout in ("misleading", "named"):
+            self._add_misleading_files(code)
+        if layout == "named":
+            tree["include_files"] = self._add_named_files(code)
         self.topology.write_text(yaml.dump(tree))
+
+    def _add_needed(self, folder: Path, texts: Mapping[str, str]) -> None:
+        self.needed.update(texts)
+        for name, text in texts.items():
+            write_files(folder, {name: text.replace("MARKER", self._mark(name))})
+
+    def _add_misleading_files(self, code: Path) -> None:
+        """Add `ORDINARY_FILES` and a linked subpackage, and put data behind links."""
+        self._add_needed(code, ORDINARY_FILES)
+        self._add_needed(code.parents[1], {"library/__init__.py": "# MARKER"})
+        (code / "library").symlink_to(code.parents[1] / "library")
+        (code / "raw").mkdir()
+        for name in ("a", "gone"):
+            (code / f"data/{name}/rows.csv").rename(code / f"raw/{name}.csv")
+            (code / f"data/{name}/rows.csv").symlink_to(f"../../raw/{name}.csv")
+
+    def _add_named_files(self, code: Path) -> list[str]:
+        """Return patterns for `NAMED_FILES`, a module, and files that must stay nonetheless."""
+        self._add_needed(code, NAMED_FILES)
+        self._add_needed(
+            code.parent, {"plugin.py": "import tools # MARKER", "tools.py": "# MARKER"}
+        )
+        inner = [*NAMED_FILES, "data/b/rows.csv", "deploy/certs/ca.key"]
+        return ["marked/", "/plugin.py", "tree.yaml", *(f"marked/{name}" for name in inner)]
 
     def _mark(self, label: str) -> str:
         return self._markers.setdefault(label, f"marker{len(self._markers)}x")
@@ -94,5 +144,5 @@ class MarkedProject:
     def list_allowed(self, nodes: Iterable[str], *kinds: str) -> set[str]:
         """Return the labels of what all nodes need, and of these nodes' own `kinds`."""
         own = {f"{kind} of {node}" for node in nodes for kind in kinds}
-        labels = {"code", "words", "password", *own}
+        labels = {*self.needed, "password", *own}
         return {label for label in labels if label in self._markers or label.startswith("key")}

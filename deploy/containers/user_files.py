@@ -10,10 +10,14 @@ import os
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from hierfl.config import CLOUD, Config
+from hierfl.config import Config
 from hierfl.config.data_files import list_data_files
-from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.project_files import list_project_files
+from hierfl.config.data_owners import locate_node_data
+from hierfl.config.exported_files import list_node_patterns
+from hierfl.config.file_notice import describe_withheld_files
+from hierfl.config.file_routes import FileReason
+from hierfl.config.file_rules import FileRules
+from hierfl.config.project_files import list_code_files
 from hierfl.errors import ConfigError
 from hierfl.units import join_names
 
@@ -36,16 +40,18 @@ class MountedUserFiles:
 
     Attributes:
         code: the project's files.
+        exported_patterns: the containers' `include_files`; see `list_node_patterns`.
 
     Raises:
         ConfigError: see `list_project_files`.
     """
 
     def __init__(self, config: Config, topology: Path) -> None:
-        self._config = config
-        self._private = [topology, *map(Path, _COMPOSE_FILES)]
-        self.code = list_project_files(config, self._private)
-        self._data_by_node = _locate_data(config)
+        private = [topology, *map(Path, _COMPOSE_FILES)]
+        self._rules = FileRules.from_config(config, private)
+        self.code = list_code_files(self._rules)
+        self.exported_patterns = list_node_patterns(config, private)
+        self._data_by_node = locate_node_data(config)
         self._data_below: dict[Path, set[Path]] = {}
         for path in self._select_data(self._data_by_node):
             for folder in path.parents:
@@ -53,7 +59,8 @@ class MountedUserFiles:
         places = [topology, Path("certs"), (config.security.certs or Path("certs")) / "ca.key"]
         self._project_folders = {folder for path in places for folder in path.resolve().parents}
         self._data_parts: dict[tuple[Path, frozenset[Path]], list[Path]] = {}
-        self._withheld: set[str] = set()
+        self._withheld: dict[Path, FileReason] = {}
+        self._lost_links: set[str] = set()
         self._divided: set[str] = set()
         self._unchecked: set[str] = set()
 
@@ -67,9 +74,10 @@ class MountedUserFiles:
         whole: set[Path] = set()
         for folder in sorted(folders - with_code - {root, *root.parents}):
             if whole.isdisjoint(folder.parents) and not self._is_reserved(folder, own_data):
-                content = {path for path in folder.rglob("*") if not path.is_dir()}
+                entries = [*folder.rglob("*")]
+                content = {path for path in entries if not path.is_dir()}
                 is_data = folder.resolve() in own_data or len(content) > MAX_SINGLE_FILES
-                if is_data and content <= files:
+                if is_data and content <= files and not any(map(Path.is_symlink, entries)):
                     whole.add(folder)
         parts = whole | {file for file in files if whole.isdisjoint(file.parents)}
         return sorted(part.relative_to(root) for part in parts)
@@ -89,9 +97,13 @@ class MountedUserFiles:
 
     def iter_remarks(self) -> Iterator[str]:
         """Yield lines on the data that `list_data_parts` has divided or could not check."""
-        if self._withheld:
-            names = join_names(sorted(self._withheld))
-            yield f"Left out of the mounts of data, as private or another node's: {names}."
+        yield from describe_withheld_files(self._withheld, Path.cwd(), "In mounts of data, these")
+        if self._lost_links:
+            yield (
+                f"warning: more than {MAX_SINGLE_FILES} links lead out of a node's data, too many "
+                "to mount, so its container cannot read them; replace them with hard links or with "
+                f"one link to their folder: {join_names(sorted(self._lost_links))}"
+            )
         if self._divided:
             names = join_names(sorted(self._divided))
             yield f"Mounted in parts, so run `hierfl compose` again after adding files to: {names}"
@@ -102,7 +114,7 @@ class MountedUserFiles:
     def _divide_data(self, path: Path, nodes: Collection[str]) -> list[Path]:
         own_data = self._select_data(nodes)
         try:
-            listing = list_data_files(self._config, path, nodes, self._private)
+            listing = list_data_files(self._rules, path, nodes)
         except OSError as error:
             if self._is_reserved(path, own_data):
                 problem = f"cannot be read: {error.strerror}"
@@ -111,8 +123,14 @@ class MountedUserFiles:
             self._unchecked.add(os.path.relpath(path))  # the nodes' user may be able to read it
             return [Path()]
         closed = [folder for folder in listing.folders if self._is_reserved(folder, own_data)]
-        divided = {*closed, *(up for entry in (*closed, *listing.withheld) for up in entry.parents)}
-        self._withheld.update(map(os.path.relpath, listing.withheld))
+        # The engine follows a link only if the link itself is mounted.
+        links = [link for link in listing.links if _leaves_folder(link, path)]
+        if len(links) > MAX_SINGLE_FILES:
+            self._lost_links.update(map(os.path.relpath, links))
+            links = []
+        hidden = [one for one, why in listing.withheld.items() if why is not FileReason.BROKEN_LINK]
+        divided = {*closed, *(up for entry in (*closed, *hidden, *links) for up in entry.parents)}
+        self._withheld |= {one.absolute(): why for one, why in listing.withheld.items()}
         if path in divided:
             self._divided.add(os.path.relpath(path))
         return sorted(
@@ -130,14 +148,11 @@ class MountedUserFiles:
         return real in self._project_folders or not self._data_below.get(real, set()) <= own_data
 
 
-def _locate_data(config: Config) -> dict[str, list[Path]]:
-    """Return the resolved paths that each node may read, whether or not they exist yet."""
-    configs = AppNodeConfigs(config)
-    return {
-        node: [
-            Path(os.path.realpath(path))
-            for path in (config.data_root(node), *configs.select_texts(node).values())
-            if path
-        ]
-        for node in (CLOUD, *config.tree.devices)
-    }
+def _leaves_folder(link: Path, folder: Path) -> bool:
+    """Return whether a link would lead elsewhere if its folder were mounted at another place."""
+    target = Path(os.path.normpath(link.parent.relative_to(folder) / link.readlink()))
+    return (
+        target.is_absolute()
+        or ".." in target.parts
+        or (folder / target).resolve() != link.resolve()
+    )

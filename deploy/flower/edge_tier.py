@@ -27,7 +27,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from hierfl.config import CLOUD
-from hierfl.config.project_files import list_app_files
+from hierfl.config.file_rules import FileRules
+from hierfl.config.project_files import list_code_files
 from hierfl.deploy.flower.app import CLIENT_APP_ERROR_CODE, print_expected_errors
 from hierfl.deploy.flower.invitation import FlowerNode
 from hierfl.deploy.flower.node_dispatcher import wait_for_nodes
@@ -186,7 +187,7 @@ def _start_edge_run(
     # A copy is submitted, because the edge's run needs other components in pyproject.toml.
     with tempfile.TemporaryDirectory(prefix="hierfl-") as temporary_folder:
         copy = Path(temporary_folder) / folder.name
-        code = list_app_files(folder)
+        code = list_code_files(FileRules(None, folder.resolve(), None))
         for path in code.paths:
             file = copy / Path(path).relative_to(code.app_name)
             file.parent.mkdir(parents=True, exist_ok=True)

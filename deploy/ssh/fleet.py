@@ -119,7 +119,7 @@ class HostFleet:
     def _compute_desired_states(
         self, hosts: Mapping[RemoteShell, InventoryHost], encoder: EncoderFiles | None = None
     ) -> dict[RemoteShell, DesiredHostState]:
-        config = self._config
+        config = self._code.name_common_files(self._config)
         topologies: TopologyFileCache = {}
         states = {}
         for remote, host in hosts.items():
@@ -127,7 +127,13 @@ class HostFleet:
             needs = find_requirements(config, roles, self._code.bundle)
             data = self._code.data_by_host[host.name]
             states[remote] = DesiredHostState(
-                config, host, self._code.files, topologies, needs, encoder, data
+                config,
+                self._code.point_to_data(host),
+                self._code.files,
+                topologies,
+                needs,
+                encoder,
+                data,
             )
         return states
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from dataclasses import replace
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.code_bundle import is_code
+from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.exported_files import list_node_patterns
+from hierfl.config.file_routes import FileReason, FileRoute
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.config.project_files import list_project_files
 from hierfl.config.user_modules import iter_module_references
@@ -14,6 +19,14 @@ from hierfl.deploy.ssh.desired_state import locate_data_root
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost
 from hierfl.deploy.ssh.units import list_host_nodes
 from hierfl.units import join_names
+
+_MISSING_DATA_REASONS = (
+    FileReason.LINKED_FOLDER,
+    FileReason.LOCAL_DATA,
+    FileReason.NOT_NAMED,
+    FileReason.UNREADABLE,
+)
+"""If a file of a node's data stays for one of these, the node would train on a part of them."""
 
 
 class HostCode:
@@ -37,22 +50,50 @@ class HostCode:
     def __init__(
         self, config: Config, inventory: HostInventory, private: Iterable[Path | None]
     ) -> None:
-        self.bundle = list_project_files(config, [*private, *inventory.login_files])
+        private = [*private, *inventory.login_files]
+        self.bundle = list_project_files(config, private)
+        self._patterns = list_node_patterns(config, private)
         self.files = self.bundle.read_files()
         self._shared_paths = set[str]()
         self.data_by_host = {host.name: self._read_data(config, host) for host in inventory.hosts}
         self._cloud_keys = [*AppNodeConfigs(config).select_texts(CLOUD)]
+        self._roots_by_host: dict[str, PurePosixPath] = {}
+        self._hosts_with_other_root: list[str] = []
+        for host in inventory.hosts:
+            if config.app is None and config.data.root and _may_read_data_from_code(config, host):
+                self._choose_root(config, host)
+
+    def name_common_files(self, config: Config) -> Config:
+        """Return the hosts' configuration, with the `include_files` of `list_node_patterns`."""
+        if self._patterns is None:
+            return config
+        return replace_config_values(config, {"include_files": self._patterns})
+
+    def point_to_data(self, host: InventoryHost) -> InventoryHost:
+        """Return a host whose nodes read the data that are sent with the code, if there are any."""
+        if host.data is not None or host.name not in self._roots_by_host:
+            return host
+        root = host.paths.code / self._roots_by_host[host.name]
+        return host.model_copy(update={"data": str(root)})
 
     def describe_other_files(self) -> list[str]:
         """Return the lines that name all but the code, to be printed before anything is sent."""
-        owners = self.bundle.node_data
-        sent = {
-            path: owners[path]
-            for data in self.data_by_host.values()
-            for path in data
-            if path in owners
-        }
-        lines = replace(self.bundle, node_data=sent).describe_other_files()
+        sent = {path for data in self.data_by_host.values() for path in data}
+        unsent = dict.fromkeys(
+            self.bundle.node_data.keys() - sent, FileRoute(FileReason.LOCAL_DATA)
+        )
+        lines = replace(self.bundle, routes={**self.bundle.routes, **unsent}).describe_other_files()
+        if self._roots_by_host:
+            lines.append(
+                f"On {join_names([*self._roots_by_host])}, data.root leads to the data that are "
+                "sent with the code. For a host's own data, give it `data` in the hosts file."
+            )
+        if self._hosts_with_other_root:
+            lines.append(
+                f"warning: on {join_names(self._hosts_with_other_root)}, data.root does not lead "
+                "to the data that are sent with the code, but to the host's own: it has `data` in "
+                "the hosts file, or not all of its devices' data are sent"
+            )
         if self._shared_paths:
             lines.append(
                 "warning: these data of several hosts' devices are left out of the code: "
@@ -74,9 +115,51 @@ class HostCode:
             if config.data.is_own and owners & nodes and owners - nodes - {CLOUD}:
                 self._shared_paths.add(path)
             else:
-                own[path] = owners
-        files = replace(self.bundle, paths=(), node_data=own).read_files(nodes)
+                own[path] = self.bundle.routes[path]
+        files = replace(self.bundle, routes=own).read_files(nodes)
         return {**files, **dict.fromkeys(self.bundle.list_empty_folders(nodes))}
+
+    def _choose_root(self, config: Config, host: InventoryHost) -> None:
+        """Note a host that is sent all of its devices' data, or data that its root misses."""
+        nodes = list_host_nodes(config, host)
+        devices = [node for node in nodes if config.tree.roles[node] == "device"]
+        readers = devices or [node for node in nodes if node == CLOUD]
+        root = self._locate_in_code(config.data.root)
+        has_all = readers and all(self._is_sent(config.data_root(one), host) for one in readers)
+        if root and has_all and host.data is None:
+            self._roots_by_host[host.name] = root
+        elif any(self.data_by_host[host.name].values()) and not (
+            PurePosixPath(host.data or "").is_relative_to(host.paths.code)
+        ):
+            self._hosts_with_other_root.append(host.name)
+
+    def _is_sent(self, data: Path | None, host: InventoryHost) -> bool:
+        """Return whether a path has data, and a host gets them all."""
+        place = self._locate_in_code(data)
+        if data is None or place is None:
+            return False
+        prefix = f"{place}/"
+        found = {
+            path: route
+            for path, route in self.bundle.routes.items()
+            if f"{path}/".startswith(prefix) and not is_code(path) and "/." not in path
+        }
+        sent = found.keys() & {*self.files, *self.data_by_host[host.name]}
+        # Outside of the packages, only the files that include_files names have been looked at.
+        if sent and not any(map(Path(place).is_relative_to, self.bundle.sources)):
+            files = (file for file in data.rglob("[!.]*") if not file.is_dir())
+            if any(str(self._locate_in_code(file)) not in self.bundle.routes for file in files):
+                return False
+        return bool(sent) and not any(
+            route.reason in _MISSING_DATA_REASONS or (path in self._shared_paths)
+            for path, route in found.items()
+        )
+
+    def _locate_in_code(self, path: Path | None) -> PurePosixPath | None:
+        """Return a path relative to the code's folder; None unless it lies below that folder."""
+        if path is None or self.bundle.root not in (path := Path(os.path.abspath(path))).parents:
+            return None
+        return PurePosixPath(*path.relative_to(self.bundle.root).parts)
 
 
 def _may_read_data_from_code(config: Config, host: InventoryHost) -> bool:

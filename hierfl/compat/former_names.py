@@ -394,7 +394,7 @@ hierfl.config.own_code:MOST_BYTES hierfl.config.code_bundle:MAX_CODE_BYTES
 hierfl.config.own_code:OwnCode hierfl.config.code_bundle:UserCodeBundle
 hierfl.config.own_code:code_of hierfl.config.user_modules:fingerprint_user_code
 hierfl.config.own_code:imports hierfl.config.user_modules:iter_imported_modules
-hierfl.config.own_code:named_files hierfl.config.project_files:list_user_source_files
+hierfl.config.own_code:named_files hierfl.experiments.trial_code:list_user_source_files
 hierfl.config.own_code:own_code hierfl.config.project_files:list_project_files
 hierfl.config.own_code:references hierfl.config.user_modules:iter_module_references
 hierfl.config.own_code:root_of hierfl.config.user_modules:find_import_root
@@ -402,7 +402,7 @@ hierfl.config.user_modules:MAX_CODE_BYTES hierfl.config.code_bundle:MAX_CODE_BYT
 hierfl.config.user_modules:SAFE_PATH_PATTERN hierfl.config.code_bundle:SAFE_PATH_PATTERN
 hierfl.config.user_modules:UserCodeBundle hierfl.config.code_bundle:UserCodeBundle
 hierfl.config.user_modules:collect_user_code hierfl.config.project_files:list_project_files
-hierfl.config.user_modules:list_user_source_files hierfl.config.project_files:list_user_source_files
+hierfl.config.user_modules:list_user_source_files hierfl.experiments.trial_code:list_user_source_files
 hierfl.config.app_files hierfl.compat.adapters.app_files
 hierfl.config.user_modules:hash_user_sources hierfl.runs.code_record:hash_user_sources
 hierfl.config.own_code:source_of hierfl.config.user_modules:find_module_source

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from hierfl.code_copy import read_user_file
-from hierfl.config.file_notice import describe_files, find_git_ignored
+from hierfl.config.file_notice import describe_files, describe_withheld_files, find_git_ignored
+from hierfl.config.file_routes import QUIET_REASONS, FileReason, FileRoute
 from hierfl.errors import ConfigError
 
 MAX_CODE_BYTES = 32 << 20
@@ -17,6 +19,9 @@ MAX_CODE_BYTES = 32 << 20
 SAFE_PATH_PATTERN = re.compile(r"[A-Za-z0-9._+/-]+")
 """Matches the relative paths of files that may be copied to other machines."""
 
+
+SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
+"""The files that count as a part of the code's version, beside modules."""
 
 _CODE_SUFFIXES = (".py", ".so", ".pyd")
 
@@ -31,23 +36,32 @@ class UserCodeBundle:
             copy these folders: they also have what must not travel.
         requirements: the dependencies in the project's pyproject.toml, without hierfl.
         extras: the extras of hierfl that these dependencies name.
-        paths: the files that every node and every export gets, sorted.
-        node_data: the files among the code that are data, each with the nodes that get it.
-        left_out: the files that would travel if `include_files` named them.
+        routes: the recipients of each file, sorted. A path that ends in `/` is a folder that stays
+            as a whole, or one without visible entries, which a loader may count as a class.
         app_name: the name of an app's folder, with which all paths begin; "" without an app.
-        empty_folders: the folders without visible entries, which a loader may count as classes,
-            each with the nodes that get it; an empty set: all do.
+        warnings: a sentence for each entry of `include_files` that does not do what it says.
     """
 
     root: Path
     sources: tuple[Path, ...] = ()
     requirements: tuple[str, ...] = ()
     extras: tuple[str, ...] = ()
-    paths: tuple[str, ...] = ()
-    node_data: Mapping[str, frozenset[str]] = field(default_factory=dict, hash=False)
-    left_out: tuple[str, ...] = ()
+    routes: Mapping[str, FileRoute] = field(default_factory=dict, hash=False)
     app_name: str = ""
-    empty_folders: Mapping[str, frozenset[str]] = field(default_factory=dict, hash=False)
+    warnings: tuple[str, ...] = ()
+
+    @cached_property
+    def paths(self) -> tuple[str, ...]:
+        """The files that every node and every export gets."""
+        return tuple(
+            path for path, route in self.routes.items() if route.nodes is None and path[-1] != "/"
+        )
+
+    @cached_property
+    def node_data(self) -> Mapping[str, frozenset[str]]:
+        """The files among the code that are data, each with the nodes that get it."""
+        routes = self.routes.items()
+        return {path: route.nodes for path, route in routes if route.nodes and path[-1] != "/"}
 
     @property
     def other_paths(self) -> list[str]:
@@ -55,18 +69,24 @@ class UserCodeBundle:
         project = f"{self.app_name}/pyproject.toml"
         return [path for path in self.paths if not is_code(path) and path != project]
 
+    @property
+    def left_out(self) -> list[str]:
+        """The files that would travel without the key `include_files`."""
+        return [
+            path
+            for path, route in self.routes.items()
+            if route.reason is FileReason.NOT_NAMED and path[-1] != "/"
+        ]
+
     def list_paths(self, nodes: Collection[str] = ()) -> list[str]:
         """Return `paths`, and the data among the code that belong to one of `nodes`."""
         own = (path for path, owners in self.node_data.items() if not owners.isdisjoint(nodes))
         return [*self.paths, *own]
 
     def list_empty_folders(self, nodes: Collection[str] = ()) -> list[str]:
-        """Return those of `empty_folders` that are for all, or for one of `nodes`."""
-        return [
-            path
-            for path, owners in self.empty_folders.items()
-            if not owners or not owners.isdisjoint(nodes)
-        ]
+        """Return the empty folders that are for all, or for one of `nodes`."""
+        routes = self.routes.items()
+        return [path[:-1] for path, route in routes if path[-1] == "/" and route.reaches(nodes)]
 
     def read_files(self, nodes: Collection[str] = ()) -> Mapping[str, bytes]:
         """Return the contents of the files of `list_paths`, by path.
@@ -94,11 +114,12 @@ class UserCodeBundle:
         return contents
 
     def describe_other_files(self, *, to_nodes: bool = True) -> list[str]:
-        """Return the lines to print before the files leave; none if there is only code.
+        """Return the lines to print before the files leave: all but code, caches and hidden files.
 
         Args:
             to_nodes: whether the files go to nodes, which also get `node_data`.
         """
+        folder = self.root / self.app_name
         others = [self.root / path for path in self.other_paths]
         ignored = find_git_ignored(others)
         groups = {
@@ -111,16 +132,20 @@ class UserCodeBundle:
             "These data lie among the code, and go to each node that reads them:": [
                 self.root / path for path in self.node_data if to_nodes
             ],
-            "These files are left out, since include_files does not name them:": [
-                self.root / path for path in self.left_out
-            ],
         }
-        return [
+        withheld = {
+            self.root / path: route.reason
+            for path, route in self.routes.items()
+            if (route.stays or (route.nodes and not to_nodes)) and route.reason not in QUIET_REASONS
+        }
+        lines = [
             line
             for title, files in groups.items()
             if files
-            for line in (title, *describe_files(files, self.root / self.app_name))
+            for line in (title, *describe_files(files, folder))
         ]
+        warnings = (f"warning: {text}" for text in self.warnings)
+        return [*lines, *describe_withheld_files(withheld, folder), *warnings]
 
 
 def is_code(path: str) -> bool:

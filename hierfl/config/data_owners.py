@@ -1,17 +1,21 @@
-"""Finds the paths that a topology names as its nodes' data, for `project_files`."""
+"""Finds the paths that a topology names as its nodes' data, for `file_rules`."""
 
 from __future__ import annotations
 
+import glob
 import os
+import re
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
+
+_PLACEHOLDER_PATTERN = re.compile(r"\{(?:name|edge|partition-id)\}")
 
 
 @dataclass(frozen=True)
@@ -19,16 +23,23 @@ class DataOwners:
     """The nodes whose data a file or folder is.
 
     Attributes:
-        nodes: the devices that read it, and the cloud if it does.
+        nodes: the devices that read it, and the cloud if it does; none if the name that it is
+            meant for is not in the topology.
         is_read_from_code: whether they may look for it in their copy of the code.
+        is_common: whether the topology gives it to every device alike.
+        name: without nodes, the name of the file or folder.
     """
 
     nodes: frozenset[str]
     is_read_from_code: bool = True
+    is_common: bool = False
+    name: str = ""
 
 
 def find_data_owners(config: Config, code: Collection[Path] = ()) -> dict[Path, DataOwners]:
     """Return the owners of `data.root`, or of the paths in `app.node_config`, by resolved path.
+
+    Whatever else fits their patterns is data too, and so is what links in the data lead to.
 
     Args:
         config: the topology.
@@ -39,7 +50,47 @@ def find_data_owners(config: Config, code: Collection[Path] = ()) -> dict[Path, 
         ConfigError: if `app.node_config` is wrong.
     """
     if config.app is not None:
-        return _find_app_data_owners(config, config.app.path.expanduser().resolve())
+        code = [app := config.app.path.expanduser().resolve()]
+        owners = _find_app_data_owners(config, app)
+    else:
+        owners = _find_root_owners(config, code)
+    if not has_only_public_data(config):
+        _add_link_targets(config, owners, code)
+    return owners
+
+
+def locate_node_data(config: Config) -> dict[str, list[Path]]:
+    """Return the resolved paths that each node may read, whether or not they exist yet."""
+    configs = AppNodeConfigs(config)
+    return {
+        node: [
+            Path(os.path.realpath(path))
+            for path in (config.data_root(node), *configs.select_texts(node).values())
+            if path
+        ]
+        for node in (CLOUD, *config.tree.devices)
+    }
+
+
+def find_innermost(path: Path, owners: Mapping[Path, DataOwners]) -> DataOwners | None:
+    """Return the owners of the innermost data that have a resolved path."""
+    return owners.get(path) or next(filter(None, map(owners.get, path.parents)), None)
+
+
+def has_only_public_data(config: Config) -> bool:
+    """Return whether all nodes share a built-in data set, which none of the user's code loads."""
+    name = config.data.dataset.name
+    return not (config.app or config.data.is_own or name is None or ":" in f"{name}{config.task}")
+
+
+def list_fitting_paths(pattern: Path) -> list[Path]:
+    """Return the paths that fit a pattern such as data/{name}, for a device of any name."""
+    texts = _PLACEHOLDER_PATTERN.split(str(pattern).replace("{role}", "device"))
+    return [*map(Path, glob.glob("*".join(map(glob.escape, texts))))]
+
+
+def _find_root_owners(config: Config, code: Collection[Path]) -> dict[Path, DataOwners]:
+    """Return the owners of `data.root`, and of what else fits its pattern."""
     nodes_by_root = defaultdict[Path, set[str]](set)
     for node in (CLOUD, *config.tree.devices):
         nodes_by_root[config.data_root(node) or config.folder or Path()].add(node)
@@ -56,9 +107,91 @@ def find_data_owners(config: Config, code: Collection[Path] = ()) -> dict[Path, 
                 nodes_by_path[path] |= nodes
     # A reader then finds each machine's own files under one path, so those here are not for others.
     is_local = is_common and config.data.is_own and config.data.dataset.name is None
-    return {
-        path: DataOwners(frozenset(nodes), not is_local) for path, nodes in nodes_by_path.items()
+    owners = {
+        path: DataOwners(frozenset(nodes), not is_local, is_common)
+        for path, nodes in nodes_by_path.items()
     }
+    if (pattern := config.data.root) and (cloud := config.data_root(CLOUD)):
+        present = {*owners}
+        # With data/{edge}, the cloud's root is data/, and holds the folders of all edges.
+        if "{edge}" in pattern.name and pattern.parent == cloud:
+            present = {path for path, found in owners.items() if found.nodes != {CLOUD}}
+            present.update(_iter_reader_paths(config, cloud, code, only_test=True))
+        for place in (pattern, *_iter_copies(pattern, code)):
+            owners |= _find_unowned_data(place, present, code)
+    return owners
+
+
+def _find_unowned_data(
+    pattern: Path, present: Collection[Path], code: Collection[Path]
+) -> dict[Path, DataOwners]:
+    """Return what fits a pattern beside the `present` nodes' data, and is of their kind.
+
+    The kind tells a README or a subpackage from the folder of a device that has left.
+    """
+    if not _PLACEHOLDER_PATTERN.search(str(pattern)):
+        return {}
+    names = {Path(os.path.realpath(path)): path.name for path in list_fitting_paths(pattern)}
+    kinds = {"folder", *(_describe_kind(path) for path in names if path in present)}
+    if pattern.suffix:
+        kinds.add("file")
+    above_present = {folder for path in present for folder in path.parents}
+    return {
+        path: DataOwners(frozenset(), name=name)
+        for path, name in names.items()
+        if _describe_kind(path) in kinds
+        and not any(place in present for place in (path, *path.parents))
+        and not (path in above_present or _has_code(path, code))
+    }
+
+
+def _describe_kind(path: Path) -> str:
+    if not os.path.isdir(path):
+        return "file"
+    return "package" if os.path.exists(path / "__init__.py") else "folder"
+
+
+def _add_link_targets(
+    config: Config, owners: dict[Path, DataOwners], code: Collection[Path]
+) -> None:
+    """Give what a link in the data leads to to that link's owners, unless it is a device's."""
+    given = dict(owners)
+    project = [(config.folder or Path()).resolve(), *code]
+    devices = {*config.tree.devices}
+    for start, source in given.items():
+        # A pattern such as /mnt/{name} also fits large folders that have nothing to do with this.
+        is_near = any(map(start.is_relative_to, project))
+        waiting = [start] if source.nodes or is_near else []
+        seen = {start}
+        while waiting:
+            for target in _iter_link_targets(waiting.pop(), given):
+                holder = find_innermost(target, given)
+                # With data/{edge}, a device's link may lead into the cloud's root, data/.
+                is_taken = holder and holder.nodes - (set() if target in given else {CLOUD})
+                if source.nodes == {CLOUD} and target in given:  # the link data/west is not its own
+                    continue
+                if is_taken or target in seen or _has_code(target, [start, *project]):
+                    continue
+                earlier = owners.get(target) or holder or source
+                nodes = source.nodes | earlier.nodes
+                is_common = len(devices) > 1 and nodes >= devices
+                owners[target] = replace(source, nodes=nodes, is_common=is_common, name=target.name)
+                seen.add(target)
+                waiting.append(target)
+    linked = {path: found for path, found in owners.items() if found is not given.get(path)}
+    for path in linked.keys() - given.keys():  # whoever links to a folder reads all of it
+        outer = (linked[folder].nodes for folder in path.parents if folder in linked)
+        owners[path] = replace(linked[path], nodes=linked[path].nodes.union(*outer))
+
+
+def _iter_link_targets(folder: Path, others: Collection[Path]) -> Iterator[Path]:
+    """Yield where the links below a folder lead, without those in the folders `others`."""
+    with suppress(OSError), os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.is_symlink():
+                yield Path(os.path.realpath(entry))
+            elif entry.is_dir() and (path := Path(entry)) not in others:
+                yield from _iter_link_targets(path, others)
 
 
 def _has_code(folder: Path, code: Collection[Path]) -> bool:
@@ -73,12 +206,15 @@ def _iter_copies(root: Path, code: Collection[Path]) -> Iterator[Path]:
                 yield package.joinpath(*root.parts[index + 1 :])
 
 
-def _iter_reader_paths(config: Config, root: Path, code: Collection[Path]) -> Iterator[Path]:
+def _iter_reader_paths(
+    config: Config, root: Path, code: Collection[Path], only_test: bool = False
+) -> Iterator[Path]:
     """Yield the files and folders below `root` that the keys of a reader name."""
     if config.data.dataset.name is not None:
         return
     settings = dict(config.data.dataset.reader[1])
-    for pattern in (settings.get("files") or settings.get("folder") or ".", settings.get("test")):
+    training = None if only_test else settings.get("files") or settings.get("folder") or "."
+    for pattern in (training, settings.get("test")):
         if not isinstance(pattern, str):
             continue
         if (folder := (root / pattern).resolve()).is_dir():
@@ -100,10 +236,11 @@ def _find_app_data_owners(config: Config, app: Path) -> dict[Path, DataOwners]:
     project = (config.folder or Path()).resolve()
     nodes_by_path = defaultdict[Path, set[str]](set)
     read_from_code = set()
+    # Only the app knows where a relative path starts, so each possible start counts.
+    starts = {Path.cwd(), project, app, app.parent}
     for node in (CLOUD, *devices):
         for text in configs.select_texts(node).values():
-            # Only the app knows where a relative path starts, so each possible start counts.
-            for start in {Path.cwd(), project, app, app.parent}:
+            for start in starts:
                 if not os.path.exists(named := start / os.path.expanduser(text)):
                     continue
                 if app.is_relative_to(path := named.resolve()):
@@ -122,5 +259,14 @@ def _find_app_data_owners(config: Config, app: Path) -> dict[Path, DataOwners]:
             is_read = path in read_from_code or path in common or has_modules
             owners[path] = DataOwners(frozenset(nodes), is_read)
         elif not individual.isdisjoint(path.parents):  # or it would be that folder's owner's alone
-            owners[path] = DataOwners(frozenset({CLOUD, *nodes}))
+            owners[path] = DataOwners(frozenset({CLOUD, *nodes}), is_common=True)
+    texts = [text for text in configs.select_values(devices).values() if isinstance(text, str)]
+    for text in filter(_PLACEHOLDER_PATTERN.search, texts):
+        for pattern in (start / os.path.expanduser(text) for start in starts):
+            # A value such as "{name}" is a path only if it leads to a present node's data.
+            if any(
+                Path(os.path.realpath(one)) in nodes_by_path for one in list_fitting_paths(pattern)
+            ):
+                unowned = _find_unowned_data(pattern, individual, [app])
+                owners |= {path: unowned[path] for path in unowned.keys() - common}
     return owners

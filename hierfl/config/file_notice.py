@@ -1,16 +1,18 @@
-"""Names the files that a command is about to copy, with their sizes."""
+"""Names the files that a command is about to copy or to withhold, with their sizes."""
 
 from __future__ import annotations
 
+import os
 import re
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
+from hierfl.config.file_routes import CERTAIN_REASONS, FileReason
 from hierfl.quoting import escape_unprintable
 from hierfl.units import format_bytes
 
@@ -18,38 +20,86 @@ MAX_FILES_OF_KIND = 10
 """More files than this with one suffix in one folder share a line."""
 
 
+MAX_LINES_OF_REASON = 10
+"""How many lines a command that copies prints of the files that stay for one reason."""
+
+
 def describe_files(files: Sequence[Path], folder: Path) -> list[str]:
-    """Return indented lines with the files' sizes and their paths below `folder`."""
-    kinds = {file: file.with_name(f"*{file.suffix}") for file in files}
+    """Return indented lines with the paths from `folder`, and the sizes of those that are files."""
+    kinds = {file: file.parent / f"*{file.suffix}" for file in files if os.path.isfile(file)}
     counts = Counter(kinds.values())
-    sizes = defaultdict[str, int](int)
-    for file, kind in kinds.items():
-        label = file.relative_to(folder).as_posix()
-        if counts[kind] > MAX_FILES_OF_KIND:
-            label = f"{kind.relative_to(folder).as_posix()}, {counts[kind]} files"
+    sizes: dict[str, int | None] = {}
+    for file in files:
+        if file not in kinds:
+            sizes[_format_path(file, folder) + "/" * os.path.isdir(file)] = None
+            continue
+        label = _format_path(file, folder)
+        if (count := counts[kinds[file]]) > MAX_FILES_OF_KIND:
+            label = f"{_format_path(kinds[file], folder)}, {count} files"
         with suppress(OSError):
-            sizes[label] += file.stat().st_size
-    return [f"  {escape_unprintable(label)}, {format_bytes(size)}" for label, size in sizes.items()]
+            sizes[label] = (sizes.get(label) or 0) + file.stat().st_size
+    return [
+        f"  {label}" if size is None else f"  {label}, {format_bytes(size)}"
+        for label, size in sizes.items()
+    ]
+
+
+def describe_reasons(
+    reasons: Mapping[Path, FileReason], folder: Path, max_lines: int | None = None
+) -> list[str]:
+    """Return the lines of `describe_files` with their reasons, at most `max_lines` for each."""
+    lines = []
+    for reason in FileReason:
+        found = describe_files([file for file in reasons if reasons[file] is reason], folder)
+        lines += [f"{line}: {reason}" for line in found[:max_lines]]
+        if max_lines is not None and len(found) > max_lines:
+            lines.append(f"  and {len(found) - max_lines} more; see `hierfl validate --files`")
+    return lines
+
+
+def describe_withheld_files(
+    reasons: Mapping[Path, FileReason], folder: Path, subject: str = "These files"
+) -> list[str]:
+    """Return the lines on files that stay behind; those that the user can send come first."""
+    lines = []
+    for is_certain, remedy in ((False, ", unless include_files names them"), (True, "")):
+        if files := {
+            file: why for file, why in reasons.items() if (why in CERTAIN_REASONS) == is_certain
+        }:
+            lines.append(f"{subject} are left out{remedy}:")
+            lines += describe_reasons(files, folder, MAX_LINES_OF_REASON)
+    return lines
+
+
+def _format_path(path: Path, folder: Path) -> str:
+    shown = path.relative_to(folder) if path.is_relative_to(folder) else path
+    return escape_unprintable(shown.as_posix())
 
 
 def find_git_ignored(files: Iterable[Path]) -> set[Path]:
     """Return the files that a .gitignore above them names, up to the top of their repository."""
     read_rules = cache(_read_ignore_rules)
-    ignored = set()
-    for file in files:
-        for folder in file.parents:  # the nearest rule decides
-            verdict = read_rules(folder).check_file(file.relative_to(folder)).include
-            if verdict:
-                ignored.add(file)
-            if verdict is not None or (folder / ".git").exists():
-                break
-    return ignored
+
+    @cache
+    def is_ignored(path: Path, is_folder: bool = False) -> bool:
+        if path == path.parent or os.path.exists(path / ".git"):
+            return False
+        if is_ignored(path.parent, True):  # Git does not look into it, whatever `!` says
+            return True
+        for folder in path.parents:  # the nearest rule decides
+            verdict = read_rules(folder, is_folder).check_file(path.relative_to(folder)).include
+            if verdict is not None or os.path.exists(folder / ".git"):
+                return bool(verdict)
+        return False
+
+    return {*filter(is_ignored, files)}
 
 
-def _read_ignore_rules(folder: Path) -> GitIgnoreSpec:
+def _read_ignore_rules(folder: Path, for_folders: bool) -> GitIgnoreSpec:
+    """Read a .gitignore; pathspec judges only files, so rules for folders lose their slash."""
     rules = GitIgnoreSpec.from_lines([])
     with suppress(OSError):
         for line in (folder / ".gitignore").read_text("utf-8-sig", "replace").splitlines():
             with suppress(ValueError, re.error):  # Git skips such a line, too
-                rules += GitIgnoreSpec.from_lines([line])
+                rules += GitIgnoreSpec.from_lines([line.rstrip("/ ") if for_folders else line])
     return rules

@@ -1,13 +1,17 @@
-"""Recognizes the files and folders that stay on their machine, for `project_files`."""
+"""Recognizes keys, topologies, backups and runs, for `file_rules`."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection
 from pathlib import Path
+from typing import Any
 
 import yaml
 
+from hierfl.config.file_routes import FileReason
+from hierfl.config.nodes import Edge
+from hierfl.config.schema import Config
 from hierfl.file_names import RunFiles
 
 _HEAD_BYTES = 1 << 16
@@ -17,48 +21,110 @@ _KEY_NAME_PATTERN = re.compile(
     r".*\.(key|p12|pfx|ppk|privacy\.secret)|id_(rsa|dsa|ecdsa|ed25519)|page\.token|.*key\.der",
     re.IGNORECASE,
 )
-_KEY_TEXT_PATTERN = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----")
-_LEFTOVER_PATTERN = re.compile(r".*(~|\.(bak|orig|rej|save|sw[op]|pyc))|#.*#|__pycache__")
+_PEM_KEY_PATTERN = re.compile(
+    rb"""-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----(\s|\\+[rn]|["',])*[A-Za-z0-9+/]"""
+)
+# PKCS #1, #8 and #12 and SEC 1 are a sequence that fills the file, and begins with a version.
+_DER_KEY_PATTERN = re.compile(
+    rb"\x30(?:\x82(..)|\x81(.)|(.))(?=\x02\x01[\0\1\3][\x02\x04\x30])", re.DOTALL
+)
+_BACKUP_SUFFIXES = ("bak", "orig", "rej", "save", "swo", "swp")
+_CERTIFICATE_NAME_PATTERN = re.compile(r"\..*|.*\.(key|crt|csr|pem|srl)|revoked")
 
-_LOCAL_FOLDER_MARKS = {"pyvenv.cfg", "conda-meta"}
+_ENVIRONMENT_MARKS = {"pyvenv.cfg", "conda-meta"}
 _NODE_KEY_PAIRS = ({b"edges", b"devices"}, {b"edges", b"app"}, {b"hosts", b"nodes"})
 _RUN_MARKS = {RunFiles.METRICS, RunFiles.EVENTS, RunFiles.LOCK, RunFiles.HOSTS}
 
 
-def is_leftover(name: str) -> bool:
-    """Return whether a name is that of an editor's backup or of Python's cache."""
-    return _LEFTOVER_PATTERN.fullmatch(name) is not None
+def read_head(file: Path) -> bytes:
+    """Return the part of a file by which it is judged; b"" if it cannot be read."""
+    try:
+        with file.open("rb") as stream:
+            return stream.read(_HEAD_BYTES)
+    except OSError:  # whoever copies the file reports this
+        return b""
 
 
-def is_private_folder(folder: Path, names: Collection[str]) -> bool:
-    """Return whether a folder with `names` is a venv, or has a board's files, a CA or runs."""
-    is_board = {"settings.json", "hierfl_micro.py"}.issubset(names) or (
-        "src" in names and (folder / "src/hierfl_settings.h").exists()
-    )
-    if is_board or not _LOCAL_FOLDER_MARKS.isdisjoint(names):
-        return True
-    if any(name.endswith(".py") for name in names):  # its files are judged one by one
+def has_private_key(head: bytes) -> bool:
+    """Return whether a file's beginning has a private key as PEM, as DER, or of PuTTY."""
+    if match := _DER_KEY_PATTERN.match(head):
+        return int.from_bytes(b"".join(match.groups(b""))) == len(head) - match.end()
+    return head.startswith(b"PuTTY-User-Key-File-") or bool(_PEM_KEY_PATTERN.search(head))
+
+
+def resembles_key(name: str, head: bytes) -> bool:
+    """Return whether a file has the name of a key, and is no text of several short words.
+
+    >>> resembles_key("api.key", b"9f86d081"), resembles_key("answers.key", b"0 dry, 1 wet")
+    (True, False)
+    """
+    if not _KEY_NAME_PATTERN.fullmatch(name):
         return False
-    if "ca.key" in names or RunFiles.HOSTS_OWNER in names:
+    text = head.decode(errors="replace")
+    return len(text.split()) < 2 or bool(re.search(r"[\w+/=-]{20}|[\0-\x08\ufffd].", text))
+
+
+def is_backup(name: str, neighbours: Collection[str]) -> bool:
+    """Return whether a name is that of an editor's backup, or of a copy beside its original.
+
+    >>> is_backup("nets.py.save", ["nets.py"]), is_backup("scaler.save", ["scaler.py"])
+    (True, False)
+    """
+    original, _, suffix = name.rpartition(".")
+    is_copy = suffix in _BACKUP_SUFFIXES and original in neighbours
+    return is_copy or name.endswith("~") or name[0] == name[-1] == "#"
+
+
+def recognize_folder(folder: Path, names: Collection[str], is_certs: bool) -> FileReason | None:
+    """Return why a folder with `names` stays as a whole, if it does; `is_certs`: security.certs."""
+    if {"settings.json", "hierfl_micro.py"}.issubset(names) or (
+        "src" in names and (folder / "src/hierfl_settings.h").exists()
+    ):
+        return FileReason.BOARD
+    if not _ENVIRONMENT_MARKS.isdisjoint(names):
+        return FileReason.ENVIRONMENT
+    if any(name.endswith(".py") for name in names):  # its files are judged one by one
+        return None
+    if (is_certs and not any(folder.rglob("*.py"))) or (
+        "ca.key" in names and all(map(_CERTIFICATE_NAME_PATTERN.fullmatch, names))
+    ):
+        return FileReason.CERTIFICATES
+    return FileReason.RUN if _has_runs(folder, names) else None
+
+
+def _has_runs(folder: Path, names: Collection[str]) -> bool:
+    if RunFiles.HOSTS_OWNER in names:
         return True
     if folder.parent.name == "runs" and folder.parent.with_name("pyproject.toml").exists():
         return any(folder.rglob(RunFiles.CONFIG))  # an experiment has its runs further down
-    return RunFiles.CONFIG in names and (
-        not _RUN_MARKS.isdisjoint(names)
-        or re.match(rb"format: \d+\nrelease: ", _read_head(folder / RunFiles.CONFIG)) is not None
+    if RunFiles.CONFIG not in names:
+        return False
+    head = read_head(file := folder / RunFiles.CONFIG)
+    if re.match(rb"format: \d+\r?\nrelease: ", head):
+        return True
+    # Other trainers write a config.yaml and metrics, too. Ours is unreadable if it has secrets.
+    return not _RUN_MARKS.isdisjoint(names) and (not head or resembles_topology(file, head))
+
+
+def resembles_topology(file: Path, head: bytes) -> bool:
+    """Return whether a file is like a topology, a hosts file or the output of `hierfl compose`."""
+    if head.startswith(b"# Made by: hierfl compose"):
+        return True
+    # A topology can have any name, but parsing large files of data would take long.
+    is_yaml = file.suffix in (".yaml", ".yml")
+    if not ((is_yaml or len(head) < _HEAD_BYTES) and _may_list_nodes(head)):
+        return False
+    tree = _parse_mapping(file)
+    if tree is None:  # a topology with a typing error has the same secrets
+        return is_yaml
+    return bool(_list_edge_names(tree)) or any(
+        isinstance(host, dict) and "nodes" in host for host in tree.get("hosts", ())
     )
 
 
-def is_private_file(file: Path) -> bool:
-    """Return whether a file is a private key, a topology, a hosts file or made by `compose`."""
-    if _KEY_NAME_PATTERN.fullmatch(file.name):
-        return True
-    head = _read_head(file)
-    if _KEY_TEXT_PATTERN.search(head) or head.startswith(b"# Made by: hierfl compose"):
-        return True
-    # A topology can have any name, but parsing large files of data would take long.
-    may_be_yaml = file.suffix in (".yaml", ".yml") or len(head) < _HEAD_BYTES
-    return may_be_yaml and _may_list_nodes(head) and _lists_nodes(file)
+def read_edge_names(file: Path) -> list[str]:
+    """Return the names of the cloud's children in a topology; none for any other file."""
+    return _list_edge_names(_parse_mapping(file) or {})
 
 
 def _may_list_nodes(text: bytes) -> bool:
@@ -68,22 +134,19 @@ def _may_list_nodes(text: bytes) -> bool:
     return any(keys >= pair for pair in _NODE_KEY_PAIRS)
 
 
-def _lists_nodes(file: Path) -> bool:
-    """Return whether a file has the `edges` of a topology or the `hosts` of a hosts file."""
+def _parse_mapping(file: Path) -> dict[str, Any] | None:
     try:
         tree = yaml.load(file.read_bytes(), yaml.BaseLoader)
-    except (OSError, yaml.YAMLError):  # a topology with a typing error has the same secrets
-        return file.suffix in (".yaml", ".yml")
-    return isinstance(tree, dict) and any(
-        isinstance(entry, dict) and not {"name", "devices", "nodes"}.isdisjoint(entry)
-        for key in ("edges", "hosts")
-        for entry in tree.get(key, ())
-    )
+    except (OSError, yaml.YAMLError):
+        return None
+    return tree if isinstance(tree, dict) else {}
 
 
-def _read_head(file: Path) -> bytes:
-    try:
-        with file.open("rb") as stream:
-            return stream.read(_HEAD_BYTES)
-    except OSError:  # whoever copies the file reports this
-        return b""
+def _list_edge_names(tree: dict[str, Any]) -> list[str]:
+    edges = tree.get("edges", ()) if _has_mostly(tree, Config.model_fields) else ()
+    return [str(edge.get("name")) for edge in edges if _has_mostly(edge, Edge.model_fields)]
+
+
+def _has_mostly(tree: object, keys: Collection[str]) -> bool:
+    """Return whether most keys of a mapping are known: a graph has other keys, a typo few."""
+    return isinstance(tree, dict) and 2 * len(tree.keys() & keys) > len(tree)

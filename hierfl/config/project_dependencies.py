@@ -11,7 +11,7 @@ from typing import Any
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from hierfl.config.code_bundle import UserCodeBundle, read_project_file
+from hierfl.config.code_bundle import read_project_file
 from hierfl.config.user_modules import (
     iter_imported_modules,
 )
@@ -22,7 +22,32 @@ _HIERFL_REQUIREMENT_PATTERN = re.compile(
 )
 
 
-def imports_ray(file: Path) -> bool:
+def read_dependencies(
+    folder: Path, app_files: Iterable[Path] | None
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return a project's requirements without hierfl, and the extras of hierfl that they name.
+
+    Args:
+        folder: the folder of the app or of the modules.
+        app_files: the files of a Flower app; None for modules.
+
+    Raises:
+        ConfigError: if pyproject.toml is not valid.
+    """
+    needed = _read_requirements(folder)
+    if app_files is not None and not any(map(_imports_ray, app_files)):
+        needed = tuple(map(_drop_simulation_extra, needed))
+    requirements = []
+    extras: set[str] = set()
+    for text in needed:
+        if match := _HIERFL_REQUIREMENT_PATTERN.match(text):
+            extras.update(re.findall(r"[\w.-]+", match["extras"] or ""))
+        else:
+            requirements.append(text)
+    return tuple(requirements), tuple(sorted(extras))
+
+
+def _imports_ray(file: Path) -> bool:
     """Return whether a file is a module that imports Ray."""
     try:
         names = iter_imported_modules(file.read_bytes(), ()) if file.suffix == ".py" else ()
@@ -31,10 +56,10 @@ def imports_ray(file: Path) -> bool:
         return False
 
 
-def drop_simulation_extra(text: str) -> str:
+def _drop_simulation_extra(text: str) -> str:
     """Return a requirement without Flower's extra for simulations, which only installs Ray.
 
-    >>> drop_simulation_extra("flwr[simulation]>=1.20"), drop_simulation_extra("a[simulation]")
+    >>> _drop_simulation_extra("flwr[simulation]>=1.20"), _drop_simulation_extra("a[simulation]")
     ('flwr>=1.20', 'a[simulation]')
     """
     with suppress(InvalidRequirement):  # `parse_requirements` reports it
@@ -45,19 +70,7 @@ def drop_simulation_extra(text: str) -> str:
     return text
 
 
-def make_bundle(root: Path, sources: Iterable[Path], needed: Iterable[str]) -> UserCodeBundle:
-    """Return a bundle in which only the extras remain of the requirements of hierfl itself."""
-    requirements = []
-    extras: set[str] = set()
-    for text in needed:
-        if match := _HIERFL_REQUIREMENT_PATTERN.match(text):
-            extras.update(re.findall(r"[\w.-]+", match["extras"] or ""))
-        else:
-            requirements.append(text)
-    return UserCodeBundle(root, tuple(sorted(sources)), tuple(requirements), tuple(sorted(extras)))
-
-
-def read_requirements(root: Path) -> tuple[str, ...]:
+def _read_requirements(root: Path) -> tuple[str, ...]:
     """Return the dependencies in pyproject.toml, which is beside the code or above `src`."""
     for folder in (root, root.parent) if root.name == "src" else (root,):
         if (file := folder / "pyproject.toml").is_file():

@@ -14,12 +14,13 @@ from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 
-from hierfl.code_copy import read_user_file
+from hierfl.code_copy import is_user_file, read_user_file
 from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.schema import Config
 from hierfl.config.types import get_spec_name
+from hierfl.errors import ConfigError
 from hierfl.loader import get_search_folders
 
 _SITE_PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
@@ -54,6 +55,30 @@ def iter_module_references(config: Config) -> Iterator[tuple[str, str]]:
             yield module, key
 
 
+def locate_user_modules(config: Config) -> tuple[Path, list[str]] | None:
+    """Return the folder and the names of the user's own modules that a topology names, if any.
+
+    Raises:
+        ConfigError: if a module is missing, or they are in several folders.
+    """
+    modules_by_root: dict[Path, list[str]] = {}
+    for module, key in iter_module_references(config):
+        try:
+            if (root := find_import_root(module)) is not None:
+                modules_by_root.setdefault(root, []).append(module)
+        except ModuleNotFoundError:
+            folders = " or ".join(map(str, get_search_folders()))
+            raise ConfigError(
+                key,
+                f"there is no module named {module!r} in {folders}",
+                "Put it into the folder of the topology.",
+            ) from None
+    if len(modules_by_root) > 1:
+        several = " and ".join(map(str, sorted(modules_by_root)))
+        raise ConfigError("", f"the modules that it names are in several folders: {several}")
+    return modules_by_root.popitem() if modules_by_root else None
+
+
 def find_import_root(module: str) -> Path | None:
     """Return the folder from which a module is imported; None for an installed package.
 
@@ -82,9 +107,9 @@ def find_module_source(root: Path, module: str) -> Path | None:
     path = Path()
     for part in module.split("."):
         path /= part
-        if (root / path / "__init__.py").is_file():
+        if is_user_file(root / path / "__init__.py"):
             return path
-        if (file := path.with_name(f"{part}.py")) and (root / file).is_file():
+        if (file := path.with_name(f"{part}.py")) and is_user_file(root / file):
             return file
     return None
 
@@ -180,7 +205,7 @@ def _add_file_hashes(root: Path, module: str, files: dict[str, str]) -> set[str]
             external_packages.add(parts[0])
         for file in candidates:
             path = file.relative_to(root)
-            if path.as_posix() in files or not file.is_file():
+            if path.as_posix() in files or not is_user_file(file):
                 continue
             try:
                 text = read_user_file(file)

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from hierfl.code_copy import CODE_COPY_VARIABLE, freeze_user_code
 from hierfl.config import Config
-from hierfl.config.project_files import (
-    list_loose_settings,
-    list_project_files,
-    list_user_source_files,
-)
+from hierfl.config.code_bundle import SETTINGS_SUFFIXES
+from hierfl.config.file_routes import FileReason
+from hierfl.config.file_rules import FileRules
+from hierfl.config.folder_entry import FolderEntry
+from hierfl.config.project_files import list_code_files, list_project_files
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.process import slurm
@@ -68,15 +68,20 @@ def warn_of_saved_files(configs: Iterable[Config]) -> Iterator[None]:
 
     On this machine the user's code opens them itself, so no copy can stand in for them.
     """
-    projects = set()
+    files = {}
+    listed = set()
     for config in configs:
-        with suppress(ConfigError):  # the trial reports what matters of it
-            projects.add(list_project_files(config))
-    files = {
-        path: code.root / path
-        for code in projects
-        for path in (*code.other_paths, *code.left_out, *list_loose_settings(code))
-    }
+        with suppress(ConfigError, OSError):  # the trial reports what matters of it
+            rules = FileRules.from_config(config)
+            if rules.key in listed:
+                continue
+            listed.add(rules.key)
+            code = list_code_files(rules)
+            files |= {path: code.root / path for path in (*code.other_paths, *code.left_out)}
+            for file in (
+                _iter_loose_settings(rules, FolderEntry(code.root)) if rules.modules else ()
+            ):
+                files[file.relative_to(code.root).as_posix()] = file
     times = {path: _read_save_time(file) for path, file in files.items()}
     yield
     if saved := [path for path, file in files.items() if _read_save_time(file) != times[path]]:
@@ -85,6 +90,23 @@ def warn_of_saved_files(configs: Iterable[Config]) -> Iterator[None]:
             "if your code reads such a file, repeat them with another --out",
             file=sys.stderr,
         )
+
+
+def _iter_loose_settings(rules: FileRules, folder: FolderEntry) -> Iterator[Path]:
+    """Yield the files of settings beside the modules, and one folder down, as in `configs`.
+
+    They travel only if `include_files` names them, but a run on this machine can read them.
+    """
+    for entry in folder.iter_children():
+        with suppress(OSError):
+            if entry.is_file and entry.path.suffix in SETTINGS_SUFFIXES:
+                route = rules.route(entry)
+                if not route.stays or route.reason is FileReason.NOT_NAMED:
+                    yield entry.path
+            elif (
+                entry.is_folder and not folder.parent and not rules.route(entry, as_data=True).stays
+            ):
+                yield from _iter_loose_settings(rules, entry)
 
 
 def _read_save_time(file: Path) -> int | None:
@@ -108,10 +130,21 @@ def warn_of_changed_code(finished: Mapping[Path, Config]) -> None:
         )
 
 
+def list_user_source_files(config: Config) -> set[Path]:
+    """Return the Python files of `list_project_files`; none if a module is missing or faulty."""
+    try:
+        code = list_project_files(config)
+    except ConfigError:
+        return set()
+    return {code.root / path for path in code.paths if path.endswith(".py")}
+
+
 def _describe_newer_files(config: Config, folder: Path) -> str:
     """Return the files that were saved after the end of a run that has no record of its code."""
     if read_code_record(folder) is not None:
         return ""
-    end = (folder / RunFiles.SUMMARY).stat().st_mtime
+    end = (folder / RunFiles.SUMMARY).stat().st_mtime_ns
     files = list_user_source_files(config)
-    return format_file_names(sorted(str(file) for file in files if file.stat().st_mtime > end))
+    return format_file_names(
+        sorted(str(file) for file in files if (_read_save_time(file) or 0) > end)
+    )

@@ -12,8 +12,10 @@ from pathlib import Path
 
 from hierfl.code_copy import read_user_file
 from hierfl.config import Config
+from hierfl.config.code_bundle import SETTINGS_SUFFIXES
 from hierfl.config.digest import HASH_HEX_DIGITS
-from hierfl.config.project_files import list_version_files
+from hierfl.config.file_rules import FileRules
+from hierfl.config.project_files import list_code_files
 from hierfl.config.user_modules import (
     find_import_root,
     fingerprint_modules,
@@ -87,7 +89,8 @@ def hash_user_sources(config: Config) -> dict[str, str]:
         own = [module for folder, module in modules if folder == root]
         hashes |= fingerprint_modules((root, module) for module in own).code
         with suppress(ConfigError):
-            for path in list_version_files(config, root, own):
+            code = list_code_files(FileRules(config, root, own), (".py", *SETTINGS_SUFFIXES))
+            for path in (*code.paths, *code.left_out):  # a run on this machine can read them all
                 # Code opens its settings on the disk, unless they were copied for other machines.
                 with suppress(OSError):
                     content = read_user_file(root / path, keep=path.endswith(".py"))

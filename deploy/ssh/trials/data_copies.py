@@ -14,6 +14,7 @@ from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 
 from hierfl.config import Config
+from hierfl.config.file_rules import FileRules
 from hierfl.deploy.ssh.desired_state import FOLDER_HASH, locate_data_root
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.trials.data_snapshot import DataEntry, record_data_entry
@@ -95,13 +96,14 @@ class TrialData:
             sources = self._find_builtin_sources(config, host)
         else:
             sources = select_data_sources(config, nodes, self._warn)
+        rules = FileRules.from_config(config, self._private)
         try:
             for path in sorted(sources.paths if sources else ()):
                 if (host.name, path) in self._checked_paths:
                     continue
                 found = [path]
                 if not is_builtin:
-                    found = list_copied_paths(config, path, nodes, self._private, self._warn)
+                    found = list_copied_paths(rules, path, nodes, self._warn)
                 self._checked_paths.add((host.name, path))
                 if path not in self._entries:
                     self._entries[path] = [*map(self._record_entry, found)]

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.data_files import list_data_files
+from hierfl.config.file_routes import FileReason
+from hierfl.config.file_rules import FileRules
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
@@ -100,37 +102,33 @@ def select_data_sources(
 
 
 def list_copied_paths(
-    config: Config,
-    path: Path,
-    nodes: Collection[str],
-    private: Iterable[Path],
-    warn: Callable[[str], None],
+    rules: FileRules, path: Path, nodes: Collection[str], warn: Callable[[str], None]
 ) -> list[Path]:
     """Return the folders and files of a path with the data of `nodes`; see `list_data_files`.
 
-    A part of the data would give other results than a run here, so only hidden secrets and links
-    that lead nowhere are left out, which `warn` is told.
+    A part of the data would give other results than a run here, so only hidden secrets, links
+    that lead nowhere and former nodes' data are left out, which `warn` is told.
 
     Raises:
         ConfigError: if anything else in it must not reach the nodes' host.
         OSError: if a folder cannot be read.
     """
-    listing = list_data_files(config, path, nodes, private)
+    listing = list_data_files(rules, path, nodes)
+    harmless = (FileReason.HIDDEN, FileReason.BROKEN_LINK, FileReason.UNOWNED_DATA)
     if foreign := [
-        os.path.relpath(entry, path.parent)
-        for entry in listing.withheld
-        if entry == path or not entry.name.startswith(".")
+        f"{os.path.relpath(entry, path.parent)} ({reason})"
+        for entry, reason in listing.withheld.items()
+        if entry == path or not (reason in harmless or entry.name.startswith("."))
     ]:
         raise ConfigError(
             "copy_data",
             f"{path} also has keys, settings, runs or other nodes' data: {join_names(foreign)}",
-            "Give these data a folder of their own, or remove that host's copy_data.",
+            "Give these data a folder of their own, or remove that host's copy_data. If a file is "
+            "not what it looks like, name it in include_files.",
         )
-    paths = [*listing.folders, *listing.files]
-    present = {entry for folder in listing.folders for entry in folder.iterdir()}
-    if left_out := sorted(map(str, present.difference(paths))):
-        warn(f"copy_data leaves out hidden secrets and broken links: {join_names(left_out)}")
-    return paths
+    if left_out := [f"{entry} ({reason})" for entry, reason in listing.withheld.items()]:
+        warn(f"copy_data leaves out {join_names(left_out)}")
+    return [*listing.folders, *listing.files]
 
 
 def _list_app_paths(texts: Mapping[str, str]) -> list[Path]:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import shutil
 import warnings
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -18,11 +16,8 @@ import torch
 from torch import nn
 
 from hierfl.config import Config
-from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.exported_files import choose_exported_files
 from hierfl.config.paths import COMMON_MODEL_FOLDER
-from hierfl.config.project_files import list_project_files
-from hierfl.config.read import read_config
-from hierfl.config.secrets import drop_cloud_secrets, hide_credentials
 from hierfl.errors import ConfigError, HierflError, format_pip_command
 from hierfl.file_names import RunFiles
 from hierfl.learning.data.preprocessing import fill_with_mean
@@ -41,6 +36,7 @@ from hierfl.learning.models.waveform_model import WaveformModel
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.learning.runtime.user_code import is_user_reference
 from hierfl.learning.training.tasks import Reconstruction, add_placeholder_targets
+from hierfl.redaction import hide_value_secrets
 from hierfl.runs.coverage import COVERAGE_KEY
 from hierfl.runs.device_scaling import (
     NO_THRESHOLD_WARNING,
@@ -162,8 +158,10 @@ def _export_folder(
         run_info[POOLED_SCALING_KEY] = True
     run_info |= serialize_records(records)
     config, files = _bundle_encoder_files(run) if with_encoder else (run.config, {})
-    config = _restore_data_root(config, run.folder)
-    _announce_contents(config)
+    config, lines = choose_exported_files(config, run.folder)
+    for line in lines:
+        print(line, flush=True)
+    _warn_of_hidden_secrets(config)
     write_model_folder(destination, to_safetensors(module), config, run.facts, run_info)
     # `start_from` cannot load the two networks of such a model.
     if isinstance(module, GuardedClassifier) and (run.folder / COMMON_MODEL_FOLDER).is_dir():
@@ -188,28 +186,9 @@ def _export_folder(
     )
 
 
-def _restore_data_root(config: Config, folder: Path) -> Config:
-    """Return a model's configuration with the nodes and `data.root`, which model.json lacks.
-
-    A device's model folder in a run of 0.7.0 or earlier can have all nodes' data among its code.
-    """
-    if (folder / RunFiles.CONFIG).is_file():
-        return config
-    no_data = Path(os.devnull)  # null would stand for the current folder
-    for run in folder.resolve().parents[:2]:
-        with suppress(OSError, ValueError, HierflError):
-            stored = read_config((run / RunFiles.CONFIG).read_text(encoding="utf-8"))
-            values = {"edges": stored.edges, "data.root": stored.data.root or no_data}
-            return replace_config_values(config, values)
-    return replace_config_values(config, {"data.root": no_data})
-
-
-def _announce_contents(config: Config) -> None:
-    """Name the files besides code that a model folder gets, and the secrets that it lacks."""
-    for line in list_project_files(drop_cloud_secrets(config)).describe_other_files(to_nodes=False):
-        print(line, flush=True)
+def _warn_of_hidden_secrets(config: Config) -> None:
     settings = config.model_dump(mode="json", include={"model": True, "data": {"dataset"}})
-    if hide_credentials(settings) != settings:
+    if hide_value_secrets("", settings, for_model=True) != settings:
         log.warning(
             "model.json has *** in place of the passwords among the options; if your code needs "
             "one to use the model, let it read an environment variable"
@@ -219,7 +198,7 @@ def _announce_contents(config: Config) -> None:
 def _export_common_model(source: Path, destination: Path, config: Config) -> None:
     """Copy a device's common model into an export, with the export's code."""
     tree = json.loads((source / RunFiles.DESCRIPTION).read_bytes())
-    tree |= hide_credentials({key: tree[key] for key in STORED_CONFIG_KEYS})
+    tree |= hide_value_secrets("", {key: tree[key] for key in STORED_CONFIG_KEYS}, for_model=True)
     with replace_model_folder(destination / COMMON_MODEL_FOLDER, config) as new:
         shutil.copyfile(source / RunFiles.WEIGHTS, new / RunFiles.WEIGHTS)
         (new / RunFiles.DESCRIPTION).write_text(json.dumps(tree, indent=1), encoding="utf-8")

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from hierfl.config import Config, load_config
 from hierfl.config.data_files import list_data_files
+from hierfl.config.exported_files import list_node_patterns
+from hierfl.config.file_notice import find_git_ignored
+from hierfl.config.file_rules import FileRules
 from hierfl.config.project_files import list_project_files
+from hierfl.deploy.containers.user_files import MAX_SINGLE_FILES, MountedUserFiles
 from hierfl.errors import ConfigError
 from tests.marked_projects import write_files
 
@@ -107,9 +114,11 @@ def test_a_listing_of_data_is_whole_but_has_no_keys_or_neighbours() -> None:
     Path("d/a/empty").mkdir()
     Path("d/a/link").symlink_to("../b")
     Path("d/a/loop").symlink_to(".")
-    listing = list_data_files(configure("data.root=d/{name}"), Path("d/a"), ["a"])
-    assert listing.files == (Path("d/a/x/.zarray"),) and Path("d/a/empty") in listing.folders
-    assert [path.name for path in listing.withheld] == [".env", "b.key", "link"]
+    listing = list_data_files(
+        FileRules.from_config(configure("data.root=d/{name}")), Path("d/a"), ["a"]
+    )
+    assert listing.files == [Path("d/a/x/.zarray")] and Path("d/a/empty") in listing.folders
+    assert [path.name for path in listing.withheld] == [".env", "b.key", "link", "loop"]
 
 
 def test_a_vocabulary_beside_a_shared_data_set_is_exported() -> None:
@@ -132,3 +141,108 @@ def test_empty_folders_go_to_their_owners() -> None:
     touch("lab/d/a/cats/.gitkeep lab/d/b/dogs/.gitkeep lab/classes/owls/.gitkeep")
     code = list_project_files(configure("data.root=lab/d/{name}"))
     assert code.list_empty_folders(["a"]) == ["lab/classes/owls", "lab/d/a/cats"]
+
+
+@pytest.mark.parametrize("encoding", ["PEM", "DER"])
+@pytest.mark.parametrize("form", ["PKCS8", "TraditionalOpenSSL"])
+def test_a_named_private_key_stays_and_its_public_key_travels(encoding, form) -> None:
+    key = ec.generate_private_key(ec.SECP256R1())
+    encoding = getattr(serialization.Encoding, encoding)
+    form = getattr(serialization.PrivateFormat, form)
+    Path("lab/a.bin").write_bytes(key.private_bytes(encoding, form, serialization.NoEncryption()))
+    public = key.public_key().public_bytes(
+        encoding, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    Path("lab/b.key").write_bytes(public)
+    code = list_project_files(configure("include_files=[a.bin, '*.key']"))
+    assert code.other_paths == ["lab/b.key"]
+    assert code.warnings == (
+        "include_files names lab/a.bin, which stays behind: has a private key",
+    )
+
+
+def test_a_name_alone_does_not_reach_into_a_run_or_an_environment() -> None:
+    touch("env/pyvenv.cfg env/words.txt out/config.yaml out/metrics.jsonl out/words.txt out/x.txt")
+    code = list_project_files(configure("include_files=[words.txt, out/x.txt]"))
+    assert code.other_paths == ["lab/words.txt", "out/x.txt"]
+
+
+@pytest.mark.parametrize("entry", ["wrods.txt", "../words.txt", "/srv/lab/words.txt", "!note.txt"])
+def test_an_entry_that_matches_nothing_gets_a_warning(entry) -> None:
+    (warning,) = list_project_files(configure(f"include_files=[lab/, '{entry}']")).warnings
+    assert f"{entry} matches no file" in warning
+
+
+def test_a_link_that_is_not_followed_is_named() -> None:
+    touch("disk/scan.png lab/__pycache__/x.pyc lab/.notes")
+    for name, target in {"scans": "../disk", "lost": "nowhere", "up": ".."}.items():
+        Path("lab", name).symlink_to(target)
+    code = list_project_files(configure())
+    assert code.other_paths == ["lab/words.txt"]
+    named = [line.split(":")[0].strip() for line in code.describe_other_files() if "link" in line]
+    assert named == ["lab/scans/", "lab/lost", "lab/up/"] and len(code.describe_other_files()) == 7
+    assert "lab/scans/scan.png" in list_project_files(configure("include_files=[scans]")).paths
+
+
+@pytest.mark.parametrize(
+    ("setting", "own", "former"),
+    [
+        ("data.root=lab/d/{edge}", "lab/d/east/x", "lab/d/north/x"),
+        ("data.root=lab/d/{edge}/{name}", "lab/d/east/a/x", "lab/d/west/a/x"),
+        ("data.root=lab/{role}/site-{name}", "lab/device/site-a/x", "lab/device/site-z/x"),
+        ("data.root=lab/{name}.npz", "lab/a.npz", "lab/z.npz"),
+        ("data.root=lab/{name}", "lab/a/.zarray", "lab/z/x"),
+        ("app={path: lab, node_config: {x: 'd/{partition-id}'}}", "lab/d/0/x", "lab/d/7/x"),
+    ],
+)
+def test_data_of_a_name_that_has_left_go_to_nobody(setting, own, former) -> None:
+    touch(f"{own} {former} lab/inner/__init__.py lab/inner/units.txt")
+    is_app = setting.startswith("app")
+    config = load_config(None, [TREE, setting]) if is_app else configure(setting)
+    code = list_project_files(config)
+    assert code.other_paths == ["lab/inner/units.txt", "lab/words.txt"]
+    assert code.list_paths(config.tree.names) == [*code.paths, own]
+    assert former.removeprefix("lab/") in "".join(code.describe_other_files())
+
+
+def test_a_named_module_of_an_app_brings_its_imports() -> None:
+    table = '[tool.flwr.app]\nfab-include = ["__init__.py"]\nfab-exclude = ["*.txt"]'
+    write_files(Path("lab"), {"pyproject.toml": table, "x.py": "import y", "y.py": "", "z.py": ""})
+    config = load_config(None, [TREE, "app=lab", "include_files=[x.py, words.txt]"])
+    names = [Path(path).name for path in list_project_files(config).paths]
+    assert names == ["__init__.py", "pyproject.toml", "words.txt", "x.py", "y.py"]
+
+
+def test_the_nodes_patterns_choose_the_same_files_with_another_root() -> None:
+    touch("lab/d/a/x.txt lab/[x]*.txt lab/xy.txt " + " ".join(f"lab/p/{n}.png" for n in range(30)))
+    config = configure("data.dataset=lab:load", "data.root=lab/d/{name}")
+    patterns = list_node_patterns(config, [])
+    at_node = configure("data.root=/nowhere", f"include_files={json.dumps(patterns)}")
+    assert len(patterns) == 4
+    assert list_project_files(at_node).paths == list_project_files(config).paths
+
+
+def test_a_container_mounts_the_links_that_leave_its_data() -> None:
+    touch("d/a/rows disk/more d/b/rows d/c/rows")
+    Path("d/a/more").symlink_to("../../disk/more")
+    Path("d/b/latest").symlink_to("rows")
+    for number in range(MAX_SINGLE_FILES + 1):
+        Path(f"d/c/{number}").symlink_to("../../disk/more")
+    files = MountedUserFiles(configure("data.root=d/{name}"), Path("tree.yaml"))
+    parts = [[*map(str, files.list_data_parts(Path("d", name), [name]))] for name in "abc"]
+    assert parts == [["more", "rows"], ["."], ["."]]
+    assert "too many to mount" in "".join(files.iter_remarks())
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "rules", ["p/ !*.json", "lab/p/* !*.json", "lab/p/** !*.json", "* !*/ !*.json", "p/ !p/", "lab"]
+)
+def test_git_ignores_the_same_files(rules) -> None:
+    names = "lab/p/a.json lab/p/b.txt lab/p/q/c.json lab/d.json"
+    touch(names)
+    Path(".gitignore").write_text("\n".join(rules.split()))
+    subprocess.run(["git", "init", "-q"], check=True)
+    git = subprocess.run(["git", "check-ignore", *names.split()], capture_output=True, text=True)
+    found = find_git_ignored(Path(name).absolute() for name in names.split())
+    assert found == {Path(name).absolute() for name in git.stdout.split()}

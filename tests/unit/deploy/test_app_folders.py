@@ -70,7 +70,8 @@ def test_a_topology_in_the_app_s_folder_is_not_copied_with_it(capsys):
     config = load_config(TOPOLOGY, ["app.path=.", *addresses])
     HostFleet(config, Path("hosts.yaml"), topology=TOPOLOGY).print_desired_state(None, None, True)
     shown = capsys.readouterr().out
-    assert "model.py" in shown and "tree.yaml" not in shown and "hosts.yaml" not in shown
+    assert "/model.py" in shown and "/tree.yaml" not in shown and "/hosts.yaml" not in shown
+    assert "tree.yaml, " in shown.partition("These files are left out:")[2]
     assert "saves its files in /var/lib/hierfl/work/cloud on hub" in shown
 
 

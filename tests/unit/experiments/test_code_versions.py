@@ -212,3 +212,24 @@ def test_an_unfinished_trial_of_other_code_starts_again(capsys: pytest.CaptureFi
         list(run_trials([trial], 1, processes))
     assert "0.1-1 starts again, since its code has changed: edited_w" in capsys.readouterr().err
     assert trial.read_summary()["parameters"] == 65 * 2 + 3 * 10
+
+
+@pytest.mark.parametrize(
+    ("layout", "old", "new"),
+    [
+        ("edited_width.py", "edited_net.py", "other.py"),
+        ("edited_width.py", "edited_width.py", "other.py"),
+        ("edited_width.py", "edited_width.py", "edited_width/__init__.py"),
+        ("edited_width/__init__.py", "edited_width", "other"),
+    ],
+)
+def test_a_module_that_is_renamed_comes_from_the_copy(layout, old, new) -> None:
+    os.renames("edited_width.py", layout)
+    config = plan_trial(1).config
+    with freeze_user_code():
+        hashes = hash_user_sources(config)
+        Path(layout).write_text("WIDTH = 9")
+        os.renames(old, new)
+        assert import_object("edited_net:build", "model")()[1].out_features == 4
+        assert hash_user_sources(config) == hashes
+        assert list_project_files(config).read_files().keys() == hashes.keys()

@@ -92,3 +92,23 @@ def test_a_setting_of_the_server_app_is_named_since_devices_see_it():
     hosts = read_inventory(Path("hosts.yaml"), config)
     warning = HostCode(config, hosts, []).describe_other_files()[-1]
     assert "Every host gets db-password of" in warning and "marker" not in warning
+
+
+def test_a_loader_s_root_leads_to_the_data_that_were_sent():
+    fleet = make_fleet()
+    assert list_holders(fleet, "root: /etc/hierfl/code/ward/data/{edge}/{name}") == ["near", "far"]
+    paths = [entry.path for entry in fleet.desired_states[1].entries]
+    assert "/etc/hierfl/code/ward/data/east/a/rows.csv" in paths
+
+
+@pytest.mark.parametrize("cause", ["own folder", "linked part"])
+def test_a_root_that_misses_the_sent_data_gets_a_warning(cause, capsys):
+    if cause == "own folder":
+        Path("hosts.yaml").write_text(FILES["hosts.yaml"].replace("[a]", "[a], data: /srv/rows"))
+    else:
+        Path("disk").mkdir()
+        Path("ward/data/east/a/scans").symlink_to(Path("disk").absolute())
+    fleet = make_fleet()
+    assert list_holders(fleet, "root: /etc/hierfl/code") == ["far"]
+    fleet.print_desired_state(None, None, units=False)
+    assert "warning: on near, data.root does not lead" in capsys.readouterr().out

@@ -1,0 +1,75 @@
+"""The patterns of `include_files`, `fab-include` and `fab-exclude`, as in .gitignore."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+from pathspec import GitIgnoreSpec
+
+from hierfl.errors import ConfigError
+
+
+class FilePatterns:
+    """Patterns that start at a folder.
+
+    Args:
+        key: their key, for errors.
+        patterns: the patterns.
+        folder: an absolute path.
+
+    Raises:
+        ConfigError: if a pattern is not valid.
+    """
+
+    def __init__(self, key: str, patterns: Iterable[str], folder: Path) -> None:
+        self._prefix = os.path.join(folder, "")
+        try:
+            lines = [(text, re.sub(r"^(!?)\./", r"\1/", text)) for text in patterns]
+            self._all = GitIgnoreSpec.from_lines(line for _, line in lines)
+            self._each = {
+                text: GitIgnoreSpec.from_lines([line.removeprefix("!")]) for text, line in lines
+            }
+        except (TypeError, ValueError, re.error) as error:
+            raise ConfigError(key, f"should be patterns as in .gitignore: {error}") from None
+        self._spellings = {
+            text: "/" + re.sub(r"\\(.)", r"\1", line) + "/"
+            for text, line in lines
+            if not line.startswith("!")
+        }
+
+    def __bool__(self) -> bool:
+        return bool(self._each)
+
+    def match_path(self, path: Path) -> bool:
+        """Return whether the patterns choose a path."""
+        return bool(self) and self._match(self._all, path)
+
+    def has_text(self, text: str, file: Path | None = None) -> bool:
+        """Return whether a pattern spells out a text, in which `/` is the start or end of a name.
+
+        With `file`, only the patterns that choose this file count.
+
+        >>> patterns = FilePatterns("", ["lab/*.key"], Path.cwd())
+        >>> [patterns.has_text(text, Path("lab/a.key")) for text in ("/lab/", ".key/", "/a.key/")]
+        [True, True, False]
+        """
+        found = [self._each[one] for one, spelling in self._spellings.items() if text in spelling]
+        if file is None:
+            return bool(found)
+        return any(self._match(spec, file) for spec in found) and self.match_path(file)
+
+    def list_unmatched(self, paths: Collection[str]) -> list[str]:
+        """Return the patterns that match none of some relative paths; a folder's ends in `/`."""
+        return [text for text, spec in self._each.items() if not any(map(spec.match_file, paths))]
+
+    def _match(self, spec: GitIgnoreSpec, path: Path) -> bool:
+        # Data outside of the folder are matched by their absolute path, and so by their name.
+        return spec.match_file(os.path.abspath(path).removeprefix(self._prefix))
+
+
+def escape_pattern(path: str) -> str:
+    """Return the pattern that matches only this relative path."""
+    return "/" + re.sub(r"([][*?\\]| $)", r"\\\1", path)

@@ -1,0 +1,262 @@
+"""Gives each file of a user's project its recipients and a reason, for code and data alike.
+
+A project's folder has code beside data, keys and results. Every command that copies, mounts, hashes
+or exports files walks them with `project_files` or `data_files`, and both ask `FileRules.route`.
+
+What is certain comes first: a private key, this command's topology, a node's data. All else that
+keeps a file at home is a guess, which a pattern of `include_files` overrides by spelling out the
+name that was guessed about. docs/security.md gives the rules.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import NamedTuple
+
+from hierfl.code_copy import compute_once
+from hierfl.config import private_files
+from hierfl.config.code_bundle import SAFE_PATH_PATTERN, is_code
+from hierfl.config.data_owners import DataOwners, find_data_owners, find_innermost
+from hierfl.config.file_patterns import FilePatterns
+from hierfl.config.file_routes import FileReason, FileRoute
+from hierfl.config.folder_entry import FolderEntry
+from hierfl.config.project_dependencies import read_pyproject
+from hierfl.config.schema import Config
+from hierfl.config.tree import CLOUD
+from hierfl.config.user_modules import find_module_source, locate_user_modules
+
+_HIDDEN_SECRET_PATTERN = re.compile(r"\.(env(\..*)?|git|ssh|netrc|hierfl)")
+
+
+class _Guess(NamedTuple):
+    """A reason to stay, and the texts of which a pattern must spell out one to override it."""
+
+    reason: FileReason
+    texts: tuple[str, ...]
+
+
+class FileRules:
+    """The rules for the files of one project.
+
+    Args:
+        config: the topology as the user wrote it; None for an app that has none.
+        folder: the folder of the app, or from which the modules are imported.
+        modules: the user's modules that the topology names; None: the folder is an app's.
+        private: this command's topology, hosts file and the like; none if it does not know them.
+        knows_data: False if the topology's paths are those of another machine.
+
+    Attributes:
+        included: the patterns of `include_files`.
+        key: equal for equal rules.
+
+    Raises:
+        ConfigError: if a pattern or an app's pyproject.toml is not valid.
+    """
+
+    def __init__(
+        self,
+        config: Config | None,
+        folder: Path,
+        modules: Iterable[str] | None,
+        private: Iterable[Path | None] = (),
+        knows_data: bool = True,
+    ) -> None:
+        self.folder = folder
+        self.is_app = modules is None
+        self.modules = [*(modules or ())]
+        self._config = config
+        self._private = {path.expanduser().resolve() for path in private if path is not None}
+        self._knows_data = knows_data
+        self._project = (config.folder or Path()).resolve() if config else folder
+        self._certs = config.security.certs.resolve() if config and config.security.certs else None
+        patterns = config.include_files if config else None
+        self._takes_unnamed = patterns is None
+        self.included = FilePatterns("include_files", patterns or (), folder)
+        project = read_pyproject(folder / "pyproject.toml") if self.is_app else {}
+        table = project.get("tool", {}).get("flwr", {}).get("app", {})
+        self._bundled = FilePatterns("fab-include", table.get("fab-include", ()), folder)
+        self._excluded = FilePatterns("fab-exclude", table.get("fab-exclude", ()), folder)
+        self._overridden: dict[FolderEntry | None, list[_Guess]] = {}
+        data = config and (config.edges, config.app.node_config if config.app else config.data)
+        self._data_key = repr((folder, self.modules, data))
+        self.key = repr((self._data_key, patterns, self._certs, sorted(self._private), knows_data))
+
+    @classmethod
+    def from_config(
+        cls, config: Config, private: Iterable[Path | None] = (), knows_data: bool = True
+    ) -> FileRules:
+        """Return the rules of a topology's app or modules; raise ConfigError if one is missing."""
+        if config.app is not None:
+            return cls(config, config.app.path.expanduser().resolve(), None, private, knows_data)
+        folder, modules = locate_user_modules(config) or (config.folder or Path.cwd(), [])
+        return cls(config, folder, modules, private, knows_data)
+
+    def route(
+        self, entry: FolderEntry, *, as_data: bool = False, is_imported: bool = False
+    ) -> FileRoute:
+        """Return who gets a file or folder, and why. Ask for a folder before its entries.
+
+        Args:
+            entry: the file or folder.
+            as_data: whether it is sent as a part of a node's data, instead of with the code.
+            is_imported: whether a module that `include_files` names imports it.
+
+        Raises:
+            OSError: if a folder cannot be read.
+            ConfigError: if `app.node_config` is wrong.
+        """
+        # Hidden files come first, so that they are not opened.
+        hidden = [*self._guess_hidden(entry, as_data)]
+        if reason := self._find_standing_guess(entry, hidden):
+            return FileRoute(reason)
+
+        is_module = entry.is_file and not as_data and is_code(entry.path.name)
+        head = private_files.read_head(entry.real) if entry.is_file and not is_module else b""
+        if reason := self._find_certain_reason(entry, head):
+            return FileRoute(reason)
+
+        # All nodes need the same modules, so these are looked for in folders of data, too.
+        owners = self._find_owners(entry) if as_data or (entry.is_file and not is_module) else None
+        guesses = [
+            *self._overridden.get(entry.parent, ()),
+            *hidden,
+            *self._guess_kind(entry, head, as_data),
+        ]
+        if owners and not owners.nodes:
+            guesses.append(_Guess(FileReason.UNOWNED_DATA, (f"/{owners.name}/",)))
+        if reason := self._find_standing_guess(entry, guesses):
+            return FileRoute(reason)
+
+        if entry.is_folder and guesses:
+            self._overridden[entry] = guesses
+        if as_data:
+            return FileRoute(FileReason.DATA, owners.nodes if owners and owners.nodes else None)
+        if entry.is_folder:
+            return FileRoute(FileReason.AMONG_CODE, None)
+        return self._route_with_code(entry.path, owners, is_imported)
+
+    def route_empty_folder(self, entry: FolderEntry) -> FileRoute:
+        """Return who gets an empty folder among the code, which counts like a file."""
+        owners = self._find_owners(entry)
+        if owners and not owners.nodes:
+            return FileRoute(FileReason.UNOWNED_DATA)
+        return self._route_with_code(entry.path, owners, is_needed=True)
+
+    def _route_with_code(self, file: Path, owners: DataOwners | None, is_needed: bool) -> FileRoute:
+        """Return the route of a file that nothing keeps at home; `is_needed` beats fab-include."""
+        if self.is_app and file == self.folder / "pyproject.toml":
+            return FileRoute(FileReason.CODE, None)
+        is_named = self.included.match_path(file)
+        is_spelled_out = self.included.has_text(f"/{file.name}/", file)
+        is_bundled = self._bundled.match_path(file)
+        if (self._excluded.match_path(file) and not is_spelled_out) or (
+            self._bundled and not (is_bundled or is_named or is_needed)
+        ):
+            return FileRoute(FileReason.NOT_BUNDLED)
+        if is_code(file.name):
+            return FileRoute(FileReason.NAMED if is_named else FileReason.CODE, None)
+        if owners and owners.nodes and not (owners.is_common and is_spelled_out):
+            if owners.is_read_from_code:
+                return FileRoute(FileReason.DATA, owners.nodes)
+            return FileRoute(FileReason.LOCAL_DATA)
+        if not (is_named or is_bundled or self._takes_unnamed):
+            return FileRoute(FileReason.NOT_NAMED)
+        if not (
+            self._knows_data
+            or is_spelled_out
+            or self.included.has_text(f"/{file.parent.name}/", file)
+        ):
+            return FileRoute(FileReason.POSSIBLE_DATA)
+        return FileRoute(
+            FileReason.NAMED if is_named or is_bundled else FileReason.AMONG_CODE, None
+        )
+
+    def _find_certain_reason(self, entry: FolderEntry, head: bytes) -> FileReason | None:
+        if not (entry.is_file or entry.is_folder):
+            return FileReason.BROKEN_LINK
+        if entry.real in self._private and not self._project.is_relative_to(entry.real):
+            return FileReason.COMMAND_FILE
+        if private_files.has_private_key(head):
+            return FileReason.PRIVATE_KEY
+        # An export does not know the topology's file, so it goes by the edges.
+        if not self._private and private_files.resembles_topology(entry.real, head):
+            edges = tuple(private_files.read_edge_names(entry.real))
+            if self._config is None or edges == self._config.tree.children[CLOUD]:
+                return FileReason.COMMAND_FILE
+        return None
+
+    def _find_standing_guess(self, entry: FolderEntry, guesses: list[_Guess]) -> FileReason | None:
+        """Return the reason of the first guess that no pattern overrides."""
+        file = None if entry.is_folder else entry.path
+        for reason, texts in guesses:
+            keys = (self.included, self._bundled)
+            if not any(patterns.has_text(text, file) for patterns in keys for text in texts):
+                return reason
+        return None
+
+    def _guess_hidden(self, entry: FolderEntry, as_data: bool) -> Iterator[_Guess]:
+        name = entry.path.name
+        if entry.parent is None:
+            return
+        if name == "__pycache__" or name.endswith(".pyc"):
+            if not (as_data and self._is_in_data(entry, as_data)):
+                yield _Guess(FileReason.CACHE, (f"/{name}/", ".pyc/"))
+        elif name.startswith(".") and (
+            _HIDDEN_SECRET_PATTERN.fullmatch(name) or not self._is_in_data(entry, as_data)
+        ):
+            yield _Guess(FileReason.HIDDEN, (f"/{name[:2]}", "/.*"))  # as in a shell
+
+    def _guess_kind(self, entry: FolderEntry, head: bytes, as_data: bool) -> Iterator[_Guess]:
+        name = entry.path.name
+        by_name = (f"/{name}/",)
+        by_suffix = (*by_name, f"*{entry.path.suffix or name}/")
+        if entry.is_file and private_files.resembles_key(entry.real.name, head):
+            yield _Guess(FileReason.LIKE_KEY, by_suffix)
+        if private_files.resembles_topology(entry.real, head):
+            yield _Guess(FileReason.LIKE_TOPOLOGY, by_name)
+        if entry.parent is None:
+            return
+        if private_files.is_backup(name, entry.parent.names) and not self._is_in_data(
+            entry, as_data
+        ):
+            yield _Guess(FileReason.BACKUP, by_suffix)
+        if not entry.is_folder:
+            return
+        is_certs = entry.real == self._certs
+        if reason := private_files.recognize_folder(entry.path, entry.names, is_certs):
+            yield _Guess(reason, by_name)
+        # Such a link usually leads to a disk with data, which no release has sent as code.
+        if entry.is_link and not as_data and not _has_modules(entry.path):
+            yield _Guess(FileReason.LINKED_FOLDER, by_name)
+
+    def _is_in_data(self, entry: FolderEntry, as_data: bool) -> bool:
+        """Return whether an entry is in a folder of data alone, where Zarr has hidden files."""
+        if as_data:
+            return not any(self._project.is_relative_to(up.real) for up in entry.iter_parents())
+        can_be_sent = SAFE_PATH_PATTERN.fullmatch(entry.path.name) and not entry.is_folder
+        return bool(can_be_sent and entry.parent and self._find_owners(entry.parent))
+
+    def _find_owners(self, entry: FolderEntry) -> DataOwners | None:
+        return find_innermost(entry.real, self._owners)
+
+    @cached_property
+    def _owners(self) -> dict[Path, DataOwners]:
+        """The data by path. Finding their links takes a walk, which code alone does not need."""
+        if (config := self._config) is None:
+            return {}
+        sources = filter(None, (find_module_source(self.folder, one) for one in self.modules))
+        code = [(self.folder / source).resolve() for source in sources]
+        return compute_once(self._data_key, lambda: find_data_owners(config, code))
+
+
+def _has_modules(folder: Path) -> bool:
+    """Return whether a module can be imported from a folder, or from a folder below it."""
+    for _, folders, names in os.walk(folder):
+        if any(map(is_code, names)):
+            return True
+        folders[:] = filter(str.isidentifier, folders)
+    return False

@@ -1,0 +1,52 @@
+"""A file or folder that a walk has reached, with the place to which its links lead."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+
+from hierfl.code_copy import is_user_file, is_user_folder, list_user_folder
+
+
+class FolderEntry:
+    """A file, a folder or a broken link. During a sweep, it may exist only in the copy of the code.
+
+    Attributes:
+        path: the path as the walk has taken it.
+        parent: the entry of its folder; None at the walk's start.
+        real: the absolute path without links.
+        is_link: whether its last part is a symbolic link.
+        is_file: whether it is a file, or leads to one.
+        is_folder: the same for a folder; a link back to a folder above it is neither.
+    """
+
+    def __init__(self, path: Path, parent: FolderEntry | None = None) -> None:
+        self.path = path
+        self.parent = parent
+        self.is_link = os.path.islink(path)
+        self.real: Path = (
+            parent.real / path.name if parent and not self.is_link else Path(os.path.realpath(path))
+        )
+        self.is_file = is_user_file(path)
+        is_loop = self.is_link and any(
+            folder.real.is_relative_to(self.real) for folder in self.iter_parents()
+        )
+        self.is_folder = not (self.is_file or is_loop) and is_user_folder(path)
+
+    @cached_property
+    def names(self) -> frozenset[str]:
+        """The names in a folder; raises OSError if it cannot be read."""
+        return frozenset(list_user_folder(self.path))
+
+    def iter_children(self) -> Iterator[FolderEntry]:
+        """Yield a folder's entries by name; raise OSError if it cannot be read."""
+        return (FolderEntry(self.path / name, self) for name in sorted(self.names))
+
+    def iter_parents(self) -> Iterator[FolderEntry]:
+        """Yield the folders above it, up to the walk's start."""
+        folder = self.parent
+        while folder is not None:
+            yield folder
+            folder = folder.parent
