@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from hierfl.config import Config
 from hierfl.config.dotted_keys import flatten_public_config
-from hierfl.config.secrets import hide_credentials
 from hierfl.redaction import HIDDEN
 
 
@@ -12,6 +11,6 @@ def list_run_parameters(config: Config) -> dict[str, object]:
     """Return a topology's values by dotted key, without secrets, logins and nodes' own settings."""
     values = flatten_public_config(config)
     return {
-        key: HIDDEN if key.startswith("app.node_config.") else hide_credentials(value, key)
+        key: HIDDEN if key.startswith("app.node_config.") else value
         for key, value in values.items()
     }

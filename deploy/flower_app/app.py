@@ -32,6 +32,7 @@ from hierfl.link.flower_compat import (
     validate_config,
 )
 from hierfl.loader import import_object
+from hierfl.redaction import hide_value_secrets
 from hierfl.units import format_count
 
 AppConfigValue = bool | float | int | str
@@ -354,7 +355,8 @@ def describe_app_topology(config: Config) -> str:
         lines.append(f"{indent}{node.name}{address}{devices}")
     if app.run_config:
         lines.append("run config:")
-        lines += [f"  {key} = {value!r}" for key, value in app.run_config.items()]
+        shown = hide_value_secrets("app.run_config", app.run_config)
+        lines += [f"  {key} = {value!r}" for key, value in shown.items()]
     if app_section.node_config:
         configs = AppNodeConfigs(config)
         lines.append("keys of the node configs:")  # the values may be passwords

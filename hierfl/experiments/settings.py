@@ -10,7 +10,13 @@ from itertools import product
 from hierfl.config.renamed_keys import find_field_name
 from hierfl.config.sections import Algorithm
 from hierfl.errors import ConfigError
-from hierfl.redaction import HIDDEN, SECRET_KEYS, hide_option_secrets, hide_url_details
+from hierfl.redaction import (
+    HIDDEN,
+    SECRET_KEYS,
+    hide_option_secrets,
+    hide_url_details,
+    hide_value_secrets,
+)
 
 OPENING_BRACKETS = "{[("
 CLOSING_BRACKETS = "}])"
@@ -149,7 +155,8 @@ def hide_unparsed_secrets(text: str) -> str:
     >>> hide_unparsed_secrets("a{lr=1,meter.cloud=read-watts --key 7")
     'a{lr=1,meter.cloud=***'
     """
-    return hide_url_details(_SECRET_VALUE_PATTERN.sub(rf"\1{HIDDEN}", text))
+    text = _SECRET_VALUE_PATTERN.sub(rf"\1{HIDDEN}", text)
+    return hide_url_details(hide_value_secrets("", text))
 
 
 def _hide_variant_values(variant: str) -> str:

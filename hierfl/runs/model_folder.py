@@ -20,12 +20,13 @@ from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
 from hierfl.config.formats import IGNORED_TARGETS_MARK, make_model_header, may_have_own_loader
 from hierfl.config.project_files import list_project_files
-from hierfl.config.secrets import drop_cloud_secrets, hide_credentials
+from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.loader import add_search_folder
 from hierfl.process.replace_file import replace_file, replace_folder
+from hierfl.redaction import hide_value_secrets
 from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY, HOLDS_KEY, find_common_model
 from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
@@ -95,7 +96,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
             RECENT_PAST_KEY in (run_info.get("anomaly_scorer") or ()),
             has_unsorted_classes=list(facts.labels) != sorted(facts.labels),
         ),
-        **hide_credentials(settings),
+        **hide_value_secrets("", settings, for_model=True),
         "input_kind": facts.input_kind,
         "learnt_from": stored_facts,
         # A device's own folder overrides these with `run_info`.
