@@ -10,6 +10,7 @@ services:
     network_mode: none
     volumes:
     - ./examples/demo.yaml:/topology.yaml:ro
+    - cloud-state:/state:ro
     - hierfl-ca:/ca
     - cloud-certs:/certs/cloud
     - east-certs:/certs/east
@@ -26,6 +27,10 @@ services:
       context: .
       dockerfile: deploy/Dockerfile
     pull_policy: build
+    environment:
+      HIERFL_COMPOSE: '{"command": "docker run --rm -u root -v \"$$PWD:$$PWD\" -w \"$$PWD\" hierfl
+        compose examples/demo.yaml --page 127.0.0.1:8080 --stay --build . > compose.yaml", "name":
+        "demo", "hashes": {"nodes": "e22330"}}'
   cloud:
     image: hierfl
     container_name: demo-cloud
@@ -45,6 +50,8 @@ services:
     security_opt: ['no-new-privileges:true', label=disable]
     ports: ['127.0.0.1:8080:8080']
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   east:
     image: hierfl
     container_name: demo-east
@@ -62,6 +69,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   east-0:
     image: hierfl
     container_name: demo-east-0
@@ -79,6 +88,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   east-1:
     image: hierfl
     container_name: demo-east-1
@@ -96,6 +107,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   east-2:
     image: hierfl
     container_name: demo-east-2
@@ -113,6 +126,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   west:
     image: hierfl
     container_name: demo-west
@@ -130,6 +145,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   west-0:
     image: hierfl
     container_name: demo-west-0
@@ -147,6 +164,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   west-1:
     image: hierfl
     container_name: demo-west-1
@@ -164,6 +183,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   west-2:
     image: hierfl
     container_name: demo-west-2
@@ -181,6 +202,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
 networks:
   cloud:
     internal: true

@@ -10,6 +10,7 @@ services:
     network_mode: none
     volumes:
     - ../examples/demo.yaml:/topology.yaml:ro
+    - cloud-state:/state:ro
     - hierfl-ca:/ca
     - cloud-certs:/certs/cloud
     - east-certs:/certs/east
@@ -22,6 +23,9 @@ services:
     - west-2-certs:/certs/west-2
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"command": "hierfl compose ../examples/demo.yaml > compose.yaml", "name":
+        "demo", "hashes": {"nodes": "e22330"}}'
   cloud:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-cloud
@@ -38,6 +42,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   east:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-east
@@ -54,6 +60,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   east-0:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-east-0
@@ -70,6 +78,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   east-1:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-east-1
@@ -86,6 +96,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   east-2:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-east-2
@@ -102,6 +114,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   west:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-west
@@ -118,6 +132,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   west-0:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-west-0
@@ -134,6 +150,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   west-1:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-west-1
@@ -150,6 +168,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
   west-2:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-west-2
@@ -166,6 +186,8 @@ services:
         condition: service_completed_successfully
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
+    environment:
+      HIERFL_COMPOSE: '{"name": "demo"}'
 networks:
   cloud:
     internal: true

@@ -11,6 +11,7 @@ services:
     network_mode: none
     volumes:
     - ../../examples/audience.yaml:/topology.yaml:ro
+    - cloud-state:/state:ro
     - hierfl-ca:/ca
     - cloud-certs:/certs/cloud
     - east-certs:/certs/east
@@ -28,6 +29,10 @@ services:
       context: ../..
       dockerfile: deploy/Dockerfile
     pull_policy: build
+    environment:
+      HIERFL_COMPOSE: '{"command": "docker run --rm -u root -v \"$$PWD/../..:$$PWD/../..\" -w \"$$PWD\"
+        hierfl compose ../../examples/audience.yaml --page 127.0.0.1:8081 --stay --build ../.. > compose.yaml",
+        "name": "audience", "has_later_nodes": true, "hashes": {"nodes": "8d2dce", "links": "5682a3"}}'
   cloud:
     image: hierfl
     container_name: audience-cloud
@@ -47,6 +52,8 @@ services:
     security_opt: ['no-new-privileges:true', label=disable]
     ports: ['127.0.0.1:8081:8081']
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
   east:
     image: hierfl
     container_name: audience-east
@@ -64,6 +71,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
   east-0:
     image: hierfl
     container_name: audience-east-0
@@ -81,6 +90,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
   east-1:
     image: hierfl
     container_name: audience-east-1
@@ -98,6 +109,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
   east-2:
     image: hierfl
     container_name: audience-east-2
@@ -115,6 +128,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
   west:
     image: hierfl
     container_name: audience-west
@@ -132,6 +147,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
   west-0:
     image: hierfl
     container_name: audience-west-0
@@ -145,6 +162,7 @@ services:
     - west-0-state:/state
     environment:
       HIERFL_UPLINK: '*'
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
     user: root
     entrypoint: [hierfl, container, start, --up, 100mbit, --]
     cap_add: [NET_ADMIN, SETGID, SETUID]
@@ -171,6 +189,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
   west-2:
     image: hierfl
     container_name: audience-west-2
@@ -188,6 +208,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
   east-3:
     image: hierfl
     container_name: audience-east-3
@@ -206,6 +228,8 @@ services:
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     pull_policy: never
+    environment:
+      HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
 networks:
   cloud:
     internal: true

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +14,16 @@ from hierfl.config.addresses import is_address, split_address
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.compose_yaml import FlowStyleList, dump_compose_yaml
+from hierfl.deploy.containers.limits import build_service_limits
 from hierfl.deploy.containers.mounts import format_mount_source
 from hierfl.deploy.containers.node_service import BOARD_NETWORK, build_node_service
+from hierfl.deploy.containers.origin import (
+    ORIGIN_VARIABLE,
+    ComposeOrigin,
+    format_file_name,
+    hash_fixed_settings,
+    make_container_prefix,
+)
 from hierfl.deploy.containers.project import (
     DATA_VOLUME,
     MAX_LATER_CONTAINERS,
@@ -26,14 +34,18 @@ from hierfl.deploy.containers.setup_service import DOWNLOAD_NETWORK, build_setup
 from hierfl.deploy.flower_app.app import read_topology_app
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve_config
-from hierfl.quoting import format_bash_command, format_path_argument, format_yaml_comment
+from hierfl.process.container_advice import is_in_container
+from hierfl.quoting import (
+    escape_compose_value,
+    format_bash_command,
+    format_path_argument,
+    format_yaml_comment,
+)
+from hierfl.redaction import hide_option_secrets
 from hierfl.units import join_names
 
 IMAGE_NAME = "hierfl"
 DOCKERFILE = "deploy/Dockerfile"
-
-LATER_PROFILE = "later"
-"""The Compose profile of the nodes that `least` leaves out; `up` starts them only by name."""
 
 PAGE_NETWORK = "_page"
 """The network through which the host reaches the live page; no node can have this name."""
@@ -57,6 +69,9 @@ def render_compose_file(
     stay: bool = False,
     build: Path | None = None,
     internet: bool = False,
+    cpus: Sequence[str] = (),
+    memory: Sequence[str] = (),
+    project_name: str = "",
     report: Callable[[str], None] = lambda line: None,
 ) -> str:
     """Return the text of a Docker Compose file that runs a topology's nodes in containers.
@@ -69,10 +84,14 @@ def render_compose_file(
         build: a copy of hierfl's repository, from which `up` builds the image; None: the image
             must exist.
         internet: whether the cloud and the devices can reach the internet.
+        cpus: limits of the containers' CPU time; see `build_service_limits`.
+        memory: limits of their memory.
+        project_name: the name of the Compose project, with which the names of its containers,
+            networks and volumes begin; "": the topology and the folder name them.
         report: receives what the user must know about this file, one line each.
 
     Raises:
-        ConfigError: if the topology, the address or the folder is wrong.
+        ConfigError: if the topology or another argument is wrong.
     """
     config = load_config(topology, overrides)
     # Validated without TLS: the certificates need not exist until they are mounted.
@@ -81,7 +100,8 @@ def render_compose_file(
         read_topology_app(config, runs_here=False)  # raises if Flower would refuse the app
     project = ComposeProject(config, topology, overrides)
     image = f"${{HIERFL_IMAGE:-{IMAGE_NAME}}}" if build is None else IMAGE_NAME
-    services = _build_services(project, image)
+    prefix = project_name or make_container_prefix(config.name)
+    services = _build_services(project, image, prefix, build_service_limits(project, cpus, memory))
     arguments = [format_path_argument(topology)]
     arguments += [word for text in overrides for word in ("--set", text)]
     if page is not None:
@@ -98,7 +118,16 @@ def render_compose_file(
             if role in INTERNET_NETWORKS:
                 services[name]["networks"].append(INTERNET_NETWORKS[role])
         arguments.append("--internet")
+    arguments += [word for text in cpus for word in ("--cpus", text)]
+    arguments += [word for text in memory for word in ("--memory", text)]
     remarks = [*_iter_remarks(project)]
+    file = format_file_name(project_name)
+    if project_name:
+        _check_project_name(project_name)
+        arguments += ["--project-name", project_name]
+        remarks.append(f"Name this file {file}, and start it with: docker compose -f {file} up")
+    command = f"{_format_program(topology, build)} compose {format_bash_command(arguments)}"
+    _add_origin(services, project, f"{command} > {file}", project_name)
     if config.app is not None:
         remarks += _iter_app_remarks(project, services[CLOUD]["container_name"], internet)
     file_notes = [*project.files.code.describe_other_files(), *project.files.iter_remarks()]
@@ -110,6 +139,7 @@ def render_compose_file(
         *remarks,
     ]
     tree = {
+        **({"name": project_name} if project_name else {}),  # Compose 1 refuses this key
         "services": services,
         "networks": _list_networks(services),
         "volumes": {name: {} for name in _iter_volume_names(project)},
@@ -117,17 +147,18 @@ def render_compose_file(
     return "".join(map(format_yaml_comment, header)) + dump_compose_yaml(tree)
 
 
-def _build_services(project: ComposeProject, image: str) -> dict[str, dict[str, Any]]:
+def _build_services(
+    project: ComposeProject, image: str, prefix: str, limits: dict[str, dict[str, Any]]
+) -> dict[str, dict[str, Any]]:
     """Return all services by name; the first one is the setup, if the project needs it."""
-    services = {name: build_node_service(project, name) for name in project.roles}
+    services = {name: build_node_service(project, name, limits[name]) for name in project.roles}
     for name in services.keys() & project.left_out:
-        services[name]["profiles"] = FlowStyleList([LATER_PROFILE])
+        services[name]["profiles"] = FlowStyleList([layout.LATER_PROFILE])
     if (setup := build_setup_service(project)) is not None:
         setup_name = "_setup" if "setup" in services else "setup"
         for service in services.values():
             service["depends_on"] = {setup_name: {"condition": "service_completed_successfully"}}
         services = {setup_name: setup, **services}
-    prefix = _make_container_prefix(project.config.name)
     return {
         name: {
             "image": image,
@@ -140,11 +171,42 @@ def _build_services(project: ComposeProject, image: str) -> dict[str, dict[str, 
     }
 
 
-def _make_container_prefix(name: str) -> str:
-    """Return a topology's name as a prefix for container names that all engines accept."""
-    valid = re.sub("[^a-z0-9_-]", "-", name.lower())
-    # The hash keeps topologies apart whose names differ only in the replaced characters.
-    return valid if valid == name else f"{valid}-{hashlib.sha256(name.encode()).hexdigest()[:6]}"
+def _check_project_name(name: str) -> None:
+    if not re.fullmatch("[a-z0-9][a-z0-9_-]*", name):
+        hint = "Use lower-case letters and digits, and - or _ between them."
+        raise ConfigError("--project-name", f"Compose does not take the name {name!r}", hint)
+
+
+def _format_program(topology: Path, build: Path | None) -> str:
+    """Return how the user starts hierfl: in its image, if the host may have no Python."""
+    if build is None and not is_in_container():
+        return "hierfl"
+    paths = (Path(os.path.relpath(path)) for path in (topology, build or Path()))
+    top = "$PWD" + "/.." * max(path.parts.count("..") for path in paths)
+    return f'docker run --rm -u root -v "{top}:{top}" -w "$PWD" {IMAGE_NAME}'
+
+
+def _add_origin(
+    services: dict[str, dict[str, Any]], project: ComposeProject, command: str, project_name: str
+) -> None:
+    """Tell the containers what they need to notice a change of the topology, and to give advice."""
+    common = ComposeOrigin(
+        name=project.config.name,
+        project=project_name,
+        has_app=project.config.app is not None,
+        has_later_nodes=bool(project.left_out),
+    )
+    has_secrets = any(hide_option_secrets(text) != text for text in project.overrides)
+    whole = replace(
+        common,
+        command="" if has_secrets else command,  # it is printed into logs
+        overrides=len(project.overrides),
+        hashes=hash_fixed_settings(project),
+    )
+    checkers = services.keys() - project.roles if project.setup_reads_topology else project.roles
+    for name, service in services.items():
+        text = (whole if name in checkers else common).to_text()
+        service.setdefault("environment", {})[ORIGIN_VARIABLE] = escape_compose_value(text)
 
 
 def _publish_page(cloud: dict[str, Any], page: str) -> None:

@@ -6,6 +6,12 @@ TOPOLOGY_PATH = "/topology.yaml"
 CODE_PATH = "/code"
 DATA_PATH = "/data"
 
+STATE_PATH = "/state"
+"""A node's checkpoints and results. In the setup container: those of the cloud, read-only."""
+
+LATER_PROFILE = "later"
+"""The Compose profile of the nodes that `least` leaves out; `up` starts them only by name."""
+
 SETTINGS_PATH = "/settings"
 """The folder of a container's own topology. In the setup container: one for each container."""
 SETTINGS_FILE_NAME = "topology.yaml"

@@ -16,7 +16,7 @@ from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.boards import list_boards
 from hierfl.config.hosts import list_process_nodes
 from hierfl.config.paths import find_model_description
-from hierfl.config.yaml_dialect import format_inline_value
+from hierfl.config.yaml_dialect import format_inline_value, quote_yaml_string
 from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.compose_yaml import FlowStyleList
 from hierfl.deploy.containers.mounts import format_mount_source, format_topology_path
@@ -39,13 +39,15 @@ MAX_RESTARTS = 10
 """The limit of restarts per container, since a misconfigured node would fail forever."""
 
 
-def build_node_service(project: ComposeProject, name: str) -> dict[str, Any]:
-    """Return the keys of a container's service that depend on its nodes.
+def build_node_service(
+    project: ComposeProject, name: str, limits: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the keys of a container's service that depend on its nodes, with those of `limits`.
 
     Raises:
         ConfigError: if a path cannot be mounted.
     """
-    return _NodeServiceBuilder(project, name).build()
+    return _NodeServiceBuilder(project, name).build(limits)
 
 
 class _NodeServiceBuilder:
@@ -68,7 +70,7 @@ class _NodeServiceBuilder:
         self._capabilities: list[str] = []
         self._gateway_keys: dict[str, Any] = {}
 
-    def build(self) -> dict[str, Any]:
+    def build(self, limits: dict[str, Any]) -> dict[str, Any]:
         """Return the service."""
         networks = self._project.list_parents(self._name)
         self._add_topology()
@@ -81,7 +83,7 @@ class _NodeServiceBuilder:
         self._add_app_folders()
         self._add_encoder()
         self._add_link()
-        self._add_core_share()
+        self._add_core_share(has_quota="cpus" in limits)
         if self._role != "device":
             networks.append(self._name)
         if "ports" in self._gateway_keys:
@@ -90,8 +92,9 @@ class _NodeServiceBuilder:
             "command": self._build_command(),
             "restart": f"on-failure:{MAX_RESTARTS}",
             "networks": FlowStyleList(networks),
-            "volumes": [*self._mounts, f"{self._name}-state:/state"],
+            "volumes": [*self._mounts, f"{self._name}-state:{layout.STATE_PATH}"],
             **self._gateway_keys,
+            **limits,
         }
         if empty_folders := self._list_empty_folders():
             service["tmpfs"] = empty_folders  # the host's own folders may be filled later
@@ -111,9 +114,9 @@ class _NodeServiceBuilder:
     def _build_command(self) -> FlowStyleList:
         command = FlowStyleList([self._role, self._topology_path, "--name", self._name])
         if self._role == "cloud":
-            command += ["--out", f"/state/{self._config.name}"]
+            command += ["--out", f"{layout.STATE_PATH}/{self._config.name}"]
         else:
-            command += ["--state", "/state"]
+            command += ["--state", layout.STATE_PATH]
         settings = (f"{key}={value}" for key, value in self._settings.items())
         for text in (*self._overrides, *settings):
             command += ["--set", escape_compose_value(text)]
@@ -215,6 +218,8 @@ class _NodeServiceBuilder:
     def _add_code(self) -> None:
         if self._code_parts:
             self._settings["folder"] = layout.CODE_PATH
+        if (patterns := self._project.files.exported_patterns) is not None:
+            self._settings["include_files"] = f"[{', '.join(map(quote_yaml_string, patterns))}]"
         if self._config.app is not None:
             app_path = f"{layout.CODE_PATH}/{self._project.files.code.app_name}"
             self._settings["app.path"] = format_inline_value(app_path)
@@ -272,10 +277,11 @@ class _NodeServiceBuilder:
             self._mounts.append(f"{layout.HUB_VOLUME}:{layout.ENCODER_PATH}:ro")
             self._environment["HF_HUB_CACHE"] = layout.ENCODER_PATH
 
-    def _add_core_share(self) -> None:
+    def _add_core_share(self, has_quota: bool) -> None:
         if self._config.threads is not None:
             devices = [*self._project.roles.values()].count("device")
-            self._environment[CONTAINERS_VARIABLE] = str(max(1, devices))
+            # A container with a quota stands for a machine, so the quota alone gives its threads.
+            self._environment[CONTAINERS_VARIABLE] = str(1 if has_quota else max(1, devices))
 
     def _add_link(self) -> None:
         links = self._project.list_links(self._name)

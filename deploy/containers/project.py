@@ -22,6 +22,7 @@ from hierfl.deploy.containers.packages import IMAGE_EXTRAS
 from hierfl.deploy.containers.user_files import MountedUserFiles
 from hierfl.learning.models.network_files import find_local_network
 from hierfl.learning.runtime.dataset_sources import DATASET_SOURCES
+from hierfl.process.container_advice import is_in_container
 
 MAX_LATER_CONTAINERS = 10
 """How many of the nodes that `least` leaves out get a service; `devices: any` has 100 names."""
@@ -120,6 +121,11 @@ class ComposeProject:
             for name in self.roles
             if name != CLOUD and select_container_settings(self.config, name).model_dump() != whole
         ]
+
+    @property
+    def setup_reads_topology(self) -> bool:
+        """Whether there is a setup container that has the topology, and so can check it."""
+        return self.creates_certs or bool(self.with_own_settings)
 
     # -- certificates ----------------------------------------------------------------------------
 
@@ -227,4 +233,4 @@ class ComposeProject:
 def _get_host_data_folder() -> Path | None:
     """Return the folder in HIERFL_DATA; None in the image, where the variable is not the host's."""
     folder = os.environ.get("HIERFL_DATA")
-    return Path(folder) if folder and not os.environ.get("HIERFL_CONTAINER") else None
+    return Path(folder) if folder and not is_in_container() else None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from hierfl.config import CLOUD
 from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.compose_yaml import FlowStyleList
 from hierfl.deploy.containers.mounts import format_mount_source
@@ -34,9 +35,10 @@ def build_setup_service(project: ComposeProject) -> dict[str, Any] | None:
     if names := project.with_own_settings:
         options += ["--settings-for", layout.TOPOLOGY_PATH]
         mounts += [f"{name}-settings:{layout.SETTINGS_PATH}/{name}" for name in names]
-    if layout.TOPOLOGY_PATH in options:
+    if project.setup_reads_topology:
         options += [word for text in project.overrides for word in ("--set", text)]
         mounts.append(f"{format_mount_source(project.topology)}:{layout.TOPOLOGY_PATH}:ro")
+        mounts.append(f"{CLOUD}-state:{layout.STATE_PATH}:ro")
     if project.creates_certs:
         mounts.append(f"{layout.AUTHORITY_VOLUME}:{layout.AUTHORITY_PATH}")
         mounts += [f"{name}-certs:{layout.CERTS_PATH}/{name}" for name in project.roles]

@@ -11,6 +11,7 @@ import typer
 
 from hierfl.cli.options import OverridesOption
 from hierfl.errors import ConfigError
+from hierfl.process.container_advice import is_in_container
 
 if TYPE_CHECKING:
     from hierfl.config import Link
@@ -88,19 +89,22 @@ def setup(
     dataset: Annotated[str | None, typer.Option(help="A data set to download.")] = None,
     encoder: Annotated[str | None, typer.Option(help="A network to download from the hub.")] = None,
 ) -> None:
-    """Fill the volumes of a compose file, before its nodes start. What is there is kept.
+    """Check a compose file and fill its volumes, before its nodes start. What is there is kept.
 
     Example: hierfl container setup --certs-for /topology.yaml --dataset mnist
     """
     from hierfl.config import load_config
-    from hierfl.deploy.containers import layout, packages
+    from hierfl.deploy.containers import changes, layout, packages
 
     _require_container()
+    if topology := certs_for or settings_for:
+        changes.check_project_unchanged(topology, sets)
     if certs_for is not None:
         from hierfl.deploy.containers.certificates import distribute_certificates
         from hierfl.units import join_names
 
         config = load_config(certs_for, sets)
+        changes.check_containers_exist(config, sorted(os.listdir(layout.CERTS_PATH)))
         authority = Path(layout.AUTHORITY_PATH)
         names = distribute_certificates(config, authority, Path(layout.CERTS_PATH))
         print(f"certificates for {join_names(names)} are in their volumes", flush=True)
@@ -124,7 +128,7 @@ def setup(
 
 def _require_container() -> None:
     """Refuse to run on a real machine, whose folders and interfaces the commands would change."""
-    if not os.environ.get("HIERFL_CONTAINER"):
+    if not is_in_container():
         raise ConfigError("", "this command runs only inside the containers of `hierfl compose`")
 
 

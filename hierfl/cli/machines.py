@@ -133,6 +133,27 @@ def compose(
         bool,
         typer.Option("--internet", help="Let the cloud and the devices download, as apps may do."),
     ] = False,
+    cpus: Annotated[
+        list[str],
+        typer.Option(
+            metavar="[NAME=]CORES",
+            help="Limit the CPU time of each device, or of one node: 0.5. May be repeated.",
+        ),
+    ] = [],  # noqa: B006
+    memory: Annotated[
+        list[str],
+        typer.Option(
+            metavar="[NAME=]SIZE",
+            help="Limit the memory of each device, or of one node: 512M. May be repeated.",
+        ),
+    ] = [],  # noqa: B006
+    project_name: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Name the containers, networks and volumes, for a second copy on one host.",
+        ),
+    ] = None,
 ) -> None:
     """Print the compose file that runs a topology in containers, one per node.
 
@@ -141,13 +162,24 @@ def compose(
     Example: hierfl compose topology.yaml > compose.yaml
 
     Example: hierfl compose topology.yaml --page 127.0.0.1:8080 --stay > compose.yaml
+
+    Example: hierfl compose topology.yaml --cpus 0.5 --memory 512M > compose.yaml
     """
     from hierfl.deploy.containers.compose import render_compose_file
     from hierfl.redaction import hide_option_secrets
 
     report = partial(print, file=sys.stderr)
     text = render_compose_file(
-        topology, sets, page, stay=stay, build=build, internet=internet, report=report
+        topology,
+        sets,
+        page,
+        stay=stay,
+        build=build,
+        internet=internet,
+        cpus=cpus,
+        memory=memory,
+        project_name=project_name or "",
+        report=report,
     )
     if any(hide_option_secrets(option) != option for option in sets):
         _make_output_private()

@@ -30,10 +30,12 @@ from hierfl.cli import (
     results,
     roles,
 )
+from hierfl.cli.container_nodes import adapt_to_container
 from hierfl.cli.options import insert_default_page_address, upgrade_legacy_args
 from hierfl.cli.run_context import discard_output
 from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error, format_pip_command
+from hierfl.process.container_advice import add_container_advice
 from hierfl.process.file_limits import get_open_file_limit, raise_open_file_limit
 from hierfl.process.held_warnings import hold_warnings
 from hierfl.process.interrupts import INTERRUPTED_EXIT_CODE, install_interrupt_handlers
@@ -119,9 +121,9 @@ PANEL_BY_COMMAND: dict[Callable[..., None], str] = {
     results.evaluate: RESULTS_PANEL,
     results.export: RESULTS_PANEL,
     adaptation.adapt: RESULTS_PANEL,
-    roles.cloud: NODES_PANEL,
-    roles.edge: NODES_PANEL,
-    roles.device: NODES_PANEL,
+    adapt_to_container(roles.cloud): NODES_PANEL,
+    adapt_to_container(roles.edge): NODES_PANEL,
+    adapt_to_container(roles.device): NODES_PANEL,
     roles.join: NODES_PANEL,
     experiments.compare: EXPERIMENTS_PANEL,
     experiments.tune: EXPERIMENTS_PANEL,
@@ -358,5 +360,5 @@ def _find_option_value(option: str, arguments: Sequence[str]) -> str:
 def _report_error(error: HierflError) -> int:
     if error.message:
         with suppress(OSError):  # standard error may be a log file on a full disk
-            print(format_error(error), file=sys.stderr, flush=True)
+            print(format_error(add_container_advice(error)), file=sys.stderr, flush=True)
     return error.exit_code

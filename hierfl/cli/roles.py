@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, TextIO
 import typer
 
 from hierfl.cli.boards import run_board, run_gateway, start_gateway
+from hierfl.cli.container_nodes import describe_new_run, describe_resuming
 from hierfl.cli.options import (
     AcceptLossOption,
     OverridesOption,
@@ -135,7 +136,7 @@ def cloud(
             config = _keep_noise_of_run(config, topology, sets, out)
         config = _keep_settings_of_run(config, given, out)
     if out is not None and is_run_finished(config, out):
-        log.warning("the run in %s is finished", out)
+        log.warning("the run in %s is finished%s", out, "" if launched else describe_new_run(out))
         if not launched:  # otherwise the launcher stops the other nodes
             endpoint = (endpoint or open_page_endpoint(page, published_at)) if stay else None
             _serve_finished_run(config, out, endpoint, stay)
@@ -151,9 +152,7 @@ def cloud(
     }
     endpoint = endpoint or open_page_endpoint(page, published_at)
     wait_for_valid_certificate(config, "cloud")
-    on_interrupt = (
-        "" if launched else "interrupted; to resume, run the same command with --out {out}"
-    )
+    on_interrupt = "" if launched else f"interrupted; to resume, {describe_resuming(out)}"
     with (
         restart_after_run(config, launched, is_first=is_first, folder=out),
         claim_folder_and_warn(config, out, on_interrupt=on_interrupt, **claim_options) as folder,

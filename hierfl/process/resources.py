@@ -26,6 +26,9 @@ CGROUP_MEMORY_FILES = (
 )
 """The files with the memory limit and usage of a control group, in cgroup v2 and v1."""
 
+_NO_MEMORY_LIMIT = 1 << 60
+"""cgroup v1 writes "no limit" as a number above this one."""
+
 
 def read_kernel_file(file: Path) -> str:
     """Return the stripped text of a file in /proc or /sys; "" if it cannot be read."""
@@ -136,6 +139,23 @@ def read_free_memory_of_cgroups(root: Path = Path("/")) -> int | None:
     return min(remainders, default=None)
 
 
+def read_memory_limit(root: Path = Path("/")) -> int | None:
+    """Return the memory limit of this process's control group, in bytes; None without one."""
+    for file, _ in CGROUP_MEMORY_FILES:
+        for folder in find_cgroup_folders(file, root):
+            limit = read_kernel_file(folder / file)
+            if limit.isdecimal() and int(limit) < _NO_MEMORY_LIMIT:
+                return int(limit)
+    return None
+
+
+def find_memory_events(root: Path = Path("/")) -> Path | None:
+    """Return the file in which this process's control group counts kills for lack of memory."""
+    names = "memory.events", "memory.oom_control"  # version 2, or version 1
+    files = (folder / name for name in names for folder in find_cgroup_folders(name, root))
+    return next(files, None)
+
+
 def _read_private_memory() -> int:
     """Return the bytes that this process shares with no other process; 0 if that is unknown."""
     try:
@@ -171,8 +191,7 @@ def read_cgroup_free_memory(files: tuple[Path, Path]) -> int | None:
         files: the group's files with the limit and the usage; see `CGROUP_MEMORY_FILES`.
     """
     limit, use = (file.read_text(encoding="utf-8").strip() for file in files)
-    # cgroup v1 writes "no limit" as a huge number.
-    if limit == "max" or int(limit) >= 1 << 60:
+    if limit == "max" or int(limit) >= _NO_MEMORY_LIMIT:
         return None
     counters = read_kernel_counters(files[0].with_name("memory.stat"))
     # In cgroup v1, only the counters `total_*` include the groups below, as the usage does.

@@ -21,6 +21,13 @@ ACCEPT_LOSS_OPTION = "--accept-loss"
 
 ROUNDS_KEY = "algorithm.rounds"
 
+MAX_VALUE_CHARS = 200
+"""How much of a value a message shows; a pickled strategy has kilobytes."""
+
+
+class LostStateError(ConfigError):
+    """A run can be resumed only with `ACCEPT_LOSS_OPTION`."""
+
 
 def check_resumable(
     config: Config, folder: Path, nodes: Collection[str], accept_loss: bool
@@ -111,8 +118,13 @@ def describe_differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> l
     before = hide_value_secrets("", dict(before))
     now = hide_value_secrets("", dict(now))
     return [
-        f"{key} is {_format_value(now, key)}, was {_format_value(before, key)}" for key in changed
+        f"{key} is {_shorten_value(now, key)}, was {_shorten_value(before, key)}" for key in changed
     ]
+
+
+def _shorten_value(values: Mapping[str, Any], key: str) -> str:
+    text = _format_value(values, key)
+    return text if len(text) <= MAX_VALUE_CHARS else f"{text[:MAX_VALUE_CHARS]}..."
 
 
 def _format_value(values: Mapping[str, Any], key: str) -> str:
@@ -239,8 +251,8 @@ def _check_metrics(metrics: Path, rounds_done: int, checkpoints: Sequence[int]) 
     return [f"{metrics} is damaged: the lines of {what} lost ({numbers})"]
 
 
-def _make_lost_state_error(folder: Path, problem: str, consequence: str) -> ConfigError:
-    return ConfigError(
+def _make_lost_state_error(folder: Path, problem: str, consequence: str) -> LostStateError:
+    return LostStateError(
         "--out",
         f"{folder}: {problem}",
         f"Restore {folder / 'checkpoints'} from a backup, "

@@ -107,8 +107,8 @@ class Engine:
         assert command in list_documented_commands(), f"the manual does not have: {command}"
         return self.run_in_shell(change(command), cwd)
 
-    def run_in_shell(self, command: str, cwd: Path) -> str:
-        """Run a command for Docker with this engine; return what it prints."""
+    def run_in_shell(self, command: str, cwd: Path, fails: bool = False) -> str:
+        """Run a command for Docker with this engine; return what it prints. `fails`: it must."""
         text = self.translate(command)
         done = subprocess.run(
             ["bash", "-ec", text],
@@ -119,8 +119,10 @@ class Engine:
             timeout=COMMAND_LIMIT_S,
             stdin=subprocess.DEVNULL,
         )
-        assert done.returncode == 0, f"{text}\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
-        return done.stdout
+        assert bool(done.returncode) == fails, (
+            f"{text}\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
+        )
+        return done.stdout + (done.stderr if fails else "")
 
     @contextmanager
     def type_in_terminal(self, command: str, cwd: Path, output: Path) -> Iterator[Callable]:
@@ -169,10 +171,10 @@ PODMAN = Engine("podman", "podman-compose")
 class Project:
     """The containers that Compose makes in a folder, by their services."""
 
-    def __init__(self, engine: Engine, folder: Path) -> None:
+    def __init__(self, engine: Engine, folder: Path, name: str = "") -> None:
         self.engine = engine
         self.folder = folder
-        self._filter = f"--filter=label=com.docker.compose.project={folder.name}"
+        self._filter = f"--filter=label=com.docker.compose.project={name or folder.name}"
 
     @contextmanager
     def remove_afterwards(self, down: str = "docker compose down -v") -> Iterator[Project]:

@@ -67,6 +67,19 @@ def build():
     print("the model has", humanize.apnumber(1), "layer")
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
 """
+WASTEFUL_LOADER = """
+import sys
+import torch
+
+def load(root):
+    if "pi-1" in sys.argv:
+        torch.ones(600 << 20, dtype=torch.uint8)
+    if "pi-2" in sys.argv:
+        torch.save({}, root / "cache.pt")
+    rows = torch.randn(200, 2000, generator=torch.Generator().manual_seed(0))
+    labels = (rows[:, 0] > 0).long()
+    return (rows[:150], labels[:150]), (rows[150:], labels[150:])
+"""
 
 
 def with_engines(*engines):
@@ -206,10 +219,45 @@ def test_the_demo_in_a_fresh_clone(engine, clone, direct_demo, tmp_path, record_
     assert {*clone.rglob("*")} == files
 
 
-def check_output_of_the_tutorial(output):
+@with_engines(DOCKER)
+def test_the_tutorials_changes_of_the_demo(engine, clone, tmp_path):
+    """The first run is interrupted, which saves most of its rounds."""
+    demo = Project(engine, clone)
+    topology = clone / "examples/demo.yaml"
+
+    def train_until(words):
+        with engine.type_in_terminal("docker compose up", clone, tmp_path / "output") as read:
+            wait_for(lambda: re.search(words, read()), COMMAND_LIMIT_S)
+            return read()
+
+    with demo.remove_afterwards():
+        train_until("round +1/40")
+        edit(topology, "model: cnn", "model: mlp")
+        edit(topology, "rounds: 40", "rounds: 5")
+        check_output_of_the_tutorial(engine.run_in_shell("docker compose up", clone, fails=True), 1)
+        assert not demo.list_running()
+        demo.type("docker cp demo-cloud:/state/demo run")
+        demo.type("docker compose down -v")
+        assert "round 5/5" in train_until("is finished")
+
+        edit(topology, "devices: 3", "devices: 4")
+        output = engine.run_in_shell("docker compose up", clone, fails=True)
+        check_output_of_the_tutorial(output, 2)
+        demo.type("docker compose down -v")
+        demo.type(re.search("docker run .* > compose.yaml", output)[0])
+        expected = run_directly(topology, tmp_path / "direct")
+        assert f"model {expected}" in train_until("is finished")
+
+
+def edit(file, old, new):
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new, 1))
+
+
+def check_output_of_the_tutorial(output, number=0):
     """Numbers are not compared: they depend on the CPU, and on the nodes that were killed."""
     page = (ROOT / "docs/tutorial-containers.md").read_text()
-    (shown,) = (block.text for block in blocks(page) if block.kind == "text")
+    shown = [block.text for block in blocks(page) if block.kind == "text"][number]
     printed = re.sub(r"(?m)^.*?\|(\x1b\[0m)?", "", output)  # without the containers' names
     assert is_shown(re.sub("[0-9a-f]{64}", "...", shown), printed, with_numbers=False), printed
 
@@ -424,7 +472,74 @@ def test_a_restarted_container_refuses_an_edited_model(project):
             write_network(project.folder, width)
             project.engine("start", *containers)
             project.wait_for_log("cloud", words)
-        assert project.read_log("cloud").count("round 1/3") == 1
+        log = project.read_log("cloud")
+        assert log.count("round 1/3") == log.count(MISMATCH) == 1
+        assert "--out" not in log
+
+
+@with_engines(DOCKER)
+@pytest.mark.parametrize(("insecure", "adviser"), [("false", "setup"), ("true", "cloud")])
+def test_the_printed_commands_start_a_changed_federation(project, tmp_path, insecure, adviser):
+    """Without certificates there is no setup container."""
+    topology = project.folder / "topology.yaml"
+    topology.write_text(f"{TINY_TOPOLOGY}security: {{insecure: {insecure}}}\n")
+    project.engine.run_in_shell("hierfl compose topology.yaml > compose.yaml", project.folder)
+    with project.remove_afterwards():
+        project.type("docker compose up")
+        edit(topology, "[a, b]}", "[c]}, {name: west, devices: [a]}")
+        project.engine.run_in_shell("docker compose up -d", project.folder, adviser == "setup")
+        project.wait_for_log(adviser, "docker compose up")
+        assert project.inspect("cloud", ".RestartCount") == "0"
+        for command in re.findall("(?m)^    ((?:docker|hierfl) .*)", project.read_log(adviser)):
+            project.engine.run_in_shell(command, project.folder)
+        assert f"model {run_directly(topology, tmp_path / 'direct')}" in project.read_log("cloud")
+    (kept,) = project.folder.glob("demo-*")
+    assert summary(kept)["rounds"] == 3
+
+
+@with_engines(DOCKER)
+def test_small_machines_and_a_loader_that_writes(project):
+    tree = yaml.safe_load(TINY_TOPOLOGY) | {
+        "model": "mlp",
+        "threads": "auto",
+        "data": {"dataset": "loading:load", "root": "data"},
+        "edges": [{"name": "east", "devices": ["pi-1", "pi-2"]}],
+    }
+    (project.folder / "topology.yaml").write_text(yaml.safe_dump(tree))
+    (project.folder / "data").mkdir()
+    loader = project.folder / "loading.py"
+    loader.write_text(WASTEFUL_LOADER)
+    project.type(next(line for line in list_documented_commands() if "--cpus" in line))
+    with project.remove_afterwards():
+        project.type("docker compose up -d")
+        project.wait_for_log("pi-2", "Write to /state")
+        project.wait_for_log("pi-1", "pi-1 was killed: out of memory; .* a limit of 512M")
+        project.engine.run_in_shell("docker compose stop", project.folder)
+        edit(loader, "600 << 20", "1")
+        edit(loader, 'root / "cache.pt"', '"/state/cache.pt"')
+        project.type("docker compose up -d")
+        project.wait_for_exit("cloud", "pi-1", "pi-2")
+        assert "out of memory" not in project.read_log("pi-2")
+        for name, threads in (("pi-1", 1), ("pi-2", 2)):
+            project.engine("cp", f"demo-{name}:/state", str(project.folder / name))
+            (record,) = (project.folder / name).glob("*/*.threads")
+            assert int(record.read_text()) == threads
+
+
+@with_engines(DOCKER, PODMAN)
+def test_two_copies_on_one_host(project):
+    (project.folder / "topology.yaml").write_text(TINY_TOPOLOGY)
+    second = Project(project.engine, project.folder, "second")
+    project.type(COMPOSE_IN_IMAGE)
+    second.type(next(line for line in list_documented_commands() if "--project-name" in line))
+    with project.remove_afterwards():
+        with second.remove_afterwards("docker compose -f compose.second.yaml down -v"):
+            project.type("docker compose up -d")
+            second.type("docker compose -f compose.second.yaml up -d")
+            for copy in (project, second):
+                copy.wait_for_log("cloud", "(?s)round 3/3.*nodes that connect later are told so")
+            assert b"<html" in download(f"{AUDIENCE_URL}/report.html")
+        assert b"<html" in download(f"{DEMO_URL}/report.html")
 
 
 @with_engines(DOCKER)

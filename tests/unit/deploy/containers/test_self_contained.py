@@ -49,7 +49,7 @@ def test_a_file_of_the_repository_is_what_its_first_line_prints(file, hierfl, mo
 def test_the_demo_needs_only_the_clone_and_is_published_on_loopback():
     text = (ROOT / "compose.yaml").read_text()
     tree = yaml.safe_load(text)
-    assert "$" not in text
+    assert "$" not in text.replace("$$", "")
     setup = tree["services"].pop("setup")
     assert setup["network_mode"] == "none"
     assert [port for node in tree["services"].values() for port in node.get("ports", ())] == [
@@ -118,8 +118,8 @@ def test_only_nodes_with_a_link_may_change_their_network():
     privileged = [name for name in services if "NET_ADMIN" in services[name].get("cap_add", ())]
     assert privileged == ["a", "west"]
     assert services["a"]["entrypoint"][3:] == ["--up", "100kbit", "--loss", "0.1", "--"]
-    assert services["a"]["environment"] == {"HIERFL_UPLINK": "*"}
-    assert services["west"]["environment"] == {"HIERFL_UPLINK": "cloud"}
+    assert services["a"]["environment"]["HIERFL_UPLINK"] == "*"
+    assert services["west"]["environment"]["HIERFL_UPLINK"] == "cloud"
 
 
 def test_links_of_devices_in_one_container_are_not_ignored_in_silence():
@@ -174,6 +174,7 @@ def test_extras_and_the_encoder_are_installed_before_the_nodes_start():
     assert services["a"]["environment"] == {
         "PYTHONPATH": "/packages/site-packages",
         "HF_HUB_CACHE": "/encoder",
+        "HIERFL_COMPOSE": '{"name": "demo"}',
     }
     Path("owner/network").mkdir(parents=True)
     Path("owner/network/config.json").touch()

@@ -1,0 +1,131 @@
+"""Finds out whether a topology still fits its compose file and volumes, and says what to type."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+
+from hierfl.config import CLOUD, Config, Security, load_config
+from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.kept_settings import restore_derived_values, restore_kept_settings
+from hierfl.config.stored_reading import inherit_reader_settings
+from hierfl.deploy.containers import layout
+from hierfl.deploy.containers.origin import (
+    ComposeOrigin,
+    format_file_name,
+    hash_fixed_settings,
+    make_container_prefix,
+)
+from hierfl.deploy.containers.project import ComposeProject, list_container_roles
+from hierfl.errors import ConfigError, HierflError
+from hierfl.file_names import RunFiles
+from hierfl.planning.plan import resolve_config
+from hierfl.quoting import format_bash_command
+from hierfl.runs.earlier_results import has_results
+from hierfl.runs.folder import describe_config_changes
+from hierfl.units import join_names
+
+
+class OutdatedProjectError(ConfigError):
+    """The compose file or the stored run is from before a change, and no restart can help.
+
+    Args:
+        problem: what has changed.
+        run: the run folder, if its run cannot go on.
+        needs_new_file: whether `hierfl compose` must be run again.
+    """
+
+    def __init__(self, problem: str, run: Path | None, needs_new_file: bool = False) -> None:
+        goal = "to keep the results and begin anew, " if run else ""
+        commands = format_restart_commands(run, needs_new_file)
+        hint = f"Undo the change. Or {goal}type beside the compose file:\n{commands}"
+        super().__init__("", problem, hint)
+
+
+def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
+    """Check a topology against the compose file and the stored run, if this container is to.
+
+    Args:
+        topology: the topology file in the container.
+        overrides: the options `--set` of the container's command.
+
+    Raises:
+        OutdatedProjectError: if the topology does not fit.
+        ConfigError: if it is wrong.
+    """
+    origin = ComposeOrigin.from_environment()
+    if origin.hashes is None:
+        return
+    overrides = overrides[: origin.overrides]
+    config = load_config(topology, overrides)
+    hashes = hash_fixed_settings(ComposeProject(config, topology, overrides))
+    problems = []
+    if changed := sorted({name for name, _ in hashes.items() ^ origin.hashes.items()}):
+        problems.append(f"the compose file is older than the topology's {join_names(changed)}")
+    run = Path(layout.STATE_PATH, origin.name)
+    if differences := _list_run_differences(config, run):
+        problems.append("\n  ".join(["the stored run has other settings:", *differences]))
+    if problems:
+        raise OutdatedProjectError(
+            ", and ".join(problems), run if differences else None, needs_new_file=bool(changed)
+        )
+
+
+def check_containers_exist(config: Config, containers: Sequence[str]) -> None:
+    """Compare a topology with the containers' names, which is all that a file of 0.8.0 tells.
+
+    Raises:
+        OutdatedProjectError: if the run cannot begin with these containers.
+    """
+    missing = [name for name in list_container_roles(config) if name not in containers]
+    known = {*config.tree.names, *config.hosts}
+    if removed := [name for name in containers if name not in known]:
+        problem = f"the compose file has {join_names(removed)}, but the topology does not"
+        raise OutdatedProjectError(problem, None, needs_new_file=True)
+    if missing:
+        problem = f"the compose file has no container for {join_names(missing)}"
+        if config.quorum.devices == config.quorum.edges == 1 and not config.tree.min_children:
+            raise OutdatedProjectError(problem, None, needs_new_file=True)
+        print(f"warning: {problem}; run `hierfl compose` again", file=sys.stderr)
+
+
+def format_restart_commands(run: Path | None, needs_new_file: bool = False) -> str:
+    """Return the commands that replace the containers, as indented lines.
+
+    Args:
+        run: a run folder, which they copy before they delete the volumes; None: the volumes stay.
+        needs_new_file: whether they write the compose file again.
+    """
+    origin = ComposeOrigin.from_environment()
+    file = format_file_name(origin.project)
+    compose = f"docker compose -f {file}" if origin.project else "docker compose"
+    profile = f" --profile {layout.LATER_PROFILE}" if origin.has_later_nodes else ""
+    commands = []
+    if run is not None:
+        prefix = origin.project or make_container_prefix(run.name)
+        copy = f"{prefix}-{datetime.now():%Y%m%d-%H%M%S}"  # `docker cp` overwrites
+        commands.append(format_bash_command(["docker", "cp", f"{prefix}-{CLOUD}:{run}", copy]))
+        if origin.has_app:
+            commands.append(f"docker cp {prefix}-{CLOUD}:{layout.WORK_PATH} {copy}")
+    # Before the file is replaced, since only the old one knows the volumes of removed nodes.
+    commands.append(f"{compose}{profile} down{' -v' if run else ''} --remove-orphans")
+    if needs_new_file:
+        commands.append(origin.command or f"(the `hierfl compose` in line 1 of {file}) > {file}")
+    commands.append(f"{compose} up")
+    loss = ["-v deletes all volumes, also devices' own models and privacy ledgers."] if run else []
+    return "\n".join([*(f"  {command}" for command in commands), *loss])
+
+
+def _list_run_differences(config: Config, run: Path) -> list[str]:
+    """Return the keys for which the cloud would refuse to go on with the run in a folder."""
+    if config.repeat is not None or not has_results(run):
+        return []
+    config = replace_config_values(config, {"security": Security(insecure=True)})
+    try:
+        config = resolve_config(restore_derived_values(config, run) if config.is_noisy else config)
+        config = restore_kept_settings(inherit_reader_settings(config, run, resumes=True), run)
+        return describe_config_changes(config, run / RunFiles.CONFIG)
+    except HierflError:  # the setup lacks the user's own algorithms; the cloud checks again
+        return []

@@ -1,0 +1,141 @@
+"""What the containers say when the topology no longer fits their compose file or their volumes."""
+
+import shutil
+from pathlib import Path
+from string import Template
+
+import pytest
+import yaml
+
+from hierfl.config import load_config
+from hierfl.deploy.containers import layout
+from hierfl.deploy.containers.changes import (
+    OutdatedProjectError,
+    check_containers_exist,
+    check_project_unchanged,
+)
+from hierfl.deploy.containers.compose import render_compose_file
+from hierfl.deploy.containers.origin import ORIGIN_VARIABLE
+from hierfl.planning.plan import resolve_config
+from hierfl.process.container_advice import NODE_VARIABLE
+from hierfl.runs.folder import claim_run_folder
+
+TOPOLOGY = Path("tree.yaml")
+EDGES = "edges: [{name: east, devices: [a, b]}, {name: west, devices: [c]}]\n"
+
+
+@pytest.fixture(autouse=True)
+def compose(tmp_path, monkeypatch):
+    """A function that makes the compose file, and gives this process a service's origin."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(layout, "STATE_PATH", "state")
+    TOPOLOGY.write_text(EDGES)
+
+    def enter_service(*overrides, name="setup", **options):
+        tree = yaml.safe_load(render_compose_file(TOPOLOGY, overrides, **options))
+        text = tree["services"][name]["environment"][ORIGIN_VARIABLE]
+        monkeypatch.setenv(ORIGIN_VARIABLE, Template(text).substitute())
+
+    return enter_service
+
+
+def store_run():
+    with claim_run_folder(resolve_config(load_config(TOPOLOGY)), Path("state/demo")) as (run, _):
+        (run / "metrics.jsonl").write_text('{"round": 1}\n')
+
+
+def find_refusal(text, *overrides):
+    TOPOLOGY.write_text(text)
+    with pytest.raises(OutdatedProjectError) as caught:
+        check_project_unchanged(TOPOLOGY, overrides)
+    return caught.value
+
+
+@pytest.mark.parametrize(
+    ("text", "setting"),
+    [
+        (EDGES.replace("[c]", "[c, d]"), "nodes"),
+        (EDGES.replace("a, b", "a"), "nodes"),
+        (EDGES.replace("west", "north"), "nodes"),
+        (EDGES.replace("a, b", "a").replace("[c]", "[b, c]"), "nodes"),
+        ("edges: [{name: west, devices: [c]}, {name: east, devices: [a, b]}]", "nodes"),
+        (EDGES + "failover: {after: 5}", "nodes"),
+        (EDGES + "model: nets:Net", "modules"),
+        (EDGES + "data: {dataset: mnist}", "data.dataset"),
+        (EDGES + "data: {root: sets}", "data.root"),
+        (EDGES + "links: {device: {up: 1mbit}}", "links"),
+        (EDGES + "threads: auto", "threads"),
+        (EDGES + "notify: echo", "private settings"),
+        (EDGES + "metrics: {tensorboard: true}", "packages"),
+        (EDGES + "start_from: run", "start_from"),
+        (EDGES + "app: shop", "app.path"),
+    ],
+)
+def test_a_change_that_needs_another_file_names_the_command(compose, text, setting):
+    compose(stay=True)
+    error = find_refusal(text)
+    assert error.message.endswith(f"the topology's {setting}")
+    assert error.hint.splitlines()[1:] == [
+        "  docker compose down --remove-orphans",
+        "  hierfl compose tree.yaml --stay > compose.yaml",
+        "  docker compose up",
+    ]
+
+
+@pytest.mark.parametrize("key", ["model: mlp", "data: {dataset: digits}", "algorithm: {rounds: 3}"])
+def test_other_training_needs_only_a_new_run(compose, key):
+    compose()
+    TOPOLOGY.write_text(EDGES + key)
+    check_project_unchanged(TOPOLOGY, [])
+    store_run()
+    check_project_unchanged(TOPOLOGY, [])
+    hint = find_refusal(EDGES).hint
+    assert hint.index("docker cp demo-cloud:state/demo ") < hint.index("docker compose down -v")
+    assert "hierfl compose" not in hint
+
+
+def test_a_node_ignores_its_own_paths_and_options(compose):
+    TOPOLOGY.write_text(EDGES + "data: {root: sets}")
+    compose("security.insecure=true", name="a")
+    Path("inside").mkdir()
+    overrides = ["security.insecure=true", "data.root=/data"]
+    check_project_unchanged(Path(shutil.copy(TOPOLOGY, "inside")), overrides)
+    assert find_refusal(EDGES, *overrides).message.endswith("topology's data.root")
+
+
+def test_the_commands_for_a_second_copy_leave_the_first_alone(compose):
+    compose(project_name="second")
+    store_run()
+    hint = find_refusal(EDGES.replace("west", "north")).hint
+    assert "docker cp second-cloud:" in hint
+    assert "--project-name second > compose.second.yaml" in hint
+    assert hint.count("docker compose") == hint.count("docker compose -f compose.second.yaml") == 2
+
+
+def test_a_command_with_a_secret_is_not_printed(compose):
+    compose("notify=send MARK")
+    hint = find_refusal(EDGES + "threads: 2", "notify=send MARK").hint
+    assert "line 1 of compose.yaml" in hint
+    assert "MARK" not in hint
+
+
+def test_a_file_of_an_earlier_release_is_checked_by_its_containers(capsys):
+    config = load_config(TOPOLOGY)
+    names = ["cloud", "east", "west", "a", "c"]
+    with pytest.raises(OutdatedProjectError, match="no container for b"):
+        check_containers_exist(config, names)
+    with pytest.raises(OutdatedProjectError, match="has d, but"):
+        check_containers_exist(config, [*names, "b", "d"])
+    check_containers_exist(load_config(TOPOLOGY, ["quorum.devices=0.5"]), names)
+    assert "warning: the compose file has no container for b" in capsys.readouterr().err
+
+
+@pytest.mark.medium
+def test_the_cloud_of_such_a_file_advises_no_option(hierfl, monkeypatch):
+    store_run()
+    monkeypatch.setenv("HIERFL_CONTAINER", "1")
+    monkeypatch.setenv(NODE_VARIABLE, "1")
+    result = hierfl("cloud", "tree.yaml", "--set", "model=mlp", "--out", "state/demo")
+    assert result.code == 2
+    assert "docker compose down -v" in result.err
+    assert "--out" not in result.err
