@@ -227,13 +227,30 @@ def _check_certificates(config: Config) -> None:
         load_identity(config, name)
 
 
-def validate(topology: TopologyArgument, sets: OverridesOption = []) -> None:  # noqa: B006
+def validate(
+    topology: TopologyArgument,
+    sets: OverridesOption = [],  # noqa: B006
+    files: Annotated[
+        bool,
+        typer.Option(
+            "--files",
+            help="Show instead which files each node and an export get, and why others stay.",
+        ),
+    ] = False,
+) -> None:
     """Check a topology, and show its tree of nodes and the bytes on each link.
 
     Example: hierfl validate topology.yaml
     """
+    from hierfl.config import load_config
+    from hierfl.preflight.file_listing import print_file_listing, warn_of_named_files
+
+    if files:
+        print_file_listing(load_config(topology, sets), topology)
+        return
     config = _load_runnable_config(topology, sets)
     _warn_of_unstarted_nodes(config)
+    warn_of_named_files(config, topology)
     if config.app is not None:
         from hierfl.deploy.flower_app.app import describe_app_topology
 

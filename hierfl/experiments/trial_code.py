@@ -68,7 +68,7 @@ def warn_of_saved_files(configs: Iterable[Config]) -> Iterator[None]:
 
     On this machine the user's code opens them itself, so no copy can stand in for them.
     """
-    files = {}
+    files: dict[str, Path] = {}
     listed = set()
     for config in configs:
         with suppress(ConfigError, OSError):  # the trial reports what matters of it

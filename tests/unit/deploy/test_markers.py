@@ -1,8 +1,13 @@
-"""Who can read which data, key and secret, in all that hierfl sends, mounts or exports."""
+"""Who can read which data, key and secret, in all that hierfl sends, mounts or exports.
+
+Each test compares for equality, so it also fails if a needed file does not arrive.
+"""
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -16,13 +21,22 @@ from flwr.cli.build import build_fab_from_disk
 
 from hierfl import __version__
 from hierfl.config import load_config
+from hierfl.config.exported_files import list_node_patterns
+from hierfl.config.project_files import list_project_files
 from hierfl.deploy.containers.own_settings import distribute_settings
 from hierfl.deploy.flower import edge_tier
 from hierfl.deploy.flower.invitation import FlowerNode
 from hierfl.deploy.flower.tier_settings import EdgeTierSettings
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.edge.joining import make_free_names
-from tests.marked_projects import LAYOUTS, NODES_BY_HOST, MarkedProject, read_below, write_files
+from tests.marked_projects import (
+    LAYOUTS,
+    MODULE_LAYOUTS,
+    NODES_BY_HOST,
+    MarkedProject,
+    read_below,
+    write_files,
+)
 
 RECORDING_SSH = f"""#!/bin/sh
 for word; do host=$last; last=$word; done
@@ -62,7 +76,7 @@ def test_deploy(project, layout, capsys) -> None:
     # Unlike a built-in reader, a loader may look for a node's data beside itself.
     config = load_config(project.topology, [] if project.is_app else ["data.dataset=marked:load"])
     fleet = HostFleet(config, project.hosts, topology=project.topology)
-    kinds = ["key", "settings"] + ["data"] * (layout in ("package", "src"))
+    kinds = ["key", "settings"] + ["data"] * (layout not in ("flat", "app"))
     for state in fleet.desired_states:
         found = project.find_markers(entry.content or b"" for entry in state.entries)
         assert found == project.list_allowed(state.host.nodes, *kinds)
@@ -112,21 +126,86 @@ def test_compose(project, hierfl) -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("layout", "place"), [*product(LAYOUTS[:3], PLACES)])
+@pytest.mark.parametrize(("layout", "place"), [*product(MODULE_LAYOUTS, PLACES)])
 def test_export(project, layout, hierfl) -> None:
     settings = ("--set", "runtime=memory", "--set", "data.standardize=device")
     done = hierfl("run", project.topology, *settings, "--out", "run")
     assert done.code == 0, done.err
     assert "words.txt, " in hierfl("export", "run", "--out", "common").out
     own = Path("run/checkpoints/a.model")
-    assert project.find_markers(read_below(own)) == {"code", "words"}
-    if layout != "flat":  # 0.7.0 put the whole package there
+    assert project.find_markers(read_below(own)) == project.needed
+    if layout in ("package", "src"):  # 0.7.0 put the whole package there
         shutil.copytree(project.hosts.parent, own / "marked", dirs_exist_ok=True)
     for arguments in (("run", "--name", "a", "--out", "own"), ("common", "--out", "again")):
         sys.modules.pop("marked", None)
         assert (done := hierfl("export", *arguments)).code == 0, done.err
     for folder in ("common", "own", "again"):
-        assert project.find_markers(read_below(Path(folder))) == {"code", "words"}, folder
+        assert project.find_markers(read_below(Path(folder))) == project.needed, folder
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_of_0_8_0", [False, True])
+@pytest.mark.parametrize(("layout", "place"), [("misleading", "inside"), ("named", "inside")])
+def test_an_export_of_a_run_from_elsewhere(project, is_of_0_8_0, hierfl, tmp_path) -> None:
+    config = load_config(project.topology)
+    patterns = (
+        config.include_files if is_of_0_8_0 else list_node_patterns(config, [project.topology])
+    )
+    away = tmp_path / "away"
+    files = list_project_files(config, [project.topology]).read_files(["a", "b"])
+    write_files(away / "code", {path: content.decode() for path, content in files.items()})
+    shutil.copytree("marked/data", away / "data")
+    sets = [f"folder={away}/code", f"data.root={away}/data/{{name}}", "data.standardize=device"]
+    sets += ["runtime=memory", f"include_files={json.dumps(patterns)}"]
+    done = hierfl("run", project.topology, *(f"--set={one}" for one in sets), "--out", "run")
+    assert done.code == 0, done.err
+    shutil.rmtree(away)
+    for out, options in (("common", []), ("own", ["--name", "a"])):
+        sys.modules.pop("marked", None)
+        assert (done := hierfl("export", "run", *options, "--out", out)).code == 0, done.err
+        found = project.find_markers(read_below(Path(out)))
+        if is_of_0_8_0:  # nothing is left to tell that b's rows, which the user named, are data
+            assert {"code"} <= found <= project.needed | ({"data of b"} if patterns else set())
+            assert "only code and named files" in done.out
+        else:
+            assert found == project.needed
+            assert project.find_markers(read_below(Path("run/checkpoints/a.model"))) == found
+
+
+@pytest.mark.parametrize(("layout", "place"), [("named", "elsewhere")])
+def test_validate_lists_each_file_with_its_reason(project, hierfl) -> None:
+    done = hierfl("validate", project.topology, "--files")
+    groups = {}
+    for title, *lines in map(str.splitlines, done.out.split("\n\n")[1:-1]):
+        groups[title] = {re.split("[,:]", line)[0].strip(): line for line in lines}
+    for title, expected in {
+        "To all nodes, and into an export:": project.needed,
+        "To a:": {"data of a"},
+        "To b:": {"data of b"},
+    }.items():
+        files = (project.topology.parent / path for path in groups.pop(title))
+        assert project.find_markers(map(Path.read_bytes, files)) == expected
+    staying = groups.pop("Staying behind:")
+    assert not groups and "no node has this name" in staying["marked/data/gone/rows.csv"]
+    assert "hidden" in staying["marked/.env"] and "virtual" in staying["marked/env/"]
+    for name in ("tree.yaml", "marked/data/b/rows.csv", "marked/deploy/certs/ca.key"):
+        assert f"warning: include_files names {name}, which" in done.err
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("layout", "place"), [("package", "inside")])
+def test_only_the_private_topology_of_a_run_has_passwords(project, hierfl) -> None:
+    rule = "from flwr.serverapp.strategy import FedAvg\ndef make(**options): return FedAvg()"
+    Path("parts.py").write_text(rule)
+    options = "{password: hush1, token: hush2, store: {dsn: 'db=x pwd=hush3'}}"
+    sets = ["--set", "runtime=memory", "--set", f"cloud.strategy={{'parts:make': {options}}}"]
+    for command in (["validate"], ["sweep", "--grid", "seed=1,2", "--out", "runs"]):
+        done = hierfl(command[0], project.topology, *command[1:], *sets)
+        assert done.code == 0 and "hush" not in done.out + done.err, done.err
+    assert Path("runs/seed=1/report.html").exists()
+    for file in filter(Path.is_file, Path("runs").rglob("*")):
+        if b"hush" in file.read_bytes() and "checkpoints" not in file.parts:
+            assert file.name == "config.yaml" and file.stat().st_mode & 0o077 == 0
 
 
 @pytest.mark.parametrize(("layout", "place"), [("app", "elsewhere")])
@@ -154,4 +233,4 @@ def test_an_edge_tier(project, monkeypatch) -> None:
 def test_join(project) -> None:
     pool = make_free_names(load_config(project.topology, ["edges.east.least=1"]), "east", Path())
     found = project.find_markers([pool.select_config("b").encode()])
-    assert found == project.list_allowed(["b"], "settings") - {"code", "words"}
+    assert found == project.list_allowed(["b"], "settings") - project.needed

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import load_config
+from hierfl.config.file_rules import FileRules
 from hierfl.deploy.ssh.trials import data_copies
 from hierfl.deploy.ssh.trials.data_sources import list_copied_paths, select_data_sources
 from hierfl.errors import ConfigError
@@ -42,7 +43,7 @@ def list_selected(*sets: str) -> list[str]:
     return [
         path.relative_to(sources.base).as_posix()
         for top in sources.paths
-        for path in list_copied_paths(config, top, ["a-0"], [], print)
+        for path in list_copied_paths(FileRules.from_config(config), top, ["a-0"], print)
         if path.is_file()
     ]
 
