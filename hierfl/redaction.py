@@ -23,6 +23,11 @@ _CREDENTIAL_KEY_PATTERN = re.compile(
     r"|(data\.dataset\.options|app)\.(.*\.)?token|cloud\.strategy\..*token",
     re.IGNORECASE,
 )
+# Such an option is a secret only if it is a text: `num_secrets: 3` is none.
+_CREDENTIAL_WORD_PATTERN = re.compile(
+    rf"({_CREDENTIAL_NAMES}|private[_-]?key)s?$|password[_-](?!col|env|file|path|var)\w+$",
+    re.IGNORECASE,
+)
 _PARAMETER_PATTERN = re.compile(
     rf"((?:{_CREDENTIAL_NAMES}|[?&]\w*token|\bsig|signature)=)('[^']*'|[^&;\s]+)", re.IGNORECASE
 )
@@ -44,9 +49,12 @@ def is_secret_key(key: str) -> bool:
     return is_listed or _is_credential_key(key)
 
 
-def _is_credential_key(key: str) -> bool:
-    is_column = key.startswith("data.dataset.csv.")
-    return not is_column and _CREDENTIAL_KEY_PATTERN.fullmatch(key) is not None
+def _is_credential_key(key: str, is_text: bool = True) -> bool:
+    if key.startswith("data.dataset.csv.") or ":" in key.rpartition(".")[2]:
+        return False  # the name of a column or of a function
+    return bool(
+        _CREDENTIAL_KEY_PATTERN.fullmatch(key) or (is_text and _CREDENTIAL_WORD_PATTERN.search(key))
+    )
 
 
 def hide_url_passwords(text: str) -> str:
@@ -76,20 +84,25 @@ def hide_value_secrets(key: str, value: Any, *, for_model: bool = False) -> Any:
     {'mlflow': '***', 'otlp': None}
     >>> hide_value_secrets("model", {"url": "db://ana:p/w@db/x?token=7", "dsn": "db=x password=7"})
     {'url': 'db://***@db/x?token=***', 'dsn': 'db=x password=***'}
+    >>> hide_value_secrets("model", {"dbPassword": "x", "api_keys": {"a": "x"}, "secrets": 3})
+    {'dbPassword': '***', 'api_keys': {'a': '***'}, 'secrets': 3}
     >>> options = {"db_password": 7, "pad_token": "_", "from": "hf://lab/net@v2"}
     >>> hide_value_secrets("model", options, for_model=True)
     {'db_password': '***', 'pad_token': '_', 'from': 'hf://lab/net@v2'}
     """
     if isinstance(value, dict):
         prefix = f"{key}." if key else ""
+        is_whole = _is_credential_key(key)  # such as passwords by site
         return {
-            name: hide_value_secrets(f"{prefix}{name}", inner, for_model=for_model)
+            name: hide_value_secrets(
+                key if is_whole else f"{prefix}{name}", inner, for_model=for_model
+            )
             for name, inner in value.items()
         }
     if isinstance(value, list):
         return [hide_value_secrets(key, inner, for_model=for_model) for inner in value]
     if not isinstance(value, str):
-        return HIDDEN if type(value) is int and _is_credential_key(key) else value
+        return HIDDEN if type(value) is int and _is_credential_key(key, is_text=False) else value
     if is_secret_key(key):
         return HIDDEN
     if key == "proxy":  # its scheme may be missing, and its password may have spaces

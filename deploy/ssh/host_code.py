@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
@@ -19,6 +20,9 @@ from hierfl.deploy.ssh.desired_state import locate_data_root
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost
 from hierfl.deploy.ssh.units import list_host_nodes
 from hierfl.units import join_names
+
+_NOTE_PATTERN = re.compile(r"/(\.|readme)", re.IGNORECASE)
+"""Matches what keeps a folder in Git whose data are only on the host."""
 
 _MISSING_DATA_REASONS = (
     FileReason.LINKED_FOLDER,
@@ -85,8 +89,9 @@ class HostCode:
         lines = replace(self.bundle, routes={**self.bundle.routes, **unsent}).describe_other_files()
         if self._roots_by_host:
             lines.append(
-                f"On {join_names([*self._roots_by_host])}, data.root leads to the data that are "
-                "sent with the code. For a host's own data, give it `data` in the hosts file."
+                f"On {join_names([*self._roots_by_host])}, data.root leads all nodes to the data "
+                "that are sent with the code, and not into paths.state. If a host has data of its "
+                "own, give it `data` in the hosts file."
             )
         if self._hosts_with_other_root:
             lines.append(
@@ -142,7 +147,7 @@ class HostCode:
         found = {
             path: route
             for path, route in self.bundle.routes.items()
-            if f"{path}/".startswith(prefix) and not is_code(path) and "/." not in path
+            if f"{path}/".startswith(prefix) and not (is_code(path) or _NOTE_PATTERN.search(path))
         }
         sent = found.keys() & {*self.files, *self.data_by_host[host.name]}
         # Outside of the packages, only the files that include_files names have been looked at.

@@ -11,6 +11,7 @@ from pathlib import Path
 from hierfl.code_copy import read_user_file
 from hierfl.config.file_notice import describe_files, describe_withheld_files, find_git_ignored
 from hierfl.config.file_routes import QUIET_REASONS, FileReason, FileRoute
+from hierfl.config.private_files import has_private_key, read_head
 from hierfl.errors import ConfigError
 
 MAX_CODE_BYTES = 32 << 20
@@ -128,6 +129,11 @@ class UserCodeBundle:
             ],
             "warning: these files are in .gitignore, but are copied (see include_files):": [
                 file for file in others if file in ignored
+            ],
+            "warning: these modules have a private key, but are copied, since they are code:": [
+                self.root / path
+                for path in self.paths
+                if path.endswith(".py") and has_private_key(read_head(self.root / path))
             ],
             "These data lie among the code, and go to each node that reads them:": [
                 self.root / path for path in self.node_data if to_nodes

@@ -49,7 +49,7 @@ def list_data_files(rules: FileRules, path: Path, nodes: Collection[str]) -> Dat
             listing.withheld[entry.path] = route.reason if route.stays else FileReason.OTHERS_DATA
             return
         (listing.folders if entry.is_folder else listing.files).append(entry.path)
-        if entry.is_link and entry.parent:
+        if entry.is_link:
             listing.links.append(entry.path)
         for child in entry.iter_children() if entry.is_folder else ():
             visit(child)

@@ -27,13 +27,11 @@ class DataOwners:
             meant for is not in the topology.
         is_read_from_code: whether they may look for it in their copy of the code.
         is_common: whether the topology gives it to every device alike.
-        name: without nodes, the name of the file or folder.
     """
 
     nodes: frozenset[str]
     is_read_from_code: bool = True
     is_common: bool = False
-    name: str = ""
 
 
 def find_data_owners(config: Config, code: Collection[Path] = ()) -> dict[Path, DataOwners]:
@@ -131,14 +129,14 @@ def _find_unowned_data(
     """
     if not _PLACEHOLDER_PATTERN.search(str(pattern)):
         return {}
-    names = {Path(os.path.realpath(path)): path.name for path in list_fitting_paths(pattern)}
-    kinds = {"folder", *(_describe_kind(path) for path in names if path in present)}
+    paths = {Path(os.path.realpath(path)) for path in list_fitting_paths(pattern)}
+    kinds = {"folder", *(_describe_kind(path) for path in paths if path in present)}
     if pattern.suffix:
         kinds.add("file")
     above_present = {folder for path in present for folder in path.parents}
     return {
-        path: DataOwners(frozenset(), name=name)
-        for path, name in names.items()
+        path: DataOwners(frozenset())
+        for path in paths
         if _describe_kind(path) in kinds
         and not any(place in present for place in (path, *path.parents))
         and not (path in above_present or _has_code(path, code))
@@ -175,7 +173,7 @@ def _add_link_targets(
                 earlier = owners.get(target) or holder or source
                 nodes = source.nodes | earlier.nodes
                 is_common = len(devices) > 1 and nodes >= devices
-                owners[target] = replace(source, nodes=nodes, is_common=is_common, name=target.name)
+                owners[target] = replace(source, nodes=nodes, is_common=is_common)
                 seen.add(target)
                 waiting.append(target)
     linked = {path: found for path, found in owners.items() if found is not given.get(path)}
@@ -188,7 +186,8 @@ def _iter_link_targets(folder: Path, others: Collection[Path]) -> Iterator[Path]
     """Yield where the links below a folder lead, without those in the folders `others`."""
     with suppress(OSError), os.scandir(folder) as entries:
         for entry in entries:
-            if entry.is_symlink():
+            is_junction = entry.is_dir() and os.path.realpath(entry) != entry.path
+            if entry.is_symlink() or is_junction:
                 yield Path(os.path.realpath(entry))
             elif entry.is_dir() and (path := Path(entry)) not in others:
                 yield from _iter_link_targets(path, others)

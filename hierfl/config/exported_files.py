@@ -7,17 +7,15 @@ sends the code names its common files in the nodes' `include_files`, which their
 from __future__ import annotations
 
 import os
-from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from hierfl.config.code_bundle import UserCodeBundle
 from hierfl.config.data_owners import has_only_public_data, list_fitting_paths
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.file_notice import MAX_FILES_OF_KIND
 from hierfl.config.file_patterns import escape_pattern
-from hierfl.config.file_routes import FileReason
+from hierfl.config.file_routes import QUIET_REASONS, FileReason, FileRoute
 from hierfl.config.file_rules import FileRules
 from hierfl.config.project_files import list_code_files, list_project_files
 from hierfl.config.read import read_config
@@ -25,6 +23,9 @@ from hierfl.config.schema import Config
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
+
+MAX_SINGLE_PATTERNS = 100
+"""More files are named by their folders, since the patterns must fit into a command line."""
 
 
 def list_node_patterns(config: Config, private: Iterable[Path | None]) -> tuple[str, ...] | None:
@@ -35,8 +36,9 @@ def list_node_patterns(config: Config, private: Iterable[Path | None]) -> tuple[
     """
     if config.app is not None or has_only_public_data(config):
         return None
-    code = list_project_files(drop_cloud_secrets(config), private)
-    patterns = _make_exact_patterns(code)
+    config = drop_cloud_secrets(config)
+    code = list_project_files(config, private)
+    patterns = _make_exact_patterns(config, code)
     return patterns if patterns or code.node_data else None
 
 
@@ -70,7 +72,9 @@ def choose_exported_files(config: Config, folder: Path) -> tuple[Config, list[st
             "code and named files. If the model reads others, add their paths to include_files "
             f"in {file}"
         )
-        config = replace_config_values(config, {"include_files": _make_exact_patterns(code)})
+        config = replace_config_values(
+            config, {"include_files": _make_exact_patterns(config, code)}
+        )
     return config, lines
 
 
@@ -96,24 +100,45 @@ def _has_local_paths(run: Config, code: Path) -> bool:
     return root.is_relative_to(run.folder) or bool(list_fitting_paths(root))
 
 
-def _make_exact_patterns(code: UserCodeBundle) -> tuple[str, ...]:
+def _make_exact_patterns(config: Config, code: UserCodeBundle) -> tuple[str, ...]:
     """Return the patterns of the files and empty folders that all get, beside imported modules."""
-    routes = {PurePosixPath(path): route for path, route in code.routes.items()}
     common = [
         path
-        for path, route in routes.items()
+        for path, route in code.routes.items()
         if route.nodes is None and route.reason is not FileReason.CODE
     ]
-    kinds = Counter((path.parent, path.suffix) for path in common)
-    mixed = {
-        (path.parent, path.suffix) for path, route in routes.items() if route.nodes is not None
-    }
-    patterns = []
-    for path in common:
-        kind = (path.parent, path.suffix)
-        can_share = path.suffix[1:].isalnum() and path.parent.name and path.name[0] != "."
-        if can_share and kinds[kind] > MAX_FILES_OF_KIND and kind not in mixed:
-            patterns.append(f"{escape_pattern(str(path.parent))}/*{path.suffix}")
-        else:
-            patterns.append(escape_pattern(str(path)))
-    return tuple(dict.fromkeys(patterns))
+    groups: tuple[str, ...] = ()
+    if len(common) > MAX_SINGLE_PATTERNS:
+        # Outside of the packages, the first walk finds the files beside the named ones.
+        routes = _list_routes(config, _group_paths(common, code.routes))
+        groups = _group_paths(common, {**routes, **code.routes})
+        routes = _list_routes(config, groups)
+        common = [path for path in common if path not in routes or routes[path].nodes is not None]
+    return (*groups, *(escape_pattern(path.rstrip("/")) for path in common))
+
+
+def _list_routes(config: Config, patterns: tuple[str, ...]) -> Mapping[str, FileRoute]:
+    config = replace_config_values(config, {"include_files": patterns})
+    return list_code_files(FileRules.from_config(config, knows_data=False)).routes
+
+
+def _group_paths(common: list[str], routes: Mapping[str, FileRoute]) -> tuple[str, ...]:
+    """Return patterns for the folders, or their files of one suffix, that have only these paths."""
+    others = [
+        PurePosixPath(path)
+        for path in routes.keys() - common
+        if routes[path].reason not in QUIET_REASONS
+    ]
+    mixed_folders = {folder for path in others for folder in path.parents}
+    mixed_kinds = {(path.parent, path.suffix) for path in others}
+    patterns = set()
+    for path in map(PurePosixPath, common):
+        if whole := [folder for folder in path.parents[:-1] if folder not in mixed_folders]:
+            patterns.add(f"{escape_pattern(str(whole[-1]))}/")
+        elif (
+            path.parent.name
+            and path.suffix[1:].isalnum()
+            and (path.parent, path.suffix) not in mixed_kinds
+        ):
+            patterns.add(f"{escape_pattern(str(path.parent))}/*{path.suffix}")
+    return tuple(sorted(patterns))

@@ -35,7 +35,7 @@ class FilePatterns:
         except (TypeError, ValueError, re.error) as error:
             raise ConfigError(key, f"should be patterns as in .gitignore: {error}") from None
         self._spellings = {
-            text: "/" + re.sub(r"\\(.)", r"\1", line) + "/"
+            text: "//" + re.sub(r"\\(.)", r"\1", line).strip("/") + "/"
             for text, line in lines
             if not line.startswith("!")
         }
@@ -50,7 +50,7 @@ class FilePatterns:
     def has_text(self, text: str, file: Path | None = None) -> bool:
         """Return whether a pattern spells out a text, in which `/` is the start or end of a name.
 
-        With `file`, only the patterns that choose this file count.
+        `//` is the start of a pattern. With `file`, only patterns that choose it count.
 
         >>> patterns = FilePatterns("", ["lab/*.key"], Path.cwd())
         >>> [patterns.has_text(text, Path("lab/a.key")) for text in ("/lab/", ".key/", "/a.key/")]
@@ -60,6 +60,15 @@ class FilePatterns:
         if file is None:
             return bool(found)
         return any(self._match(spec, file) for spec in found) and self.match_path(file)
+
+    def spell_path(self, path: Path) -> str:
+        """Return the text for `has_text` of a whole path; outside of the folder, of its name."""
+        relative = Path(os.path.abspath(path).removeprefix(self._prefix))
+        return f"/{path.name}/" if relative.is_absolute() else f"//{relative.as_posix()}/"
+
+    def can_match_in(self, folder: Path) -> bool:
+        """Return whether a pattern would choose a file of the right name in a folder."""
+        return any(self.match_path(folder / Path(text).name) for text in self._spellings)
 
     def list_unmatched(self, paths: Collection[str]) -> list[str]:
         """Return the patterns that match none of some relative paths; a folder's ends in `/`."""

@@ -36,7 +36,7 @@ class FileReason(StrEnum):
     BOARD = "a board's folder"
     CERTIFICATES = "keys and certificates"
     RUN = "the results of a run"
-    LINKED_FOLDER = "a link to a folder without modules"
+    LINKED_FOLDER = "behind a link to a folder that is no package"
     UNOWNED_DATA = "fits the pattern of the nodes' data, but no node has this name"
     POSSIBLE_DATA = "may be data, since the run's paths are not this machine's"
 

@@ -81,6 +81,7 @@ class FileRules:
         self._bundled = FilePatterns("fab-include", table.get("fab-include", ()), folder)
         self._excluded = FilePatterns("fab-exclude", table.get("fab-exclude", ()), folder)
         self._overridden: dict[FolderEntry | None, list[_Guess]] = {}
+        self._holds_nodes: dict[FolderEntry, bool] = {}
         data = config and (config.edges, config.app.node_config if config.app else config.data)
         self._data_key = repr((folder, self.modules, data))
         self.key = repr((self._data_key, patterns, self._certs, sorted(self._private), knows_data))
@@ -127,7 +128,9 @@ class FileRules:
             *self._guess_kind(entry, head, as_data),
         ]
         if owners and not owners.nodes:
-            guesses.append(_Guess(FileReason.UNOWNED_DATA, (f"/{owners.name}/",)))
+            top = next((up for up in entry.iter_parents() if up.real in self._owners), entry)
+            path = entry.path if entry.real in self._owners else top.path
+            guesses.append(_Guess(FileReason.UNOWNED_DATA, (self.included.spell_path(path),)))
         if reason := self._find_standing_guess(entry, guesses):
             return FileRoute(reason)
 
@@ -137,17 +140,20 @@ class FileRules:
             return FileRoute(FileReason.DATA, owners.nodes if owners and owners.nodes else None)
         if entry.is_folder:
             return FileRoute(FileReason.AMONG_CODE, None)
-        return self._route_with_code(entry.path, owners, is_imported)
+        return self._route_with_code(entry, owners, is_imported)
 
     def route_empty_folder(self, entry: FolderEntry) -> FileRoute:
         """Return who gets an empty folder among the code, which counts like a file."""
         owners = self._find_owners(entry)
         if owners and not owners.nodes:
             return FileRoute(FileReason.UNOWNED_DATA)
-        return self._route_with_code(entry.path, owners, is_needed=True)
+        return self._route_with_code(entry, owners, is_needed=True)
 
-    def _route_with_code(self, file: Path, owners: DataOwners | None, is_needed: bool) -> FileRoute:
+    def _route_with_code(
+        self, entry: FolderEntry, owners: DataOwners | None, is_needed: bool
+    ) -> FileRoute:
         """Return the route of a file that nothing keeps at home; `is_needed` beats fab-include."""
+        file = entry.path
         if self.is_app and file == self.folder / "pyproject.toml":
             return FileRoute(FileReason.CODE, None)
         is_named = self.included.match_path(file)
@@ -165,11 +171,7 @@ class FileRules:
             return FileRoute(FileReason.LOCAL_DATA)
         if not (is_named or is_bundled or self._takes_unnamed):
             return FileRoute(FileReason.NOT_NAMED)
-        if not (
-            self._knows_data
-            or is_spelled_out
-            or self.included.has_text(f"/{file.parent.name}/", file)
-        ):
+        if not (self._knows_data or self._is_singled_out(entry)):
             return FileRoute(FileReason.POSSIBLE_DATA)
         return FileRoute(
             FileReason.NAMED if is_named or is_bundled else FileReason.AMONG_CODE, None
@@ -182,10 +184,10 @@ class FileRules:
             return FileReason.COMMAND_FILE
         if private_files.has_private_key(head):
             return FileReason.PRIVATE_KEY
-        # An export does not know the topology's file, so it goes by the edges.
+        # An export does not know the topology's file, so it goes by the content.
         if not self._private and private_files.resembles_topology(entry.real, head):
-            edges = tuple(private_files.read_edge_names(entry.real))
-            if self._config is None or edges == self._config.tree.children[CLOUD]:
+            edges = self._config.tree.children[CLOUD] if self._config else None
+            if edges is None or private_files.has_edge_or_secret(entry.real, edges):
                 return FileReason.COMMAND_FILE
         return None
 
@@ -224,14 +226,36 @@ class FileRules:
             entry, as_data
         ):
             yield _Guess(FileReason.BACKUP, by_suffix)
-        if not entry.is_folder:
-            return
         is_certs = entry.real == self._certs
-        if reason := private_files.recognize_folder(entry.path, entry.names, is_certs):
-            yield _Guess(reason, by_name)
-        # Such a link usually leads to a disk with data, which no release has sent as code.
-        if entry.is_link and not as_data and not _has_modules(entry.path):
-            yield _Guess(FileReason.LINKED_FOLDER, by_name)
+        if entry.is_folder and (
+            reason := private_files.recognize_folder(entry.path, entry.names, is_certs)
+        ):
+            # By its name alone, `study/` would also send the run runs/study.
+            yield _Guess(reason, (self.included.spell_path(entry.path),))
+        if not (as_data or is_code(name)):
+            yield from _guess_linked_data(entry)
+
+    def _is_singled_out(self, entry: FolderEntry) -> bool:
+        """Return whether `include_files` means this very file, wherever the data may lie."""
+        file = entry.path
+        for place in (entry, *entry.iter_parents()):
+            if place.parent is None:
+                break
+            if self.included.has_text(self.included.spell_path(place.path), file):
+                is_near = place is entry or place is entry.parent
+                is_of_node = place is not entry and self._has_node_name([place.path.name])
+                return not is_of_node and (is_near or "__init__.py" not in place.names)
+            if place.parent not in self._holds_nodes:
+                self._holds_nodes[place.parent] = self._has_node_name(place.parent.names)
+            if self._holds_nodes[place.parent]:
+                return False
+        return self.included.has_text(f"/{file.name}/", file)
+
+    def _has_node_name(self, names: Iterable[str]) -> bool:
+        """Return whether one of some files is named after a device or an edge."""
+        nodes = self._config.tree.roles.keys() - {CLOUD} if self._config else ()
+        pattern = rf"(?<![^\W_])({'|'.join(map(re.escape, nodes))})(?![^\W_])"
+        return re.search(pattern, "/".join(name for name in names if not is_code(name))) is not None
 
     def _is_in_data(self, entry: FolderEntry, as_data: bool) -> bool:
         """Return whether an entry is in a folder of data alone, where Zarr has hidden files."""
@@ -251,6 +275,14 @@ class FileRules:
         sources = filter(None, (find_module_source(self.folder, one) for one in self.modules))
         code = [(self.folder / source).resolve() for source in sources]
         return compute_once(self._data_key, lambda: find_data_owners(config, code))
+
+
+def _guess_linked_data(entry: FolderEntry) -> Iterator[_Guess]:
+    """A linked folder that is no package is usually a disk with data: only its modules travel."""
+    for link in (entry, *entry.iter_parents()):
+        is_disk = link.is_link and link.is_folder and "__init__.py" not in link.names
+        if is_disk and not (entry.is_folder and _has_modules(entry.path)):
+            yield _Guess(FileReason.LINKED_FOLDER, (f"/{link.path.name}/",))
 
 
 def _has_modules(folder: Path) -> bool:

@@ -17,7 +17,7 @@ class FolderEntry:
         path: the path as the walk has taken it.
         parent: the entry of its folder; None at the walk's start.
         real: the absolute path without links.
-        is_link: whether its last part is a symbolic link.
+        is_link: whether it is a link or a junction below the walk's start.
         is_file: whether it is a file, or leads to one.
         is_folder: the same for a folder; a link back to a folder above it is neither.
     """
@@ -25,11 +25,12 @@ class FolderEntry:
     def __init__(self, path: Path, parent: FolderEntry | None = None) -> None:
         self.path = path
         self.parent = parent
-        self.is_link = os.path.islink(path)
-        self.real: Path = (
-            parent.real / path.name if parent and not self.is_link else Path(os.path.realpath(path))
-        )
         self.is_file = is_user_file(path)
+        place = parent.real / path.name if parent else None
+        # A junction of Windows is a folder that leads elsewhere, but no link to `islink`.
+        is_plain_file = self.is_file and not os.path.islink(path)
+        self.real: Path = place if place and is_plain_file else Path(os.path.realpath(path))
+        self.is_link: bool = place is not None and self.real != place
         is_loop = self.is_link and any(
             folder.real.is_relative_to(self.real) for folder in self.iter_parents()
         )

@@ -13,6 +13,7 @@ from hierfl.config.file_routes import FileReason
 from hierfl.config.nodes import Edge
 from hierfl.config.schema import Config
 from hierfl.file_names import RunFiles
+from hierfl.redaction import hide_value_secrets
 
 _HEAD_BYTES = 1 << 16
 """How much of a file is searched for a key, or for the keys of a topology."""
@@ -53,15 +54,15 @@ def has_private_key(head: bytes) -> bool:
 
 
 def resembles_key(name: str, head: bytes) -> bool:
-    """Return whether a file has the name of a key, and is no text of several short words.
+    r"""Return whether a file has the name of a key, and is no text with several lines of words.
 
-    >>> resembles_key("api.key", b"9f86d081"), resembles_key("answers.key", b"0 dry, 1 wet")
+    >>> resembles_key("api.key", b"9f86d081"), resembles_key("answers.key", b"0 dry\n1 wet")
     (True, False)
     """
     if not _KEY_NAME_PATTERN.fullmatch(name):
         return False
     text = head.decode(errors="replace")
-    return len(text.split()) < 2 or bool(re.search(r"[\w+/=-]{20}|[\0-\x08\ufffd].", text))
+    return "\n" not in text.strip() or bool(re.search(r"[\w+/=-]{20}|[\0-\x08\ufffd].", text))
 
 
 def is_backup(name: str, neighbours: Collection[str]) -> bool:
@@ -122,9 +123,13 @@ def resembles_topology(file: Path, head: bytes) -> bool:
     )
 
 
-def read_edge_names(file: Path) -> list[str]:
-    """Return the names of the cloud's children in a topology; none for any other file."""
-    return _list_edge_names(_parse_mapping(file) or {})
+def has_edge_or_secret(topology: Path, edges: Collection[str]) -> bool:
+    """Return whether a file like a topology has one of these edges, or any secret."""
+    tree = _parse_mapping(topology) or {}
+    return (
+        any(name in edges for name in _list_edge_names(tree))
+        or hide_value_secrets("", tree) != tree
+    )
 
 
 def _may_list_nodes(text: bytes) -> bool:

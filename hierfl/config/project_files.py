@@ -139,6 +139,8 @@ class _CodeWalker:
             if self._suffixes or not (is_candidate and is_empty and can_be_sent):
                 return
             route = self._rules.route_empty_folder(entry)
+        if route.reason in (FileReason.LINKED_FOLDER, FileReason.UNREADABLE):
+            is_candidate = is_candidate or self._rules.included.can_match_in(path)
         if is_candidate:
             self._routes[path] = route
             if entry.is_folder:

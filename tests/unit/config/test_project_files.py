@@ -15,7 +15,7 @@ from hierfl.config.data_files import list_data_files
 from hierfl.config.exported_files import list_node_patterns
 from hierfl.config.file_notice import find_git_ignored
 from hierfl.config.file_rules import FileRules
-from hierfl.config.project_files import list_project_files
+from hierfl.config.project_files import list_code_files, list_project_files
 from hierfl.deploy.containers.user_files import MAX_SINGLE_FILES, MountedUserFiles
 from hierfl.errors import ConfigError
 from tests.marked_projects import write_files
@@ -214,11 +214,11 @@ def test_a_named_module_of_an_app_brings_its_imports() -> None:
 
 
 def test_the_nodes_patterns_choose_the_same_files_with_another_root() -> None:
-    touch("lab/d/a/x.txt lab/[x]*.txt lab/xy.txt " + " ".join(f"lab/p/{n}.png" for n in range(30)))
+    touch("lab/d/a/x.txt lab/[x]*.txt lab/xy.txt " + " ".join(f"lab/p/{n}/x" for n in range(101)))
     config = configure("data.dataset=lab:load", "data.root=lab/d/{name}")
     patterns = list_node_patterns(config, [])
     at_node = configure("data.root=/nowhere", f"include_files={json.dumps(patterns)}")
-    assert len(patterns) == 4
+    assert patterns == ("/lab/*.txt", "/lab/p/")
     assert list_project_files(at_node).paths == list_project_files(config).paths
 
 
@@ -246,3 +246,43 @@ def test_git_ignores_the_same_files(rules) -> None:
     git = subprocess.run(["git", "check-ignore", *names.split()], capture_output=True, text=True)
     found = find_git_ignored(Path(name).absolute() for name in names.split())
     assert found == {Path(name).absolute() for name in git.stdout.split()}
+
+
+def test_a_wide_pattern_sends_neither_a_run_of_that_name_nor_former_data() -> None:
+    touch("runs/lab/config.yaml runs/lab/metrics.jsonl lab/s/a/data/x lab/s/gone/data/x")
+    config = configure("data.root=lab/s/{name}/data", "include_files=[lab/, 'lab/s/*/data/']")
+    assert list_project_files(config).other_paths == ["lab/words.txt"]
+
+
+@pytest.mark.parametrize("pattern", ["lab/d/*/rows", "rows", "lab/d/", "lab/d/a/", "lab/", "*"])
+def test_a_wide_pattern_exports_no_data_of_a_run_from_elsewhere(pattern) -> None:
+    touch("lab/d/a/rows lab/d/gone/rows lab/t/deep/units")
+    config = configure("data.root=/nowhere", f"include_files=['{pattern}', words.txt, lab/t]")
+    code = list_code_files(FileRules.from_config(config, knows_data=False))
+    assert code.other_paths == ["lab/t/deep/units", "lab/words.txt"]
+
+
+def test_only_the_modules_of_a_linked_disk_travel() -> None:
+    touch("disk/split.py disk/patients.csv")
+    Path("lab/disk").symlink_to("../disk")
+    code = list_project_files(configure())
+    assert code.paths == ("lab/__init__.py", "lab/disk/split.py", "lab/words.txt")
+
+
+def test_a_link_beside_the_code_that_a_pattern_could_enter_is_named() -> None:
+    touch("assets/a.json disk/b.json")
+    Path("assets/more").symlink_to("../disk")
+    code = list_project_files(configure("include_files=['assets/**/*.json']"))
+    assert "  assets/more/: behind a link" in "\n".join(code.describe_other_files())
+
+
+def test_secrets_in_named_topologies_logins_and_modules_do_not_leave_in_silence() -> None:
+    texts = {
+        "t.yaml": "notify: mail\nedges: [{name: other, devices: 2}]",
+        "db.key": "ana word",
+        "login.py": 'KEY = """-----BEGIN PRIVATE KEY-----\nAA"""',
+    }
+    write_files(Path("lab"), texts)
+    code = list_project_files(configure("include_files=[lab/, t.yaml]"))
+    assert code.other_paths == ["lab/words.txt"]
+    assert "since they are code:\n  lab/login.py" in "\n".join(code.describe_other_files())

@@ -112,3 +112,8 @@ def test_a_root_that_misses_the_sent_data_gets_a_warning(cause, capsys):
     assert list_holders(fleet, "root: /etc/hierfl/code") == ["far"]
     fleet.print_desired_state(None, None, units=False)
     assert "warning: on near, data.root does not lead" in capsys.readouterr().out
+
+
+def test_a_readme_does_not_lead_a_host_away_from_its_own_data():
+    Path("ward/data/east/a/rows.csv").rename("ward/data/east/a/README.md")
+    assert list_holders(make_fleet(), "root: /etc/hierfl/code") == ["far"]
