@@ -67,6 +67,7 @@ class HierarchicalStrategy:
 
         Raises:
             RunFailed: if fewer edges than the quorum send a valid report.
+            ConfigError: if `cloud.strategy` fails, or has never returned a model.
         """
         self._log_plan()
         while self.rounds.state.round <= self.schedule.rounds and not self.should_stop():
@@ -75,6 +76,7 @@ class HierarchicalStrategy:
             if self.nodes is not None:  # first, so that the round's line has the energy
                 self.nodes.finish_phase()
             self.on_round(result)
+        self.aggregation.check_result(self.rounds.state)
 
     def _run_round(self) -> RoundResult | None:
         """Run the next round; return None if the training stops before its first step."""
@@ -83,8 +85,9 @@ class HierarchicalStrategy:
         aggregation = self.aggregation
 
         # 1. Send the model.
-        aggregation.configure_round(state)
-        requests = self._send_model(state.round)
+        lr = self.schedule.compute_rate(state.round)
+        aggregation.configure_round(state, lr)
+        requests = self._send_model(state.round, lr)
         if self.should_stop():  # devices evaluate a model when they receive it
             return None
 
@@ -112,14 +115,14 @@ class HierarchicalStrategy:
             self.nodes.finish_phase()
         return counts
 
-    def _send_model(self, round_: int) -> list[Message]:
+    def _send_model(self, round_: int, lr: np.float32) -> list[Message]:
         """Send a round's base to the edges; return the requests that start their training."""
         evaluates = self.should_evaluate(round_ - 1)
         # The first base waits for the nodes to start, so rows begin after it, like `wall_s`.
         if round_ > self.earlier_rounds + 1:
             phase = (round_ - 1, EVALUATE_PHASE) if evaluates else (round_, TRAIN_PHASE)
             self._enter_phase(*phase)
-        requests = self.rounds.open_round(self.schedule.compute_rate(round_), evaluates)
+        requests = self.rounds.open_round(lr, evaluates)
         self.on_open()
         return requests
 

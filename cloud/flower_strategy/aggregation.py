@@ -11,25 +11,28 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 
 from hierfl.algorithms.base import Algorithm
-from hierfl.cloud.flower_strategy.checks import check_requests, describe_strategy_limits
-from hierfl.cloud.flower_strategy.loading import load_strategy, report_strategy_errors
-from hierfl.cloud.flower_strategy.node_list import NodeList
-from hierfl.cloud.flower_strategy.pickling import (
-    find_unstorable_parts,
-    pickle_strategy,
-    unpickle_strategy,
+from hierfl.cloud.flower_strategy.buffers import correct_statistics
+from hierfl.cloud.flower_strategy.checks import (
+    LOSS_KEY,
+    check_requests,
+    describe_strategy_limits,
+    list_weight_keys,
 )
-from hierfl.cloud.flower_strategy.records import ModelRecords
+from hierfl.cloud.flower_strategy.errors import VOTE_ADVICE, report_strategy_errors
+from hierfl.cloud.flower_strategy.loading import load_strategy
+from hierfl.cloud.flower_strategy.node_list import NodeList
+from hierfl.cloud.flower_strategy.records import ModelRecords, WatchedMetrics
+from hierfl.cloud.flower_strategy.state import StrategyState, find_unstorable_parts
 from hierfl.config import CLOUD, Config
 from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.errors import ConfigError
-from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY, cap_min_nodes
+from hierfl.flower.strategy_checks import cap_min_nodes
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.numerics.rng import make_keyed_generator
-from hierfl.planning.plan import make_plan
+from hierfl.planning.plan import make_lr_schedule, make_plan
 from hierfl.process.flower_log import silence_flower_log
 from hierfl.protocol.vectors import vector_from_bytes
 from hierfl.rounds.aggregation import Aggregation, ChildResult, ModelUpdate, RoundReports
@@ -39,7 +42,12 @@ from hierfl.units import format_count, join_names
 
 _REPLY_HINT = (
     'A reply has the model, ["edge"]["name"], and the metrics num-examples and train_loss; the '
-    "loss is missing with `privacy` or `report_loss: false`."
+    "loss is missing with `privacy` or `report_loss: false`.\n"
+    f"For clients' own metrics, {VOTE_ADVICE}."
+)
+_CONFIG_HINT = (
+    "The config has only lr, and the strategy's `start` is not called.\n"
+    f"For your own, {VOTE_ADVICE}."
 )
 
 
@@ -79,17 +87,24 @@ class FlowerAggregation(Aggregation):
         self._children = dict(enumerate(config.tree.children[CLOUD], start=1))
         self._requests: dict[int, Message] = {}
         self._has_checkpoints = config.runtime != "memory"
-        self._unstorable: list[str] | None = None
+        self._buffer_layout = model.buffer_layout
         with self._call_strategy("__init__", 0):
-            self._strategy = load_strategy(config.cloud.strategy)
+            self._kept = StrategyState(load_strategy(config.cloud.strategy))
         if stored:
             hint = "Resume with the code and the packages with which the run began."
             with report_strategy_errors("restoring its state", hint):
-                self._strategy = unpickle_strategy(stored, self._strategy)
+                self._kept = StrategyState.from_bytes(stored, self._kept.strategy)
+            self._warn_of_unstored_parts()
+        self._strategy = self._kept.strategy
         self._warn(*describe_strategy_limits(self._strategy, algorithm))
 
-    def configure_round(self, state: ParentState) -> None:
+    def configure_round(self, state: ParentState, lr: np.float32) -> None:
         """Call the strategy's `configure_train`, and check its messages."""
+        kept = self._kept
+        rate = float(str(lr))  # 0.01, and not 0.009999999776
+        if kept.config.get("lr") == kept.lr:  # as in Flower, a strategy's own value stays
+            kept.config["lr"] = rate
+            kept.lr = rate
         if lowered := cap_min_nodes(self._strategy, len(self._children)):
             self._warn(
                 f"{', '.join(lowered)}: lowered to the cloud's "
@@ -98,10 +113,10 @@ class FlowerAggregation(Aggregation):
             )
         model = self._records.make_record(state.base + state.residual, state.buffers)
         grid = cast(Grid, NodeList(self._children))
-        with self._call_strategy("configure_train", state.round):
+        with self._call_strategy("configure_train", state.round, _CONFIG_HINT):
             given = ArrayRecord(dict(model))  # the strategy may change this record
-            requests = [*self._strategy.configure_train(state.round, given, ConfigRecord(), grid)]
-            warnings = check_requests(requests, model, self._children)
+            requests = [*self._strategy.configure_train(state.round, given, kept.config, grid)]
+            warnings = check_requests(requests, model, self._children, rate, kept.statistics)
         if not requests and state.round == 1:
             raise ConfigError(
                 STRATEGY_KEY,
@@ -110,46 +125,86 @@ class FlowerAggregation(Aggregation):
             )
         self._warn(*warnings)
         self._requests = {request.metadata.dst_node_id: request for request in requests}
-        if self._has_checkpoints and self._unstorable is None:
-            self._check_storage()
+        if self._has_checkpoints and state.round == 1:
+            kept.left_out = find_unstorable_parts(self._strategy)
+            self._warn_of_unstored_parts()
 
     def aggregate(self, state: ParentState, reports: RoundReports) -> ModelUpdate:
         """Call the strategy's `aggregate_train` with the replies in the topology's order."""
         if not _is_mean_of_changes(reports):
             self._warn("it replaces the way in which `algorithm.name` combines several edges")
         weights = state.base + state.residual
-        replies = [
-            self._make_reply(node_id, reports.children[name], weights, state.buffers.size)
+        children = {
+            node_id: reports.children[name]
             for node_id, name in self._children.items()
             if node_id in self._requests and name in reports.children
+        }
+        missed: set[str] = set()
+        replies = [
+            self._make_reply(node, child, weights, missed) for node, child in children.items()
         ]
         self._requests = {}
         with self._call_strategy("aggregate_train", state.round, _REPLY_HINT):
-            arrays, returned_metrics = self._strategy.aggregate_train(state.round, replies)
+            result = self._strategy.aggregate_train(state.round, replies)
+        with report_strategy_errors(
+            f"reading the result of {type(self._strategy).__name__}.aggregate_train",
+            "Return a pair: an ArrayRecord or None, and a MetricRecord or None.",
+        ):
+            arrays, returned_metrics = result
             metrics = nan_to_none(dict(MetricRecord(dict(returned_metrics or {}))))
             if arrays is None:
                 self._warn(f"round {state.round} is lost: aggregate_train returned no model")
                 new_weights = weights
                 buffers = state.buffers
             else:
-                new_weights, buffers = self._records.read_record(arrays)
-                self._warn(*self._records.describe_problems(arrays))
+                new_weights, buffers = self._read_model(arrays, state, [*children.values()])
+                self._kept.has_given_model = True
+        if missed:
+            self._warn(
+                f"it looks for metrics that replies lack ({join_names(sorted(missed))}); for "
+                f"clients' own metrics, {VOTE_ADVICE}"
+            )
         return ModelUpdate(new_weights - weights, buffers, metrics, self._store_strategy())
 
+    def check_result(self, state: ParentState) -> None:
+        """Raise ConfigError if every round was lost."""
+        if state.round > 1 and not self._kept.has_given_model:
+            raise ConfigError(
+                STRATEGY_KEY,
+                f"{type(self._strategy).__name__}.aggregate_train returned no model in "
+                f"{format_count(state.round - 1, 'round')}, so nothing was learnt",
+                f"It gets one reply from each edge, here at most {len(self._children)}. Check "
+                "whether its options need more.",
+            )
+
+    def _read_model(
+        self, arrays: ArrayRecord, state: ParentState, children: list[ChildResult]
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return the weights and the buffers that the run takes of the strategy's model."""
+        weights, buffers = self._records.read_record(arrays)
+        statistics = self._kept.statistics
+        if correct_statistics(self._buffer_layout, buffers, state.buffers, children, statistics):
+            self._warn(
+                f"it moves statistics ({join_names(sorted(statistics))}) out of the range of the "
+                "edges' values, so these get the edges' weighted mean"
+            )
+        self._warn(*self._records.describe_problems(arrays, buffers))
+        return weights, buffers
+
     def _make_reply(
-        self, node_id: int, child: ChildResult, weights: np.ndarray, buffer_size: int
+        self, node_id: int, child: ChildResult, weights: np.ndarray, missed_metrics: set[str]
     ) -> Message:
         assert child.change is not None
         request = self._requests[node_id]
         examples = int(child.examples) if child.examples.is_integer() else child.examples
-        metrics = MetricRecord({DEFAULT_WEIGHT_KEY: examples})
+        metrics = dict.fromkeys(list_weight_keys(self._strategy), examples)
         if self._config.report_loss:
-            metrics["train_loss"] = child.loss
-        buffers = vector_from_bytes(child.buffers, buffer_size)
+            metrics[LOSS_KEY] = child.loss
+        buffers = vector_from_bytes(child.buffers, self._buffer_layout.d)
         model_key = next(iter(request.content.array_records), "arrays")
         content = RecordDict()
         content[model_key] = self._records.make_record(weights + child.change, buffers)
-        content["metrics"] = metrics
+        content["metrics"] = WatchedMetrics(metrics, missed_metrics)
         content["edge"] = ConfigRecord({"name": self._children[node_id]})
         return Message(content, reply_to=request)
 
@@ -157,22 +212,17 @@ class FlowerAggregation(Aggregation):
         """Return the strategy's state for the next checkpoint."""
         if not self._has_checkpoints:
             return b""
-        try:
-            return pickle_strategy(self._strategy, self._unstorable or ())
-        except Exception:  # any round can give the strategy a new attribute
-            return pickle_strategy(self._strategy, self._check_storage())
+        stored = self._kept.to_bytes()
+        self._warn_of_unstored_parts()
+        return stored
 
-    def _check_storage(self) -> list[str]:
-        """Return the parts of the strategy that checkpoints leave out, and warn of them."""
-        unstorable = find_unstorable_parts(self._strategy)
-        self._unstorable = unstorable
-        if unstorable:
+    def _warn_of_unstored_parts(self) -> None:
+        if unstorable := self._kept.left_out:
             self._warn(
                 f"a part of its state cannot be stored ({join_names(unstorable)}), so a "
                 "resumed run makes it anew and may end with another model; define __getstate__ and "
                 "__setstate__ for pickle"
             )
-        return unstorable
 
     @contextmanager
     def _call_strategy(self, method: str, round_: int, hint: str | None = None) -> Iterator[None]:
@@ -203,7 +253,8 @@ def try_strategy(config: Config, model: FlatModel) -> list[str]:
         ensure_task_identity(DEFAULT_RUN_ID)
         algorithm = make_plan(config, model.layout, model.buffer_layout.d).algorithm
         state = ParentState.from_initial_model(algorithm, model.weights, model.buffers())
-        FlowerAggregation(config, model, algorithm, warnings.append).configure_round(state)
+        lr = make_lr_schedule(config, model.steepness).compute_rate(1)
+        FlowerAggregation(config, model, algorithm, warnings.append).configure_round(state, lr)
     return warnings
 
 

@@ -9,11 +9,18 @@ from flwr.serverapp.strategy import Strategy
 
 from hierfl.algorithms.base import Algorithm
 from hierfl.algorithms.opening import EmptyRoundOpening, get_round_opening
+from hierfl.cloud.flower_strategy.errors import VOTE_ADVICE
 from hierfl.cloud.flower_strategy.records import is_close
 from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.errors import ConfigError
-from hierfl.flower.strategy_checks import find_per_model_strategy, unwrap_strategy
+from hierfl.flower.strategy_checks import (
+    DEFAULT_WEIGHT_KEY,
+    find_per_model_strategy,
+    unwrap_strategy,
+)
 from hierfl.units import join_names
+
+LOSS_KEY = "train_loss"
 
 MODEL_TOLERANCE = 1e-5
 """A strategy's own copy of the model differs from the cloud's by rounding errors."""
@@ -26,10 +33,19 @@ _REMEDIES_BY_REFUSED_SETTING = {
 
 _UNCALLED_FUNCTIONS = (
     "start",
+    "configure_fit",
+    "aggregate_fit",
     "configure_evaluate",
     "aggregate_evaluate",
     "evaluate_metrics_aggr_fn",
 )
+
+
+def list_weight_keys(strategy: Strategy) -> list[str]:
+    """Return the metrics under which a reply has its number of samples, Flower's default first."""
+    keys = [getattr(layer, "weighted_by_key", None) for layer in unwrap_strategy(strategy)]
+    own_keys = (key for key in keys if isinstance(key, str) and key != LOSS_KEY)
+    return [*dict.fromkeys([DEFAULT_WEIGHT_KEY, *own_keys])]
 
 
 def describe_strategy_limits(strategy: Strategy, algorithm: Algorithm) -> Iterator[str]:
@@ -45,7 +61,12 @@ def describe_strategy_limits(strategy: Strategy, algorithm: Algorithm) -> Iterat
     if unused:
         yield (
             f"the cloud does not use its {', '.join(unused)}; `algorithm.rounds` sets the rounds, "
-            "and `evaluate` the evaluation"
+            f"and `evaluate` the evaluation; {VOTE_ADVICE}"
+        )
+    if own_keys := list_weight_keys(strategy)[1:]:
+        yield (
+            f"its weighted_by_key ({join_names(own_keys)}) gets an edge's number of samples; for "
+            f"clients' own metrics, {VOTE_ADVICE}"
         )
     exchanges_gradients = not isinstance(get_round_opening(algorithm), EmptyRoundOpening)
     corrects_drift = exchanges_gradients or algorithm.sizes().edges
@@ -62,7 +83,11 @@ def describe_strategy_limits(strategy: Strategy, algorithm: Algorithm) -> Iterat
 
 
 def check_requests(
-    requests: Sequence[Message], model: ArrayRecord, node_ids: Collection[int]
+    requests: Sequence[Message],
+    model: ArrayRecord,
+    node_ids: Collection[int],
+    lr: float,
+    statistics: Collection[str],
 ) -> list[str]:
     """Return warnings about the messages of `configure_train`.
 
@@ -70,6 +95,8 @@ def check_requests(
         requests: the messages.
         model: the model that the strategy was given.
         node_ids: the cloud's children.
+        lr: the learning rate with which the devices train.
+        statistics: the buffers in which a strategy's own copy of the model may differ.
 
     Raises:
         ConfigError: if the replies would not be what the strategy takes them for.
@@ -81,10 +108,12 @@ def check_requests(
             f"configure_train made messages for the nodes {addressed!r:.80}",
             "Make at most one for each of grid.get_node_ids().",
         )
+    first = next((sent for one in requests for sent in one.content.array_records.values()), model)
+    expected = ArrayRecord({**model, **{name: first[name] for name in statistics if name in first}})
     ignored = set[str]()
     for request in requests:
         content = request.content
-        if not all(_is_same_model(sent, model) for sent in content.array_records.values()):
+        if not all(_is_same_model(sent, expected) for sent in content.array_records.values()):
             raise ConfigError(
                 STRATEGY_KEY,
                 "configure_train sends other arrays than the global model, from which all edges "
@@ -99,14 +128,19 @@ def check_requests(
                 if record.get(setting):
                     problem = f"it sends {setting} to clients, but devices run no ClientApp"
                     raise ConfigError(STRATEGY_KEY, problem, remedy)
-            ignored |= record.keys() - {"server-round"}
+            ignored |= record.keys() - {"server-round", "lr"}
+            if record.get("lr", lr) != lr:
+                ignored.add("lr")
         if request.metadata.message_type != MessageType.TRAIN:
             ignored.add(f"the message type {request.metadata.message_type}")
     warnings = []
+    if not _is_same_model(expected, model):
+        warnings.append("configure_train sends other statistics than the model's, without effect")
     if ignored:
         warnings.append(
             f"its config for clients ({join_names(sorted(ignored))}) has no effect; set "
-            "`algorithm.lr`, `algorithm.schedule`, `algorithm.edge_steps` or `algorithm.options`"
+            "`algorithm.lr`, `algorithm.schedule`, `algorithm.edge_steps` or `algorithm.options`; "
+            f"{VOTE_ADVICE}"
         )
     if len(addressed) < len(node_ids):
         warnings.append(

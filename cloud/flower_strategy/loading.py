@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import base64
 import inspect
-import pickle
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -14,10 +12,12 @@ from typing import Any
 from flwr.serverapp import strategy as flower_strategies
 from flwr.serverapp.strategy import Strategy
 
-from hierfl.cloud.flower_strategy.pickling import find_unstorable_parts, pickle_strategy
+from hierfl.cloud.flower_strategy.errors import VOTE_ADVICE, report_strategy_errors
+from hierfl.cloud.flower_strategy.pickling import pickle_reproducibly, unpickle
+from hierfl.cloud.flower_strategy.state import find_unstorable_parts
 from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.types import NameWithOptions, get_spec_name, get_spec_options
-from hierfl.errors import ConfigError, HierflError
+from hierfl.errors import ConfigError
 from hierfl.link.flower_compat import OlderStrategy
 from hierfl.loader import extend_import_path, import_object, imported_modules
 from hierfl.units import join_names
@@ -45,7 +45,7 @@ def load_strategy(spec: NameWithOptions) -> Strategy:
                 return _require_strategy(given)
         extend_import_path()  # the pickle can name any of the user's modules
         imported_modules.add(name)  # so that the process ends as it does after any user's code
-        return _require_strategy(pickle.loads(base64.b64decode(options[PICKLE_OPTION])))
+        return _require_strategy(unpickle(base64.b64decode(options[PICKLE_OPTION])))
 
 
 def convert_strategy_to_spec(given: object) -> NameWithOptions:
@@ -56,18 +56,23 @@ def convert_strategy_to_spec(given: object) -> NameWithOptions:
     """
     strategy = _require_strategy(given)
     kind = type(strategy)
-    if unstorable := find_unstorable_parts(strategy):
+    try:
+        unpickle(pickle_reproducibly(strategy))
+    except Exception as error:  # `__reduce__` and `__setstate__` may raise anything
+        unstorable = join_names(find_unstorable_parts(strategy) or [kind.__name__])
         raise ConfigError(
             STRATEGY_KEY,
-            f"the object cannot be stored with the run: pickle fails for {join_names(unstorable)}",
+            f"the object cannot be stored with the run: pickle fails for {unstorable}",
             "Give the class or function that makes it, with options as {name: {option: value}}.",
-        )
+        ) from error
+    # Only from the second pickle on do all classes have the `__slotnames__` that pickle caches.
+    stored = pickle_reproducibly(strategy)
     # The name puts the user's module among the project's files; a script's class is in the pickle.
     needs_module = kind.__module__.partition(".")[0] not in ("flwr", "__main__")
     name = kind.__name__
     if needs_module and "<locals>" not in kind.__qualname__:
         name = f"{kind.__module__}:{kind.__qualname__}"
-    return {name: {PICKLE_OPTION: base64.b64encode(pickle_strategy(strategy)).decode()}}
+    return {name: {PICKLE_OPTION: base64.b64encode(stored).decode()}}
 
 
 @contextmanager
@@ -80,21 +85,6 @@ def use_strategy_object(strategy: object) -> Iterator[None]:
         _given_object.reset(token)
 
 
-@contextmanager
-def report_strategy_errors(action: str, hint: str | None = None) -> Iterator[None]:
-    """Turn an exception of a strategy's code into a ConfigError with its file and line."""
-    try:
-        yield
-    except HierflError:
-        raise
-    except Exception as error:
-        frame = traceback.extract_tb(error.__traceback__)[-1]
-        problem = f"{action} failed: {type(error).__name__}: {error}"
-        if frame.filename != __file__:
-            problem += f'\n  File "{frame.filename}", line {frame.lineno}'
-        raise ConfigError(STRATEGY_KEY, problem, hint) from error
-
-
 def _find_factory(name: str) -> Callable[..., Any]:
     if ":" in name:
         factory: Callable[..., Any] = import_object(name, STRATEGY_KEY)
@@ -104,6 +94,9 @@ def _find_factory(name: str) -> Callable[..., Any]:
                 f"{name} is an object of the class {type(factory).__name__}",
                 "Name the class, or a function that returns the strategy.",
             )
+        bases = getattr(factory, "__mro__", ())
+        if OlderStrategy in bases and Strategy not in bases:
+            raise _make_older_interface_error(factory.__name__)  # before its options can fail
         return factory
     known = {
         known_name: kind
@@ -127,11 +120,18 @@ def _require_strategy(given: object) -> Strategy:
         )
     if isinstance(given, Strategy):
         return given
-    is_older = isinstance(given, OlderStrategy)
+    if isinstance(given, OlderStrategy):
+        raise _make_older_interface_error(name)
     raise ConfigError(
         STRATEGY_KEY,
-        f"{name} has Flower's older interface, flwr.server.strategy"
-        if is_older
-        else f"got an object of the class {name}, which is no Flower strategy",
+        f"got an object of the class {name}, which is no Flower strategy",
         "Use or subclass a strategy of flwr.serverapp.strategy, with the method aggregate_train.",
+    )
+
+
+def _make_older_interface_error(name: str) -> ConfigError:
+    return ConfigError(
+        STRATEGY_KEY,
+        f"{name} has Flower's older interface, flwr.server.strategy",
+        f"Use one of flwr.serverapp.strategy. Or keep yours: {VOTE_ADVICE}.",
     )

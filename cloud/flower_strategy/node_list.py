@@ -8,6 +8,7 @@ from typing import NoReturn
 
 from flwr.serverapp import Grid
 
+from hierfl.cloud.flower_strategy.errors import VOTE_ADVICE
 from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.errors import ConfigError
 
@@ -42,6 +43,5 @@ class NodeList:
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(
-            f"the grid has no {name}, since edges that vote run no ClientApp; the key `app` runs "
-            "a whole Flower app"
+            f"the grid has no {name}, since edges that vote run no ClientApp; {VOTE_ADVICE}"
         )

@@ -3,68 +3,132 @@
 from __future__ import annotations
 
 import io
+import os
 import pickle
-from collections.abc import Collection
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from types import CodeType, FunctionType
 from typing import Any
 
 import cloudpickle
-from flwr.serverapp.strategy import Strategy
 
-from hierfl.flower.strategy_checks import unwrap_strategy
+from hierfl.cloud.flower_strategy.bytecode import (
+    PYTHON_VERSION,
+    check_python_version,
+    make_checked_code,
+)
+from hierfl.learning.runtime.tensor_pickling import reduce_plain_tensor
 
-WHOLE_STRATEGY = "the whole object"
-"""Stands in place of an attribute's name if no part of a strategy can be stored."""
-
-
-def find_unstorable_parts(strategy: Strategy) -> list[str]:
-    """Return the names of the attributes that pickle cannot write and read, such as open files."""
-    parts = _list_parts(strategy)
-
-    def is_storable(left_out: Collection[str]) -> bool:
-        try:
-            unpickle_strategy(pickle_strategy(strategy, left_out), strategy)
-        except Exception:  # `__reduce__` and `__setstate__` may raise anything
-            return False
-        return True
-
-    if is_storable(()):
-        return []
-    unstorable = [*parts]
-    for name in parts:
-        others = [other for other in unstorable if other != name]
-        if is_storable(others):
-            unstorable = others
-    return unstorable
+_CLASS_ID_POSITIONS = {"_make_skeleton_class": 4, "_make_skeleton_enum": 5, "_make_typevar": 5}
+"""Where cloudpickle's functions take the random id of a class. Stored pickles fix these places."""
 
 
-def pickle_strategy(strategy: Strategy, left_out: Collection[str] = ()) -> bytes:
-    """Return a strategy's pickle, with only the names of the parts that are `left_out`."""
-    names = {id(part): name for name, part in _list_parts(strategy).items() if name in left_out}
-
-    class PartialPickler(cloudpickle.Pickler):  # type: ignore[misc]
-        def persistent_id(self, value: object) -> str | None:
-            return names.get(id(value))
-
-    file = io.BytesIO()
-    PartialPickler(file).dump(strategy)
-    return file.getvalue()
+def pickle_state(state: object, left_out: Mapping[int, str]) -> bytes:
+    """Return the pickle for a checkpoint; `left_out` has the names that replace objects, by id."""
+    return _StatePickler(left_out).dump_to_bytes(state)
 
 
-def unpickle_strategy(stored: bytes, new_strategy: Strategy) -> Strategy:
-    """Restore the result of `pickle_strategy`; the parts that it lacks come from `new_strategy`."""
-    parts = _list_parts(new_strategy)
-
-    class PartialUnpickler(pickle.Unpickler):
-        def persistent_load(self, name: str) -> Any:
-            return parts.get(name)
-
-    restored: Strategy = PartialUnpickler(io.BytesIO(stored)).load()
-    return restored
+def pickle_reproducibly(strategy: object) -> bytes:
+    """Return a pickle that is the same in each process, since it is a part of a run's identity."""
+    return _ReproduciblePickler().dump_to_bytes(strategy)
 
 
-def _list_parts(strategy: Strategy) -> dict[str, object]:
-    """Return a strategy, its attributes and those of the strategies that it wraps, by name."""
-    parts: dict[str, object] = {WHOLE_STRATEGY: strategy}
-    for layer in unwrap_strategy(strategy):
-        parts |= {f"{type(layer).__name__}.{name}": part for name, part in vars(layer).items()}
-    return parts
+def unpickle(stored: bytes, find_part: Callable[[str], object] = lambda name: None) -> Any:
+    """Restore either kind of pickle; `find_part` returns an object for one that was left out.
+
+    Raises:
+        ConfigError: if the pickle has bytecode of another Python version.
+    """
+    has_version = check_python_version(stored)
+
+    class CheckingUnpickler(pickle.Unpickler):
+        def persistent_load(self, value: Any) -> Any:
+            return find_part(value) if isinstance(value, str) else value
+
+        def find_class(self, module: str, name: str) -> Any:
+            found = super().find_class(module, name)
+            if has_version or (module, name) != ("cloudpickle.cloudpickle", "_builtin_type"):
+                return found
+            return lambda kind: make_checked_code if kind == "CodeType" else found(kind)
+
+    return CheckingUnpickler(io.BytesIO(stored)).load()
+
+
+class _VersionedPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Adds the Python version to bytecode, and stores a script's classes without an id.
+
+    The id is random. With it, reading a pickle also overwrites the methods of the original class.
+    """
+
+    def __init__(self) -> None:
+        self._file = io.BytesIO()
+        self._has_bytecode = False
+        super().__init__(self._file)
+
+    def dump_to_bytes(self, value: object) -> bytes:
+        self.dump(value)
+        if self._has_bytecode:
+            self._file.write(PYTHON_VERSION.encode())
+        return self._file.getvalue()
+
+    def reducer_override(self, value: Any) -> Any:
+        self._has_bytecode |= isinstance(value, CodeType)
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented and type(value) in self.dispatch_table:
+            reduced = self.dispatch_table[type(value)](value)
+        if not isinstance(reduced, tuple):
+            return reduced
+        make, arguments, *rest = reduced
+        if position := _CLASS_ID_POSITIONS.get(getattr(make, "__name__", "")):
+            arguments = (*arguments[:position], None, *arguments[position + 1 :])
+        return make, arguments, *rest
+
+
+class _StatePickler(_VersionedPickler):
+    def __init__(self, left_out: Mapping[int, str]) -> None:
+        super().__init__()
+        self._left_out = left_out
+
+    def persistent_id(self, value: object) -> str | None:
+        return self._left_out.get(id(value))
+
+    def reducer_override(self, value: Any) -> Any:
+        is_file = isinstance(value, io.TextIOWrapper) and value not in (sys.stdout, sys.stderr)
+        if is_file and value.writable():  # with the mode "a+", it would come back as a StringIO
+            raise pickle.PicklingError("a file is open for writing")
+        return super().reducer_override(value)
+
+
+@dataclass
+class _SortedSet:
+    """Is unpickled as the set, whose own order depends on the process's hash seed."""
+
+    members: set[object] | frozenset[object]
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self.members), (sorted(self.members, key=repr),)
+
+
+class _ReproduciblePickler(_VersionedPickler):
+    """Leaves out hash orders, addresses, and folders: a notebook's is named after its process."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._sets: dict[int, _SortedSet] = {}
+
+    def persistent_id(self, value: Any) -> _SortedSet | None:
+        # This is the only hook that pickle calls for a set.
+        is_set = type(value) in (set, frozenset) and len(value) > 1
+        if is_set and any(isinstance(member, str | bytes | tuple) for member in value):
+            return self._sets.setdefault(id(value), _SortedSet(value))
+        return None
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, CodeType):
+            value = value.replace(co_filename=os.path.basename(value.co_filename))
+        reduced = reduce_plain_tensor(value) or super().reducer_override(value)
+        if isinstance(value, FunctionType) and reduced is not NotImplemented:
+            _, shared_globals, *_ = reduced[1]
+            shared_globals.pop("__file__", None)  # a function that reads it has it in its state
+        return reduced

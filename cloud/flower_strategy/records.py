@@ -1,11 +1,12 @@
-"""Converts between the cloud's flat vectors and the `ArrayRecord` of a model's `state_dict`."""
+"""The records that a strategy sees: the cloud's flat vectors as a `state_dict`, and metrics."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
-from flwr.app import Array, ArrayRecord
+from flwr.app import Array, ArrayRecord, MetricRecord
 
 from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.errors import ConfigError
@@ -67,8 +68,8 @@ class ModelRecords:
                 )
         return weights, _flatten_record(record, self._buffer_layout)
 
-    def describe_problems(self, record: ArrayRecord) -> Iterator[str]:
-        """Yield warnings about a record that `read_record` has accepted."""
+    def describe_problems(self, record: ArrayRecord, buffers: np.ndarray) -> Iterator[str]:
+        """Yield warnings about a record that `read_record` has accepted, and its buffers."""
         ignored = [
             name
             for name, array in record.items()
@@ -82,12 +83,39 @@ class ModelRecords:
                 f"its values for {join_names(ignored)} have no effect: these tensors are frozen, "
                 "tied to others, `personal` or not in the model"
             )
-        variances = (name for name in self._buffer_layout.names if name.endswith("running_var"))
-        if any((record[name].numpy() < 0).any() for name in variances):
+        views = self._buffer_layout.views(buffers)
+        if any(name.endswith("running_var") and (views[name] < 0).any() for name in views):
             yield (
                 "it has made a running_var negative, so the model's outputs are NaN; let it take "
                 "the plain mean of buffers, or use GroupNorm"
             )
+
+
+class WatchedMetrics(MetricRecord):
+    """Adds to `missed` the metrics that a strategy looks for in vain, as with `get(name, 0)`."""
+
+    def __init__(
+        self, values: dict[str, Any] | None = None, missed: set[str] | None = None
+    ) -> None:
+        super().__init__(values)
+        self._missed = set() if missed is None else missed
+
+    def __contains__(self, key: object) -> bool:
+        if not (is_present := super().__contains__(key)):
+            self._missed.add(str(key))
+        return is_present
+
+    def __getitem__(self, key: str) -> Any:
+        if key not in self:
+            raise KeyError(key)
+        return super().__getitem__(key)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return MetricRecord, (dict(self),)
+
+    def copy(self) -> WatchedMetrics:
+        """Return a shallow copy, which is watched too."""
+        return WatchedMetrics(dict(self), self._missed)
 
 
 def is_close(first: Array, second: Array, tolerance: float) -> bool:

@@ -69,12 +69,15 @@ class Aggregation(ABC):
     needs_each_change: ClassVar[bool] = False
     """Whether `aggregate` reads `ChildResult.change`."""
 
-    def configure_round(self, state: ParentState) -> None:  # noqa: B027
+    def configure_round(self, state: ParentState, lr: np.float32) -> None:  # noqa: B027
         """Prepare the round that starts from `state`, before any node trains."""
 
     @abstractmethod
     def aggregate(self, state: ParentState, reports: RoundReports) -> ModelUpdate:
         """Return the update of the model in `state`, which stays unchanged."""
+
+    def check_result(self, state: ParentState) -> None:  # noqa: B027
+        """Raise a HierflError if the model after the last round must not count as a result."""
 
 
 class WeightedMean(Aggregation):

@@ -88,6 +88,11 @@ class ConfigSender(FedAvg):
         return super().configure_train(server_round, arrays, config, grid)
 
 
+class RoundSkipper(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        return super().aggregate_train(server_round, replies if server_round == 2 else [])
+
+
 class ModelChanger(FedAvg):
     def configure_train(self, server_round, arrays, config, grid):
         arrays["bias"] = Array(arrays["bias"].numpy() + 1)

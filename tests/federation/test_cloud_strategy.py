@@ -15,7 +15,7 @@ import hierfl
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.cloud.flower_strategy import node_list
 from hierfl.cloud.flower_strategy.aggregation import try_strategy
-from hierfl.cloud.flower_strategy.pickling import pickle_strategy, unpickle_strategy
+from hierfl.cloud.flower_strategy.state import StrategyState
 from hierfl.cloud.views.base import Waiting
 from hierfl.config import load_config
 from hierfl.config.digest import compute_config_digest, hash_run_values
@@ -177,7 +177,8 @@ def test_a_topology_with_an_object_gives_the_same_model_again(tmp_path):
         ("FedMedian", ["algorithm.name=ef-lion"], "still means"),
         ("FedMedian", ["algorithm.name=ef-lion", REGION], "still means"),
         ("FedMedian", ["algorithm.name=dc-hier-signsgd"], "still means"),
-        ({"Bulyan": {"num_malicious_nodes": 2}}, [], "round 1 is lost"),
+        (project.RoundSkipper, [], "round 1 is lost"),
+        ({"FedAvg": {"weighted_by_key": "size"}}, [], "number of samples"),
         (project.ConfigSender, [], "(epochs) has no effect"),
         (project.OwnEvaluator, [], "aggregate_evaluate"),
         (project.clip_at_server, [], "no differential privacy"),
@@ -198,7 +199,7 @@ def test_what_has_no_effect_is_said_once(train, warned, strategy, sets, words):
         ({"FedAvgM": {"momentum": 1}}, "unexpected keyword argument 'momentum'"),
         ({"FedProx": {"proximal_mu": 0.1}}, "algorithm.name"),
         ({"FedAvg": {"fraction_train": 0.0}}, "no messages"),
-        ({"FedAvg": {"weighted_by_key": "size"}}, "num-examples"),
+        ({"Bulyan": {"num_malicious_nodes": 2}}, "no model in 4 rounds"),
         ("FedXgbBagging", "trees"),
         ("flwr.server.strategy:FedAvg", "older interface"),
         (project.clip_at_clients, "`privacy`"),
@@ -223,7 +224,7 @@ def test_state_that_cannot_be_stored_is_named_and_the_rest_is_kept():
     used = project.LockedAdam()
     used.eta = 7
     new = project.LockedAdam()
-    restored = unpickle_strategy(pickle_strategy(used, ["LockedAdam.lock"]), new)
+    restored = StrategyState.from_bytes(StrategyState(used).to_bytes(), new).strategy
     assert (restored.eta, restored.lock) == (7, new.lock)
 
 

@@ -1,0 +1,16 @@
+"""Pickles equal tensors to equal bytes; PyTorch's own pickle has a tensor's memory address."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+
+def reduce_plain_tensor(value: object) -> tuple[Any, ...] | None:
+    """Return a result for `__reduce__` if a NumPy array can stand for the value, else None."""
+    if type(value) is torch.Tensor and not vars(value):
+        with suppress(TypeError, RuntimeError):  # another dtype, device or layout, or a gradient
+            return torch.from_numpy, (value.numpy(),)
+    return None

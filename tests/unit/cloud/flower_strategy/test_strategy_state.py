@@ -1,0 +1,173 @@
+"""A strategy's stored state is restored as it was, or refused."""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import subprocess
+import sys
+import threading
+
+import cloudpickle
+import pytest
+import torch
+from flwr.serverapp.strategy import FedAdam, FedAvg
+
+from hierfl.cloud.flower_strategy.bytecode import PYTHON_VERSION, is_native_bytecode
+from hierfl.cloud.flower_strategy.loading import convert_strategy_to_spec
+from hierfl.cloud.flower_strategy.pickling import pickle_reproducibly, unpickle
+from hierfl.cloud.flower_strategy.state import StrategyState
+from hierfl.errors import ConfigError
+
+
+class Holder(FedAvg):
+    def __init__(self, **attributes):
+        super().__init__()
+        vars(self).update(attributes)
+
+
+def restore(strategy, new):
+    return StrategyState.from_bytes(StrategyState(strategy).to_bytes(), new).strategy
+
+
+@pytest.mark.parametrize("value", [None, False, 2, "arrays"])
+def test_a_part_that_becomes_storable_replaces_no_other(value):
+    state = StrategyState(Holder(lock=threading.Lock(), best=value))
+    state.to_bytes()
+    assert state.left_out == ["Holder.lock"]
+    state.strategy.lock = value
+    restored = StrategyState.from_bytes(state.to_bytes(), Holder(lock=threading.Lock()))
+    assert vars(restored.strategy) == vars(state.strategy)
+
+
+def test_unstorable_parts_are_as_in_a_new_strategy():
+    lock = threading.Lock()
+    inner = Holder(lock=threading.Lock(), count=3)
+    used = Holder(lock=lock, alias=lock, late=threading.Lock(), inner=inner, count=5)
+    new = Holder(lock=threading.Lock(), alias=None, inner=Holder(lock=threading.Lock()))
+    restored = restore(used, new)
+    assert restored.lock is restored.alias is new.lock
+    assert restored.inner.lock is new.inner.lock
+    assert (restored.count, restored.inner.count) == (5, 3)
+    assert not hasattr(restored, "late")
+
+
+def test_a_file_for_reading_and_writing_stays_a_file(tmp_path):
+    with (tmp_path / "log").open("a+") as first, (tmp_path / "log").open("a+") as second:
+        assert restore(Holder(log=first), Holder(log=second)).log is second
+
+
+def test_the_config_and_lost_rounds_are_kept():
+    state = StrategyState(Holder(), lr=0.1, statistics={"mean"})
+    state.config["lr"] = 0.05
+    state.strategy.config = state.config
+    restored = StrategyState.from_bytes(state.to_bytes(), Holder())
+    assert restored.strategy.config is restored.config
+    assert vars(restored) == vars(state) | {"strategy": restored.strategy}
+
+
+def pickle_as_released(strategy):
+    class FormerPickler(cloudpickle.Pickler):
+        def persistent_id(self, value):
+            return "Holder.lock" if value is strategy.lock else None
+
+    file = io.BytesIO()
+    FormerPickler(file).dump(strategy)
+    return file.getvalue()
+
+
+def test_a_released_state_is_read_unless_it_has_lost_none():
+    new = Holder(lock=threading.Lock())
+    stored = pickle_as_released(Holder(lock=threading.Lock(), rule=lambda x: abs(x) + 1))
+    restored = StrategyState.from_bytes(stored, new).strategy
+    assert (restored.lock, restored.rule(-2)) == (new.lock, 3)
+    with pytest.raises(ConfigError, match="lock from None"):
+        StrategyState.from_bytes(pickle_as_released(Holder(lock=None, best=None)), new)
+
+
+def test_an_object_without_code_keeps_its_released_identity():
+    assert pickle_reproducibly(FedAdam(eta=0.3)) == cloudpickle.dumps(FedAdam(eta=0.3))
+
+
+def test_bytecode_of_another_python_is_refused():
+    strategy = Holder(rule=lambda: 1)
+    for stored in (pickle_reproducibly(strategy), StrategyState(strategy).to_bytes()):
+        with pytest.raises(ConfigError, match=r"bytecode of Python 3\.9,"):
+            unpickle(stored.replace(PYTHON_VERSION.encode(), b"Python 3.9"))
+
+
+# `(lambda x: x.real).__code__.co_code`
+BYTECODE = {
+    "Python 3.11": "97007c006a0000000000000000005300",
+    "Python 3.12": "97007c006a000000000000000000000000000000000000005300",
+    "Python 3.13": "9500550052000000000000000000000000000000000000002400",
+}
+
+
+@pytest.mark.parametrize("version", BYTECODE)
+def test_bytecode_without_a_version_is_recognized(version):
+    assert is_native_bytecode(bytes.fromhex(BYTECODE[version])) == (version == PYTHON_VERSION)
+
+
+def test_a_released_pickle_of_another_python_is_refused():
+    strategy = Holder(rule=lambda x: x.real)
+    native = strategy.rule.__code__.co_code
+    foreign = next(code for code in map(bytes.fromhex, BYTECODE.values()) if code != native)
+    old, new = (pickle.SHORT_BINBYTES + bytes([len(code)]) + code for code in (native, foreign))
+    with pytest.raises(ConfigError, match="another Python version"):
+        unpickle(cloudpickle.dumps(strategy, protocol=3).replace(old, new))
+
+
+def test_storing_an_object_leaves_its_class_alone():
+    calls = []
+
+    class Local(FedAvg):
+        def summary(self):
+            calls.append(1)
+
+    assert convert_strategy_to_spec(Local()) == convert_strategy_to_spec(Local())
+    Local().summary()
+    assert calls == [1]
+
+
+def test_sets_and_tensors_come_back():
+    names = {"a", "b"}
+    model = torch.nn.BatchNorm1d(2)
+    copy = unpickle(pickle_reproducibly(Holder(names=names, same=names, model=model)))
+    assert copy.names == names
+    assert copy.same is copy.names
+    assert copy.model.weight.requires_grad
+    torch.testing.assert_close(copy.model.state_dict(), model.state_dict())
+
+
+SCRIPT = """
+import dataclasses, enum, hierfl, torch
+from flwr.serverapp.strategy import FedAvg
+
+Mode = enum.Enum("Mode", "FAST SLOW")
+
+@dataclasses.dataclass
+class Options:
+    mode: Mode = Mode.FAST
+
+class InScript(FedAvg):
+    def is_shared(self, name):
+        return name in {"weight", "bias", "scale", "shift"}
+
+strategy = InScript(train_metrics_aggr_fn=lambda replies, key: None)
+strategy.parts = Options(), set("abcdef"), torch.nn.BatchNorm1d(2)
+print(hierfl.Topology(cloud={"strategy": strategy}).config.cloud.strategy)
+"""
+
+
+@pytest.mark.slow
+def test_a_script_gives_the_same_topology_in_each_process_and_folder(tmp_path):
+    printed = set()
+    for seed in "12":
+        script = tmp_path / seed / "script.py"
+        script.parent.mkdir()
+        script.write_text(SCRIPT)
+        environment = os.environ | {"PYTHONHASHSEED": seed}
+        printed.add(subprocess.check_output([sys.executable, script], env=environment))
+    assert len(printed) == 1
