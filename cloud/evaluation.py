@@ -14,12 +14,14 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import numpy as np
 
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.metrics import Figures, Worst
 from hierfl.config import Config
+from hierfl.learning.runtime.seeding import LazySeeding
 from hierfl.learning.training.baselines import compute_baselines
 from hierfl.learning.training.evaluation import (
     check_metrics,
@@ -42,6 +44,11 @@ log = logging.getLogger(__name__)
 MAX_PENDING_MODELS = 100
 MAX_PENDING_BYTES = 1 << 28
 """Limits on the number and total bytes of models that await evaluation; one is always allowed."""
+
+_RANDOM_EVALUATION_WARNING = (
+    "the evaluation draws from the global random generators, so `cloud.strategy` waits for it; "
+    "give it a generator of its own, or raise `evaluate.every`"
+)
 
 
 @dataclass
@@ -74,6 +81,7 @@ class ModelEvaluator:
         config: the resolved configuration.
         initial: the task, the test samples, and a model that is not used for training.
         on_evaluation: receives the evaluations in round order, possibly in another thread.
+        warn: shows a warning.
 
     Raises:
         ConfigError: if the models cannot be evaluated as configured.
@@ -84,6 +92,7 @@ class ModelEvaluator:
         config: Config,
         initial: CloudInitialState,
         on_evaluation: Callable[[ModelEvaluation], None],
+        warn: Callable[[str], None] = log.warning,
     ) -> None:
         self._config = config
         self._on_evaluation = on_evaluation
@@ -92,8 +101,15 @@ class ModelEvaluator:
         self._test_samples = initial.test_samples
         self._former_test_samples = initial.former.test_samples
         self._evaluates_at_devices = should_evaluate_at_devices(config, self._test_samples)
+        # A strategy needs the global generators in each round. In one process, devices do anyway.
+        has_strategy = config.cloud.strategy is not None
+        self._seeding = LazySeeding(
+            has_strategy and config.runtime != "memory", partial(warn, _RANDOM_EVALUATION_WARNING)
+        )
         if self._test_samples is not None and not self._evaluates_at_devices:
-            check_metrics(self._task, self._model, self._test_samples, config.evaluate)
+            self._seeding.call(
+                partial(check_metrics, self._task, self._model, self._test_samples, config.evaluate)
+            )
         if self._evaluates_at_devices:
             check_noisy_metrics(config, self._task)
         # A single worker keeps the evaluations in round order, and has the model to itself.
@@ -160,7 +176,9 @@ class ModelEvaluator:
             samples = self._test_samples
             if evaluation.round == 0 and self._former_test_samples is not None:
                 samples = self._former_test_samples
-            sums = compute_evaluation_sums(self._task, self._model, samples, size)
+            sums = self._seeding.call(
+                partial(compute_evaluation_sums, self._task, self._model, samples, size)
+            )
             evaluation.coverage = Coverage(
                 devices=0, samples=len(samples), split=dict(sums.split) or None
             )

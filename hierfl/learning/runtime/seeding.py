@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TypeVar
 
 import numpy as np
 import torch
 
+_Result = TypeVar("_Result")
+
 _GLOBAL_RNG_LOCK = threading.RLock()
+_skips_seeding = ContextVar("skips_seeding", default=False)
 
 
 def capture_rng_state(*, user_code: bool = False) -> Callable[[], None]:
@@ -38,6 +44,9 @@ def seeded_rng(seed: int, *, user_code: bool = False) -> Iterator[None]:
         seed: 0 to 2**63 - 1.
         user_code: whether to seed the generators of Python and NumPy, too, and not only torch's.
     """
+    if _skips_seeding.get():
+        yield
+        return
     with _GLOBAL_RNG_LOCK:
         restore = capture_rng_state(user_code=user_code)
         torch.default_generator.manual_seed(seed)
@@ -49,3 +58,37 @@ def seeded_rng(seed: int, *, user_code: bool = False) -> Iterator[None]:
             yield
         finally:
             restore()
+
+
+class LazySeeding:
+    """Leaves the generators to other threads during evaluations, until one is seen to draw.
+
+    Args:
+        is_enabled: False: evaluations always hold the generators.
+        on_draw: called once, when an evaluation has drawn.
+    """
+
+    def __init__(self, is_enabled: bool, on_draw: Callable[[], None]) -> None:
+        self._on_draw = on_draw
+        self._is_enabled = is_enabled
+
+    def call(self, evaluate: Callable[[], _Result]) -> _Result:
+        """Call a function without its `seeded_rng` blocks; if it has drawn, repeat it with them."""
+        if self._is_enabled:
+            states = _read_rng_states()
+            token = _skips_seeding.set(True)
+            try:
+                result = evaluate()
+            finally:
+                _skips_seeding.reset(token)
+            if _read_rng_states() == states:
+                return result
+            self._is_enabled = False
+            self._on_draw()
+        return evaluate()
+
+
+def _read_rng_states() -> bytes:
+    with _GLOBAL_RNG_LOCK:  # other threads restore the states before they release it
+        torch_state = torch.default_generator.get_state().numpy()
+        return pickle.dumps((torch_state, random.getstate(), np.random.get_state()))
