@@ -154,12 +154,14 @@ class Summary:
         network_estimated: True if these are estimated from the payload; None if counted.
         connected_devices: the number of devices that share `network_bytes`, if some of them have
             taken part in no round; else None.
-        conversions: what hierfl has put between the user's loader, model and loss, as lines.
+        conversions: what hierfl has put between the user's loader, model and loss, and its
+            warnings about these, as lines.
         idle_cores: the advice to set `threads`, if the run has mostly waited for single cores.
         optimizer_votes: if a Flower app's optimizers have voted, sums over its nodes: the train
             messages with votes (`node_rounds`), the `steps`, their payload (`bytes_up`,
             `bytes_down`), which `bytes` includes, and the seconds for which ballots waited at the
             parents (`wait_s`).
+        usable_by: if `hierfl predict` cannot apply the model, the method of `SavedModel` that can.
     """
 
     algorithm: str
@@ -202,6 +204,7 @@ class Summary:
     conversions: Sequence[str] | None = None
     idle_cores: str | None = None
     optimizer_votes: Mapping[str, float] | None = None
+    usable_by: str | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

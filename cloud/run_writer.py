@@ -23,6 +23,7 @@ from hierfl.config import Config
 from hierfl.config.paths import PREFERRED_MODEL_KEY
 from hierfl.config.secrets import choose_file_mode
 from hierfl.file_names import RunFiles
+from hierfl.learning.inference.usage import choose_python_usage
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.learning.runtime.thread_counts import count_useful_threads
 from hierfl.learning.training.conversion_notes import describe_conversions
@@ -93,6 +94,7 @@ class RunWriter:
         self._read_energy = read_energy
         self._model = initial.model
         self._facts = initial.task.facts
+        self._usable_by = choose_python_usage(initial.task)
         self._conversions = describe_conversions(initial.task)
         self._run_state = view if isinstance(view, RunState) else None
         self._forecast = forecast_traffic(config, initial.plan)
@@ -309,6 +311,7 @@ class RunWriter:
             metrics_missing=rounds - self._metrics_file.line_count or None,
             privacy=self._summarize_privacy(rounds),
             conversions=self._conversions or None,
+            usable_by=self._usable_by,
             unchanged=unchanged or None,
             worse_than_former=worse,
             simulated=config.is_simulated or None,

@@ -36,6 +36,7 @@ from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.accelerator import to_host
 from hierfl.planning.plan import collect_config_notes, make_lr_schedule
+from hierfl.preflight.run_config import describe_unused_run_config
 from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.rounds.aggregation import Aggregation, WeightedMean
 from hierfl.rounds.outcome import NO_IMPROVEMENT_ROUND
@@ -77,7 +78,9 @@ class CloudTraining:
         read_energy: EnergyReader | None = None,
         nodes: NodeRecorder | None = None,
     ) -> None:
-        self._evaluator = ModelEvaluator(config, initial, self._on_evaluation)
+        self._evaluator = ModelEvaluator(
+            config, initial, self._on_evaluation, partial(_show_warning, view)
+        )
         self._config = config
         self._grid = grid
         self._adapt = partial(adapt_on_devices, config, initial.task, grid, view)
@@ -126,10 +129,11 @@ class CloudTraining:
             log.info("%s", line)
         warnings = describe_unscaled_columns(config, initial.task.facts)
         warnings += describe_model_warnings(initial.task)
+        warnings += describe_unused_run_config(config)
         if config.privacy is not None and not self._evaluator.may_evaluate:
             warnings.append(explain_missing_metric(config))
         for line in warnings:
-            view.handle(Waiting(f"warning: {line}"))
+            _show_warning(view, line)
 
     def run(self) -> None:
         """Run the rounds until the last one, or until a criterion for early stopping is met."""
@@ -245,6 +249,10 @@ class CloudTraining:
         return {name: crc32(np.ascontiguousarray(part).data) for name, part in parts if part.size}
 
 
+def _show_warning(view: View, line: str) -> None:
+    view.handle(Waiting(f"warning: {line}"))
+
+
 def _plan_former_evaluation(config: Config, initial: CloudInitialState, out: Path) -> Path | None:
     """Return the file for the last model's metrics; None if the models are not compared."""
     file = find_former_metrics_file(config, out)
@@ -264,7 +272,7 @@ def _choose_aggregation(
         config,
         initial.model,
         initial.plan.algorithm,
-        lambda line: view.handle(Waiting(f"warning: {line}")),
+        partial(_show_warning, view),
         state.strategy_state,
     )
 

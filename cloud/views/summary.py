@@ -77,7 +77,7 @@ def _describe_quality(
         yield from _describe_samples(summary, summary.evaluated_on)
         yield from format_baseline_lines(folder, summary.rounds, summary.figures)
     else:
-        use = "" if summary.worse_than_former else ", which `predict` uses"
+        use = "" if summary.worse_than_former or summary.usable_by else ", which `predict` uses"
         yield _describe_metrics(best[1], f" in its best round ({best[0]}){use}")
         counts = (summary.best or {}).get(COVERAGE_KEY, summary.evaluated_on)
         yield from _describe_samples(summary, counts)
@@ -91,7 +91,8 @@ def _describe_quality(
     if summary.unchanged:
         names = join_names([escape_unprintable(name) for name in summary.unchanged])
         yield f"warning: these parameters have not changed, as if they had no gradient: {names}"
-    better = ModelChoice(folder).describe_better_model("`predict` uses it, and --best")
+    best_option = "best=True" if summary.usable_by else "`predict` uses it, and --best"
+    better = ModelChoice(folder).describe_better_model(best_option)
     # A worse run has its own warning.
     if better and not (summary.worse_than_former or prefers_best_model(folder)):
         yield f"note: {better}"
@@ -163,9 +164,15 @@ def _suggest_commands(
 ) -> Iterator[str]:
     has_own_models = (record and record.own_model_count) or (config and config.has_device_models)
     # The folder of repeated runs selects the model that was kept.
-    run = quote_shell_path(folder.parent if summary.worse_than_former else folder)
-    option = " --name DEVICE" if has_own_models else ""
-    yield f"Apply it to new data: hierfl predict {run} FILE{option}"
+    run = folder.parent if summary.worse_than_former else folder
+    if summary.usable_by is None:
+        option = " --name DEVICE" if has_own_models else ""
+        yield f"Apply it to new data: hierfl predict {quote_shell_path(run)} FILE{option}"
+    else:
+        option = ", best=True" if (run / RunFiles.BEST_WEIGHTS).is_file() else ""
+        option = ", name=DEVICE" if has_own_models else option
+        call = "predict(inputs)" if summary.usable_by == "predict" else "model(standardizes=True)"
+        yield f"Use it in Python: hierfl.load_model({str(run)!r}{option}).{call}"
     yield f"See charts and details: {folder / RunFiles.REPORT}"
 
 

@@ -41,6 +41,7 @@ from hierfl.planning.privacy import (
 )
 from hierfl.preflight.adaptation import describe_adaptation_cost
 from hierfl.preflight.disk_writes import describe_disk_writes
+from hierfl.preflight.run_config import describe_unused_run_config
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.privacy_records import describe_protected_unit
 from hierfl.units import format_bytes, format_count
@@ -230,7 +231,7 @@ def print_config_summary(
     """
     check_runtime(config)
     dry_run_result = perform_dry_run(config)
-    cloud_warnings = check_cloud(config, dry_run_result.model)
+    cloud_warnings = describe_unused_run_config(config) + check_cloud(config, dry_run_result.model)
     layout = dry_run_result.model.layout
     buffers = dry_run_result.model.buffer_layout.d
     plan = make_plan(config, layout, buffers)
