@@ -24,6 +24,7 @@ from hierfl.clients.trainer import GradientTrainer
 from hierfl.config import Config
 from hierfl.errors import CheckpointError, PayloadError
 from hierfl.link import link_pb2 as pb
+from hierfl.link.frames import REVISION_ACCEPTS_WARNINGS
 from hierfl.numerics.client_sampling import rank_encoded_positions, rank_sampled_devices
 from hierfl.planning.plan import RunPlan
 from hierfl.protocol.adaptation_sums import AdaptationSums
@@ -42,6 +43,7 @@ from hierfl.protocol.messages import (
     make_reply,
     parse_round,
 )
+from hierfl.protocol.model_warnings import PRIVATE_MODEL_WARNING
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.vectors import FLOAT32_LE
@@ -150,6 +152,7 @@ class TrainingDevice(RoundFollower):
         self.adaptation_sums = AdaptationSums()
         self.masked_sums = MaskedSumResponder(self)
         self._trainer = self.replica.trainer
+        self._logged_warnings = 0
         self._ledger = ledger
         if ledger is not None:
             ledger.attach(self._trainer)
@@ -283,7 +286,19 @@ class TrainingDevice(RoundFollower):
             round_state.contribution,
             evaluated=evaluated,
             privacy=[] if self._ledger is None else encode_history(self._ledger.history),
+            warnings=self._check_model_state(),
         )
+
+    def _check_model_state(self) -> list[str]:
+        """Log new warnings about the user's model, and return all that the parent may learn."""
+        lines = self.replica.check_state(self._has_final_base)
+        # What has changed can depend on the samples.
+        is_withheld = self.config.is_noisy
+        is_shown = not is_withheld and self.parent_revision >= REVISION_ACCEPTS_WARNINGS
+        for line in lines[self._logged_warnings :]:
+            log.log(logging.INFO if is_shown else logging.WARNING, "%s: %s", self.start.node, line)
+        self._logged_warnings = len(lines)
+        return [PRIVATE_MODEL_WARNING] if lines and is_withheld else lines
 
     def _evaluate_base(self) -> bytes:
         """Return the evaluation of the round's base; b"" if there is none, or it is too late."""

@@ -128,6 +128,11 @@ class BaseReplica(ABC):
         evaluation = trainer.evaluate_former(metric) if is_former else trainer.evaluate(metric)
         return b"" if evaluation is None else evaluation.to_bytes()
 
+    def check_state(self, is_final: bool) -> list[str]:
+        """Return the warnings so far about state that nodes do not share; see `DeviceTrainer`."""
+        check = getattr(self.trainer, "check_state", None)  # only PyTorch's models have such state
+        return [*check(is_final)] if check else []
+
     # -- a round ---------------------------------------------------------------------------------
 
     def compute_opening_contribution(self, at: Step) -> bytes:

@@ -303,6 +303,7 @@ def prepare_initial_state(
             )[0]:
                 observers.report_waiting(f"warning: {remark}")
             for remark in (
+                *cloud_data.remarks,
                 *describe_unmaskable_metrics(config, enrolment),
                 *describe_outvoted_children(config, facts_by_edge),
             ):

@@ -14,6 +14,7 @@ from hierfl.cloud.idle_cores import describe_idle_cores
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.metrics import RoundMetrics, Summary, Worst
 from hierfl.cloud.metrics_file import MetricsFile
+from hierfl.cloud.model_checks import ModelChecks
 from hierfl.cloud.network_account import NetworkAccount
 from hierfl.cloud.privacy_account import RunPrivacyAccount
 from hierfl.cloud.selection import ModelSelection
@@ -32,6 +33,7 @@ from hierfl.planning.forecast import forecast_traffic
 from hierfl.planning.privacy import PrivacyAccountant
 from hierfl.process.replace_file import replace_file
 from hierfl.protocol.vectors import hash_model
+from hierfl.rounds.runner import RoundRunner
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.baseline_file import BaselineRecord
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, is_same_group
@@ -96,6 +98,7 @@ class RunWriter:
         self._facts = initial.task.facts
         self._usable_by = choose_python_usage(initial.task)
         self._conversions = describe_conversions(initial.task)
+        self._model_checks = ModelChecks(initial, view)
         self._run_state = view if isinstance(view, RunState) else None
         self._forecast = forecast_traffic(config, initial.plan)
         self._privacy_spending = PrivacyAccountant(config) if config.is_noisy else None
@@ -180,6 +183,10 @@ class RunWriter:
         state = self._run_state
         return state.costs.pop_line_fields(state.seconds) if state else {}
 
+    def report_model_warnings(self, rounds: RoundRunner) -> None:
+        """Show what the devices have found out about the model in the round that has ended."""
+        self._model_checks.check_round(rounds)
+
     def write_round_metrics(self, evaluation: ModelEvaluation) -> None:
         """Append an evaluated round to metrics.jsonl, and inform the view."""
         spent = (
@@ -198,6 +205,7 @@ class RunWriter:
             metrics = replace(metrics, evaluated_on=evaluation.coverage.to_json())
         self._metrics_file.append(metrics.to_json())
         self._view.handle(RoundEvaluated(metrics))
+        self._model_checks.check_evaluated_model(evaluation.round)
 
     def _write_baselines(self, record: BaselineRecord, name: str = RunFiles.BASELINE) -> None:
         """Write a record; the run goes on without it, and readers ignore an older one."""
@@ -274,6 +282,7 @@ class RunWriter:
         steps = last["steps"] if has_round_time else config.steps_after(rounds)
         final = ModelEvaluation(rounds, state.base, state.buffers, get_line_metrics(last))
         sha256 = self.save_model(RunFiles.WEIGHTS, final)
+        self._model_checks.check_evaluated_model(rounds, is_final=True)
         sent = traffic.count_by_link("payload")
         coverage = Coverage.from_record(last)
         best: dict[str, Any] | None = None
@@ -310,7 +319,7 @@ class RunWriter:
             wire=wire_bytes,
             metrics_missing=rounds - self._metrics_file.line_count or None,
             privacy=self._summarize_privacy(rounds),
-            conversions=self._conversions or None,
+            conversions=[*self._conversions, *self._model_checks.warnings] or None,
             usable_by=self._usable_by,
             unchanged=unchanged or None,
             worse_than_former=worse,

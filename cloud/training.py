@@ -153,6 +153,7 @@ class CloudTraining:
             traffic, faults = strategy.finish()
             self._update_privacy_account(begins_round=False)
             self._evaluator.collect_device_evaluations(self._rounds)
+            self._run_writer.report_model_warnings(self._rounds)
             self._evaluator.wait_for_pending()
             on_error.pop_all()
         worse = selection.find_regression()
@@ -208,6 +209,7 @@ class CloudTraining:
         if self._rounds.round_start.round == self._strategy.earlier_rounds + 1:
             self._run_writer.start_clock()
         self._evaluator.collect_device_evaluations(self._rounds)
+        self._run_writer.report_model_warnings(self._rounds)
         self._update_privacy_account(begins_round=not self._selection.stop_reason)
 
     def _update_privacy_account(self, begins_round: bool) -> None:

@@ -42,6 +42,7 @@ from hierfl.numerics.client_sampling import encode_positions, sample_devices
 from hierfl.numerics.layout import Layout
 from hierfl.planning.plan import RunPlan, make_plan
 from hierfl.protocol.messages import Base, BaseAck, OutOfSync, Redo, Report
+from hierfl.protocol.model_warnings import merge_model_warnings
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.sample_weights import SampleWeights
@@ -388,6 +389,7 @@ class EdgeCluster(InnerNodeFollower):
             evaluated=evaluated[0].to_bytes() if evaluated else b"",
             devices=len(examples),
             privacy=encode_history(devices.bound_privacy_histories()),
+            warnings=merge_model_warnings(devices.acks.values()),
         )
         if evaluated is None or not self._references:
             return ack

@@ -34,6 +34,7 @@ from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.layout import Layout
 from hierfl.planning.plan import count_exact_bases, make_plan, may_keep_earlier_model
 from hierfl.protocol.messages import AdaptRequest, AdaptStatus, Base, BaseAck, Report
+from hierfl.protocol.model_warnings import merge_model_warnings
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.quantities import encode_quantities
@@ -348,6 +349,7 @@ class RegionNode(InnerNodeFollower):
             evaluated=rounds.evaluated[0].to_bytes() if rounds.evaluated else b"",
             devices=sum(map(rounds.sample_weights.count_devices, rounds.coordinator.acks)),
             privacy=encode_history(rounds.coordinator.bound_privacy_histories()),
+            warnings=merge_model_warnings(rounds.coordinator.acks.values()),
         )
         group = rounds.evaluation_group
         if group is None or not self._references:

@@ -26,7 +26,7 @@ from hierfl.clients.masked import make_vote_handler
 from hierfl.clients.shared_replica import SharedModel
 from hierfl.cloud.initial_state import CloudInitialState, FormerModel
 from hierfl.cloud.training import make_server_app
-from hierfl.cloud.views.base import EdgeProgress, View
+from hierfl.cloud.views.base import EdgeProgress, View, Waiting
 from hierfl.config import CLOUD, Config
 from hierfl.config.reach import EdgeReach
 from hierfl.config.user_modules import iter_module_references
@@ -92,7 +92,11 @@ def run_in_memory(config: Config, out: Path, view: View) -> None:
         data_by_node, facts = load_all_node_data(config)
     logged = {remark for data in data_by_node.values() for remark in data.logged_remarks}
     for remark in collect_node_data_warnings(data_by_node) if config.data.is_own else ():
-        if remark not in logged:
+        if remark in logged:
+            continue
+        if remark in data_by_node[CLOUD].remarks:
+            view.handle(Waiting(f"warning: {remark}"))
+        else:
             log.warning("%s", remark)
     for remark in compare_node_profiles(config, data_by_node):
         log.warning("%s", remark)

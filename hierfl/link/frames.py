@@ -33,7 +33,7 @@ PROTOCOL_REVISION = 9
    frames are deflated; a child that waits for a run confirms its connection before that run is due;
    children say who has a model; a parent stays after a run for edges that need the model's files.
 8: children report their usage, and that of the nodes below them, if their parent asks for it.
-9: the optimizers of a Flower app vote.
+9: the optimizers of a Flower app vote; the reply to a base has warnings about the model.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -48,6 +48,7 @@ REVISION_COUNTS_NETWORK = 7
 REVISION_CONFIRMS_WAIT = 7
 REVISION_FETCHES_MODEL = 7
 REVISION_RELAYS_MESSAGES = 7
+REVISION_ACCEPTS_WARNINGS = 9
 
 MODEL_HOLDER_FIELDS = ("repeated_model_at", "other_model_at")
 """The fields of `Hello` that name a node with a model of an earlier run."""

@@ -100,6 +100,8 @@ class BaseAck:
             that took part in both; empty if there are none.
         has_lost_state: whether the node lacks its state of the last round, which it could not
             repeat because devices have moved since.
+        warnings: all that devices have found out so far about state that nodes do not share. Only
+            nodes of revision 9 know this field.
     """
 
     hash: str
@@ -116,6 +118,7 @@ class BaseAck:
     joined: list[int] = field(default_factory=list)
     common: list[bytes] = field(default_factory=list)
     has_lost_state: bool = False
+    warnings: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,11 @@ from hierfl.algorithms.schedule import decode_learning_rate
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
 from hierfl.errors import CheckpointError, TooFewMembers
-from hierfl.link.frames import PROTOCOL_REVISION, REVISION_ACCEPTS_PRIVACY
+from hierfl.link.frames import (
+    PROTOCOL_REVISION,
+    REVISION_ACCEPTS_PRIVACY,
+    REVISION_ACCEPTS_WARNINGS,
+)
 from hierfl.numerics.layout import Layout
 from hierfl.protocol.messages import (
     AbsenceReply,
@@ -224,6 +228,8 @@ class RoundFollower(ABC):
         reply = self._acknowledge_base(base.evaluate)
         if isinstance(reply, BaseAck) and has_lost_state:
             reply = replace(reply, has_lost_state=True)
+        if isinstance(reply, BaseAck) and self.parent_revision < REVISION_ACCEPTS_WARNINGS:
+            reply = replace(reply, warnings=[])
         if isinstance(reply, BaseAck) and self.parent_revision < REVISION_ACCEPTS_PRIVACY:
             return replace(reply, privacy=[])
         return reply

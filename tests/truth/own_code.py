@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 from torch.nn.utils.rnn import pack_sequence, pad_sequence
-from torch.utils.data import DataLoader, StackDataset, TensorDataset
+from torch.utils.data import DataLoader, StackDataset, TensorDataset, default_collate
 
 import hierfl
 
@@ -101,6 +101,43 @@ def make_tokenizer_dicts(count):
     tokens = draw_padded_tokens(count).flip(1)
     labels = tokens.masked_fill(tokens == 0, -100)
     return DataLoader(StackDataset(input_ids=tokens, attention_mask=tokens > 0, labels=labels), 16)
+
+
+def make_named(count, **options):
+    samples = [(x, int(y), f"{at}.png") for at, (x, y) in enumerate(three_classes(count).dataset)]
+    return DataLoader(samples, 16, **options)
+
+
+def collate_whole_batch(samples):
+    assert len(samples) == 16
+    return default_collate(samples)
+
+
+def collate_and_squeeze(samples):
+    return [part.squeeze() for part in default_collate(samples)[:2]]
+
+
+def make_mixed_pairs(count):
+    """Only the 120 training samples are mixed, which gives them soft labels."""
+
+    def mix(samples):
+        inputs, labels = default_collate(samples)
+        parts = (inputs, functional.one_hot(labels, 3).float())
+        return [part.lerp(part.unflatten(0, (-1, 2)).flip(1).flatten(0, 1), 0.3) for part in parts]
+
+    return DataLoader(three_classes(count).dataset, 16, collate_fn=mix if count == 120 else None)
+
+
+def make_unpadded_tests(count, collates_tests=True):
+    """Only the 120 training samples are padded."""
+    samples = [(text, text[0] % 3) for text in draw_texts(count)]
+
+    def collate(samples):
+        return pad([text for text, _ in samples]), torch.stack([label for _, label in samples])
+
+    if count == 120:
+        return DataLoader(samples, 16, collate_fn=collate)
+    return DataLoader(samples, 1, collate_fn=collate if collates_tests else None)
 
 
 class Net(nn.Module):
@@ -307,6 +344,39 @@ class ScaledHuber(hierfl.Regression):
         return functional.huber_loss(model(batch[0])[:, 0], (batch[1] - mean) / deviation)
 
 
+class Detector(nn.Sequential):
+    """Like torchvision's detectors, it returns losses in training mode, and else predictions."""
+
+    def __init__(self):
+        super().__init__(nn.BatchNorm1d(6), nn.Linear(6, 3))
+
+    def forward(self, inputs, labels=None):
+        logits = super().forward(inputs)
+        return {"classes": cross_entropy(logits, labels)} if self.training else logits
+
+
+class Detection(hierfl.Classification):
+    def loss(self, model, batch):
+        return model(*batch)["classes"]
+
+    def metrics(self, model, batch):
+        logits = model(batch[0])
+        return {"examples": len(logits), "error": cross_entropy(logits, batch[1], reduction="sum")}
+
+
+class SwitchingDetection(Detection):
+    def loss(self, model, batch):
+        return super().loss(model.train(), batch)
+
+
+def judge_detections(logits, labels):
+    return {"error": cross_entropy(logits, labels)}, judge_classes(logits, labels)[1]
+
+
+def build_for_mean_of_text():
+    return Net(lambda table, tokens: table(tokens).mean(1), nn.Embedding(END, 3))
+
+
 class RawMetric(hierfl.Regression):
     def metrics(self, model, batch):
         distance = (model(batch[0])[:, 0] - batch[1]).abs().sum()
@@ -463,6 +533,24 @@ COMBINATIONS = {
         TOKENS, make_loader=make_tokenizer_dicts, call=call_like_transformers
     ),
     "padded tokens": replace(TOKENS, make_loader=collated(shift_texts)),
+    "detector": Combination(three_classes, Detector, judge_detections, Detection),
+    "loss calls train()": Combination(
+        three_classes, Detector, judge_detections, SwitchingDetection
+    ),
+    "file names": Combination(make_named, linear(3)),
+    "file names, own task": with_task(
+        Combination(make_named, linear(3)), hierfl.Task, cross_entropy
+    ),
+    "mixup": with_task(Combination(make_mixed_pairs, linear(3)), hierfl.Task, cross_entropy),
+    "mixup, subclass": with_task(
+        Combination(make_mixed_pairs, linear(3)), hierfl.Classification, cross_entropy
+    ),
+    "whole batches": Combination(partial(make_named, collate_fn=collate_whole_batch), linear(3)),
+    "squeezed batches": Combination(partial(make_named, collate_fn=collate_and_squeeze), linear(3)),
+    "unpadded tests": Combination(make_unpadded_tests, build_for_mean_of_text),
+    "uncollated tests": Combination(
+        partial(make_unpadded_tests, collates_tests=False), build_for_mean_of_text
+    ),
 }
 
 LAST_LAYER = "Change its last layer"

@@ -41,8 +41,17 @@ def judge_plainly(row, file, description, loaders):
     """Return metrics and predictions, with no conversion but those that the run has named."""
     model = row.build().eval()
     model.load_state_dict(torch.load(file, weights_only=True))
-    samples = [loader.dataset[i] for loader in loaders for i in range(len(loader.dataset))]
-    batch = loaders[0].collate_fn(samples)
+    parts = [judge_batch(row, model, description, batch) for loader in loaders for batch in loader]
+    columns = {name: torch.cat([part[1][name] for part in parts]) for name in parts[0][1]}
+    if row.judge in (own_code.judge_tokens, own_code.judge_pixels):  # no means over the samples
+        samples = [loader.dataset[i] for loader in loaders for i in range(len(loader.dataset))]
+        return judge_batch(row, model, description, loaders[0].collate_fn(samples))[0], columns
+    return {
+        name: sum(part[0][name] for part in parts) / len(parts) for name in parts[0][0]
+    }, columns
+
+
+def judge_batch(row, model, description, batch):
     if SCALED_BYTES in row.said:
         batch[0] = (batch[0] - description.inputs.mean[0]) / description.inputs.std[0]
     with torch.no_grad():

@@ -12,7 +12,8 @@ from hierfl.learning.adaptation.comparison import BlockSums
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.training.evaluation import choose_evaluation_batch_size, compute_metric_sums
-from hierfl.learning.training.tasks import Task
+from hierfl.learning.training.metric_objects import UNSUMMED_PREFIX, check_summable
+from hierfl.learning.training.tasks import Task, has_own_method
 
 MAX_BLOCKS = 20
 FOLDS = 10
@@ -69,6 +70,11 @@ def is_thin_evidence(samples: SampleSet, groups: np.ndarray | None) -> bool:
 def evaluate_blocks(task: Task, model: FlatModel, blocks: Sequence[SampleBlock]) -> BlockSums:
     """Return the sums of a model's metrics on each block."""
     batch_size = choose_evaluation_batch_size(task.config.algorithm.batch_size)
-    results = (compute_metric_sums(task, model, block.samples, batch_size) for block in blocks)
-    arrays = [{name: sums[name].numpy() for name in sums} for sums in results]
+    results = [compute_metric_sums(task, model, block.samples, batch_size) for block in blocks]
+    if results and has_own_method(task, "compute"):  # which may need what is left out below
+        check_summable(results[0])
+    arrays = [
+        {name: sums[name].numpy() for name in sums if not name.startswith(UNSUMMED_PREFIX)}
+        for sums in results
+    ]
     return BlockSums.stack(arrays, np.array([block.fold for block in blocks]))

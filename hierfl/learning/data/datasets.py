@@ -187,6 +187,8 @@ def _load_user_dataset(config: Config, name: str, node: Node, root: Path | None)
     loaded = call_user_function(name, _DATASET_KEY, **arguments)
     if isinstance(loaded, Data):
         return loaded
+    if loaded is None and config.data.is_own and node.role == "cloud":
+        return Data(None)
     if isinstance(loaded, Mapping) and "train" in loaded:  # such as Hugging Face's DatasetDict
         return Data(loaded["train"], loaded.get("validation", loaded.get("test")))
     # A list of two or three tuples may as well be the splits.
@@ -204,7 +206,7 @@ def _offer_flower_arguments(config: Config, name: str, node: Node) -> dict[str, 
     """Return the arguments of a Flower app's `load_data` that the user's function declares.
 
     Raises:
-        ConfigError: if the function needs a device's number, or lacks the parameter of an option.
+        ConfigError: if the function needs a device's number or an option, or does not take one.
     """
     function = import_user_object(name, _DATASET_KEY)
     if not callable(function):
@@ -230,4 +232,14 @@ def _offer_flower_arguments(config: Config, name: str, node: Node) -> dict[str, 
             f"{name} takes partition_id, so it divides the data itself",
             "Set data.partition: {kind: own}.",
         )
+    named = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+    available = ["root", "node", "name", "edge", "role", *offered, *options]
+    for key in sorted(required.difference(available)):
+        if parameters[key].kind in named:
+            raise ConfigError(
+                _DATASET_KEY,
+                f"{name} requires the argument {key!r}, which does not exist",
+                f'Give it as data.dataset: {{name: "{name}", options: {{{key}: VALUE}}}}.\n'
+                f"Available arguments: {', '.join(available)}.",
+            )
     return offered

@@ -16,7 +16,7 @@ import torch
 from torch.utils import _pytree as pytree
 
 from hierfl.learning.data.readers.images import ImageFolderDataset
-from hierfl.learning.data.samples import Batch, DatasetSamples, SampleSet, TextSamples
+from hierfl.learning.data.samples import Batch, DatasetSamples, SampleSet, TextSamples, list_tensors
 from hierfl.learning.runtime.seeding import seeded_rng
 
 Hashes = npt.NDArray[np.uint64]
@@ -156,15 +156,15 @@ def iter_small_batches(samples: SampleSet) -> Iterator[Batch]:
     """Yield all samples in order, in batches that need little memory whatever a sample's size."""
     if samples.is_free_form:
         return (_read_sample(samples, index) for index in range(len(samples)))
-    values = sum(leaf.numel() for leaf in pytree.tree_leaves(samples.get_batch(slice(0, 1))))
+    values = sum(leaf.numel() for leaf in list_tensors(samples.get_batch(slice(0, 1))))
     return samples.iter_batches(max(1, _CHUNK_VALUES // max(1, values)))
 
 
 def _list_input_tensors(batch: Batch) -> list[torch.Tensor]:
     if isinstance(batch, Mapping):
         keys = sorted(batch.keys() - {"label", "labels"}, key=str) or list(batch)
-        return list(pytree.tree_leaves([batch[key] for key in keys]))
-    return list(pytree.tree_leaves(batch[0] if isinstance(batch, tuple | list) else batch))
+        return list_tensors([batch[key] for key in keys])
+    return list_tensors(batch[0] if isinstance(batch, tuple | list) else batch)
 
 
 def _hash_batch(batch: Batch, columns: Sequence[str], tolerates_rounding: bool) -> Hashes:

@@ -25,11 +25,14 @@ from hierfl.learning.data.samples import (
     as_samples,
     as_tensor,
     convert_mappings_to_dicts,
+    list_tensors,
     read_items,
 )
 from hierfl.learning.data.types import Data
+from hierfl.learning.data.whole_batches import WholeBatchCollator
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
+from hierfl.protocol.model_warnings import OWN_LOOP_HINT
 from hierfl.units import join_names
 
 SampleForm = Literal["pair", "input", "tokens", "unchanged"]
@@ -42,6 +45,18 @@ MASK_KEYS = ("loss_mask", "attention_mask")
 
 SHAPE_PROBE_SAMPLES = 32
 """The number of samples with which a `collate_fn` is tried, to find out whether it pads."""
+
+_PROCESS_SETTINGS = (
+    "num_workers",
+    "worker_init_fn",
+    "persistent_workers",
+    "multiprocessing_context",
+    "timeout",
+    "pin_memory",
+    "pin_memory_device",
+    "generator",
+)
+"""Arguments of a DataLoader that are off by default. A node reads and seeds its samples itself."""
 
 
 class MaskedTokens(NamedTuple):
@@ -70,15 +85,16 @@ def convert_loader_results(
         DataError: if a DataLoader has no indices, or a mapping's input and target are not known.
     """
     remarks = list(data.remarks)
-    if isinstance(data.train, torch_data.DataLoader) and batch_size is not None:
-        remarks += _describe_unused_settings(data.train, batch_size)
     converter = _SplitConverter(form, data.keys, remarks, has_own_loss)
-    train = converter.convert(data.train)
+    train = converter.convert(data.train, batch_size)
     if data.groups is not None and converter.sampled is not None:
         data = replace(data, groups=converter.sampled.select_groups(data.groups))
     test = converter.convert(data.test)
     if train is data.train and test is data.test:
         return data
+    evaluated = data.train if data.test is None and batch_size is None else data.test
+    if isinstance(evaluated, torch_data.DataLoader):
+        data = replace(data, test_batch_size=_get_batch_size(evaluated))
     return replace(data, train=train, test=test, remarks=tuple(dict.fromkeys(remarks)))
 
 
@@ -110,10 +126,13 @@ class _SplitConverter:
     has_own_loss: bool
     sampled: SampledIndices | None = None  # of the last DataLoader
 
-    def convert(self, split: Any) -> Any:
-        """Return a split as samples, or as it is if `as_samples` can take it."""
+    def convert(self, split: Any, batch_size: int | None = None) -> Any:
+        """Return a split as samples, or as it is if `as_samples` can take it.
+
+        `batch_size` is that of training; None if the split is only evaluated.
+        """
         if isinstance(split, torch_data.DataLoader):
-            return self._convert_loader(split)
+            return self._convert_loader(split, batch_size)
         if self._selects_entries(split):  # a tensor for each key
             return _select_entries(self._choose_keys(split), split)
         if isinstance(split, torch_data.TensorDataset | torch_data.IterableDataset):
@@ -127,20 +146,27 @@ class _SplitConverter:
         samples = self._convert_dataset(DatasetSamples(split))
         return samples if isinstance(split, list) or samples.dataset is not split else split
 
-    def _convert_loader(self, loader: torch_data.DataLoader[Any]) -> Any:
+    def _convert_loader(self, loader: torch_data.DataLoader[Any], batch_size: int | None) -> Any:
         dataset = loader.dataset
         if isinstance(dataset, torch_data.IterableDataset) or not isinstance(dataset, Sized):
             return as_samples(dataset)  # raises the error
         self.sampled = find_sampled_indices(loader, len(dataset))
         indices = self.sampled.subset
+        self.remarks += _describe_unused_settings(loader, batch_size, self.sampled)
         if self.sampled.varies:
             self.remarks.append(
                 "the sampler draws other samples in each pass: the "
                 f"{len(self.sampled.indices):,} of {len(dataset):,} that it was seen to draw are "
                 "used equally often (see loss.balance)"
             )
-        if loader.collate_fn is not torch_data.default_collate:
-            return self._convert_collated(DatasetSamples(dataset, indices, loader.collate_fn))
+        size = batch_size or _get_batch_size(loader) or 1
+        collated = DatasetSamples(dataset, indices, loader.collate_fn)
+        has_own_collate = loader.collate_fn is not torch_data.default_collate
+        is_unbatched = size == 1 == _get_batch_size(loader)
+        if has_own_collate or (
+            is_unbatched and batch_size is None and _have_several_shapes(collated)
+        ):
+            return self._convert_collated(collated, size)
         if isinstance(dataset, torch_data.TensorDataset) and indices is None:
             return dataset
         return self._convert_dataset(DatasetSamples(dataset, indices))
@@ -162,16 +188,24 @@ class _SplitConverter:
             return samples
         return DatasetSamples(_ConvertedDataset(dataset, convert), samples.indices)
 
-    def _convert_collated(self, samples: DatasetSamples) -> DatasetSamples:
+    def _convert_collated(self, samples: DatasetSamples, size: int) -> DatasetSamples:
         """Return samples whose batches are converted after the user's `collate_fn`."""
-        collate = samples.collate
-        assert collate is not None
+        assert samples.collate is not None
+        if not len(samples):
+            return samples
         probe = samples.indices[select_probe_positions(len(samples))].tolist()
         with seeded_rng(0, user_code=True):
+            first = read_items(samples.dataset, samples.indices[:size].tolist())
+            samples.collate = collate = WholeBatchCollator(samples.collate, size, first)
             items = read_items(samples.dataset, probe)
             with guard_user_code("collate_fn"):
                 batches = [collate([item]) for item in items]
-        if batches and self._selects_entries(batches[0]):
+        if collate.repeats_samples:
+            self.remarks.append(
+                "collate_fn fails on a single sample, so batches on which it fails are filled up "
+                f"to {size} with repeated samples, which count in the metrics. {OWN_LOOP_HINT}"
+            )
+        if self._selects_entries(batches[0]):
             select = partial(_select_entries, self._choose_keys(batches[0]))
             batches = [*map(select, batches)]
             samples.collate = lambda items: select(collate(items))
@@ -229,7 +263,10 @@ def _has_rows_of_samples(samples: DatasetSamples) -> bool:
     try:
         with seeded_rng(0, user_code=True):
             for size in range(1, min(len(samples), 2) + 1):
-                samples.get_batch(slice(0, size))
+                if not all(
+                    map(torch.is_tensor, pytree.tree_leaves(samples.get_batch(slice(0, size))))
+                ):
+                    return False
     except DataError:
         return False
     return True
@@ -300,17 +337,52 @@ class _ConvertedDataset(torch_data.Dataset[Any]):
         return [*map(self._convert, read_items(self._dataset, indices))]
 
 
-def _describe_unused_settings(loader: torch_data.DataLoader[Any], batch_size: int) -> list[str]:
-    """Return a warning about the settings of a DataLoader that would have an effect elsewhere."""
-    is_weighted = isinstance(loader.sampler, torch_data.WeightedRandomSampler)
+def _have_several_shapes(samples: DatasetSamples) -> bool:
+    """Return whether samples differ in shape, which batches of one sample allow."""
+    with seeded_rng(0, user_code=True):
+        probe = samples.indices[select_probe_positions(len(samples))].tolist()
+        items = read_items(samples.dataset, probe)
+    return len({tuple(one.shape for one in list_tensors(item)) for item in items}) > 1
+
+
+def _get_batch_size(loader: torch_data.DataLoader[Any]) -> int | None:
+    """Return a DataLoader's batch size; None if a batch sampler of the user's decides it."""
+    batches = loader.batch_sampler
+    return batches.batch_size if type(batches) is torch_data.BatchSampler else None
+
+
+def _describe_unused_settings(
+    loader: torch_data.DataLoader[Any], batch_size: int | None, sampled: SampledIndices
+) -> list[str]:
+    """Return a warning about the settings of a DataLoader that would have an effect elsewhere.
+
+    `batch_size` is that of training; None if the loader is only evaluated.
+    """
+    size = _get_batch_size(loader)
+    sampler = getattr(loader.batch_sampler, "sampler", None)
+    is_weighted = isinstance(sampler, torch_data.WeightedRandomSampler)
+    is_random = isinstance(sampler, torch_data.RandomSampler)
+    draws = getattr(sampler, "num_samples", None) if is_random else sampled.count
+    is_own = size is not None and not type(sampler).__module__.startswith("torch.")
     settings = {
-        f"batch_size={loader.batch_size} (algorithm.batch_size is {batch_size})": (
-            loader.batch_size not in (None, batch_size)
+        f"batch_size={size} (algorithm.batch_size is {batch_size})": (
+            batch_size and size not in (None, batch_size)
         ),
-        "the batches of batch_sampler": loader.batch_size is None,
+        "the batches of batch_sampler": size is None,
         "the sampler's weights (see loss.balance)": is_weighted,
-        "drop_last": loader.drop_last,
-        "num_workers": loader.num_workers > 0,
+        "the sampler's num_samples": draws != sampled.count,
+        "the sampler's replacement": is_random and getattr(sampler, "replacement", False),
+        "the sampler's repetitions": sampled.repeats,
+        "the sampler's order": is_own and sampled.listed not in (None, sampled.indices),
+        "shuffle": is_random and batch_size is None,
+        "drop_last": getattr(loader.batch_sampler, "drop_last", False),
+        **{name: getattr(loader, name, None) for name in _PROCESS_SETTINGS},
+        "prefetch_factor": loader.prefetch_factor not in (None, 2),
+        "in_order": not getattr(loader, "in_order", True),
+        f"{type(loader).__name__}.__iter__": (
+            type(loader).__iter__ is not torch_data.DataLoader.__iter__
+        ),
     }
-    unused = [name for name, is_set in settings.items() if is_set]
-    return [f"not used of the DataLoader: {', '.join(unused)}"] if unused else []
+    unused = ", ".join(name for name, is_set in settings.items() if is_set)
+    kind = "DataLoader" if batch_size else "test DataLoader"
+    return [f"not used of the {kind}: {unused}. {OWN_LOOP_HINT}"] if unused else []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -30,12 +31,14 @@ class SampledIndices:
         indices: their indices, ascending.
         listed: the same as the sampler lists them; None if it has no fixed order.
         varies: whether the sampler's passes have different samples.
+        repeats: whether a pass has some samples more often than others.
     """
 
     count: int
     indices: Sequence[int]
     listed: Sequence[int] | None
     varies: bool = False
+    repeats: bool = False
 
     @property
     def subset(self) -> torch.Tensor | None:
@@ -85,7 +88,8 @@ def find_sampled_indices(loader: torch_data.DataLoader[Any], count: int) -> Samp
             varies = varies or {*drawn} != seen
             idle_draws = idle_draws + len(drawn) if seen.issuperset(drawn) else 0
             seen.update(drawn)
-    return SampledIndices(count, sorted(seen), first if is_fixed else None, varies)
+    repeats = not varies and len({*Counter(first).values()}) > 1
+    return SampledIndices(count, sorted(seen), first if is_fixed else None, varies, repeats)
 
 
 def _draw_pass(loader: torch_data.DataLoader[Any], count: int, epoch: int) -> list[int]:

@@ -171,13 +171,15 @@ class PreparedSamples(SampleSet):
         return replace_sample_parts(batch, (inputs, *rest))
 
     def take_subset(self, indices: torch.Tensor) -> PreparedSamples:
-        return PreparedSamples(
+        subset = PreparedSamples(
             self.samples.take_subset(indices),
             self.standard,
             self.map_targets,
             self.columns,
             self.allows_nan,
         )
+        subset.batch_size = self.batch_size
+        return subset
 
     def find_made_up(self, where: torch.Tensor | slice) -> torch.Tensor | None:
         is_made_up = self.samples.find_made_up(where)

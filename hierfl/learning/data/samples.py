@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from itertools import chain, pairwise
+from os import PathLike
 from typing import Any, NoReturn
 
 import numpy as np
@@ -41,6 +42,9 @@ class SampleSet(ABC):
 
     is_free_form = False
     """Whether a batch is whatever a `collate_fn` returns, which only the user's loss can read."""
+
+    batch_size: int | None = None
+    """The batch size with which the user's DataLoader evaluates these samples; None: any."""
 
     encoding: EncoderInfo | None = None
     """How `data.encoder` embedded the inputs; in a table, embeddings follow the other columns."""
@@ -394,6 +398,46 @@ def convert_mappings_to_dicts(tree: Batch) -> Batch:
     )
 
 
+def is_text_list(part: Batch) -> bool:
+    """Return whether a part of a batch has a text for each sample, such as the name of its file."""
+    return (
+        isinstance(part, list | tuple)
+        and bool(part)
+        and all(isinstance(one, str | PathLike) for one in part)
+    )
+
+
+def drop_texts(batch: Batch) -> Batch:
+    """Return a batch without the texts that follow its inputs and targets."""
+    if not isinstance(batch, tuple | list) or len(batch) <= 2:
+        return batch
+    return [*batch[:2], *(part for part in batch[2:] if not is_text_list(part))]
+
+
+def list_tensors(batch: Batch) -> list[torch.Tensor]:
+    """Return the tensors of a batch, without its texts."""
+    return [leaf for leaf in pytree.tree_leaves(batch) if isinstance(leaf, torch.Tensor)]
+
+
+def make_text_error(text: object, is_input: bool) -> DataError:
+    """Return the error for a sample whose input or target is a text."""
+    return DataError(
+        f"a sample has a {type(text).__name__}, {text!r:.80}, not a number",
+        "Classes must be integers; Data(labels=[...]) defines their names."
+        + f"\n{TEXT_ENCODER_HINT}" * is_input,
+    )
+
+
+def _check_texts(batch: Batch) -> None:
+    """Raise DataError if a batch has nothing but texts as its inputs."""
+    inputs = batch[0] if isinstance(batch, tuple | list) and batch else batch
+    if isinstance(batch, Mapping):
+        inputs = [batch[key] for key in batch if key not in ("label", "labels")]
+    leaves = pytree.tree_leaves(inputs)
+    if leaves and not any(map(torch.is_tensor, leaves)):
+        raise make_text_error(leaves[0], isinstance(leaves[0], str))
+
+
 def _is_number_list(tree: Batch) -> bool:
     """Return whether a part of a tree is a list of numbers, or of lists of numbers."""
     return (
@@ -445,8 +489,13 @@ class DatasetSamples(SampleSet):
             if self.is_free_form:
                 return batch
             batch = convert_mappings_to_dicts(batch)
-        batch = pytree.tree_map(as_tensor, batch, is_leaf=_is_number_list)
-        first = next(iter(pytree.tree_leaves(batch)), torch.zeros(0))
+        batch = pytree.tree_map(
+            lambda leaf: leaf if isinstance(leaf, str | PathLike) else as_tensor(leaf),
+            batch,
+            is_leaf=_is_number_list,
+        )
+        _check_texts(batch)
+        first = next(iter(list_tensors(batch)), torch.zeros(0))
         if first.shape[:1] != (len(items),):
             raise DataError(
                 f"collate_fn makes the shape {tuple(first.shape)} of {len(items)} samples",
@@ -517,14 +566,7 @@ def _collate_samples(items: list[Any]) -> Batch:
     """
     try:
         batch = convert_mappings_to_dicts(default_collate(items))
-        non_tensors = [x for x in pytree.tree_leaves(batch) if not isinstance(x, torch.Tensor)]
-        if non_tensors:
-            raise DataError(
-                f"a sample has a {type(non_tensors[0]).__name__}, {non_tensors[0]!r:.80}, "
-                "not a number",
-                "Classes must be integers; Data(labels=[...]) defines their names."
-                + f"\n{TEXT_ENCODER_HINT}" * isinstance(pytree.tree_leaves(batch)[0], str),
-            )
+        _check_texts(batch)
         return batch
     except RuntimeError as error:
         parts = zip(*map(pytree.tree_leaves, items), strict=False)
@@ -543,6 +585,8 @@ def _collate_samples(items: list[Any]) -> Batch:
     except TypeError as error:
         if any(hasattr(leaf, "getbands") for leaf in pytree.tree_leaves(items[0])):  # PIL's images
             return _collate_samples([convert_pil_images(item) for item in items])
+        if any(isinstance(leaf, PathLike) for leaf in pytree.tree_leaves(items[0])):
+            return _collate_samples(pytree.tree_map_only(PathLike, str, items))
         raise DataError(f"samples are not tensors: {str(error).partition(chr(10))[0]}") from error
 
 

@@ -15,7 +15,15 @@ from hierfl.datastats.facts import MAX_LABELS, MAX_NAME_CHARS, EncoderInfo, Fact
 from hierfl.datastats.name_matching import ABSENT_COLUMN, INDICATOR_SUFFIX, normalize_class_name
 from hierfl.errors import DataError
 from hierfl.learning.data.preprocessing import to_feature_matrix
-from hierfl.learning.data.samples import CHUNK_SAMPLES, Batch, SampleSet, get_stored_targets
+from hierfl.learning.data.samples import (
+    CHUNK_SAMPLES,
+    Batch,
+    SampleSet,
+    drop_texts,
+    get_stored_targets,
+    is_text_list,
+    make_text_error,
+)
 from hierfl.learning.data.types import TRAIN_TEST_PAIR_HINT, Data, TargetKind
 from hierfl.learning.runtime.seeding import seeded_rng
 
@@ -161,7 +169,7 @@ class _FactsAccumulator:
         if (
             self.target_kind in ("classes", "values")
             and isinstance(batch, tuple)
-            and len(batch) > 2
+            and len(drop_texts(batch)) > 2
         ):
             raise DataError(
                 f"a sample has {len(batch)} parts, and it is not known which one is the target",
@@ -174,6 +182,8 @@ class _FactsAccumulator:
         if targets is not None and self.target_kind != "none":
             self._add_targets(targets, samples, start)
         elif self.target_kind in ("classes", "values"):
+            if isinstance(batch, tuple | list) and len(batch) > 1 and is_text_list(batch[1]):
+                raise make_text_error(batch[1][0], is_input=False)
             if isinstance(batch, Mapping):
                 raise DataError(
                     f"a sample is a dict with {', '.join(map(repr, batch))}",

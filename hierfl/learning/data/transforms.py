@@ -17,6 +17,7 @@ from hierfl.learning.data.samples import (
     DatasetSamples,
     SampleSet,
     get_stored_targets,
+    is_text_list,
     replace_sample_parts,
 )
 from hierfl.learning.runtime.torch_settings import import_torchvision
@@ -90,7 +91,7 @@ class _TransformedDataset(Dataset[Any]):
 
     def __getitem__(self, index: int) -> Any:
         single_batch = self._samples.get_batch(slice(index, index + 1))
-        item = pytree.tree_map(lambda tensor: tensor[0], single_batch)
+        item = pytree.tree_map(lambda part: part[0], single_batch, is_leaf=is_text_list)
         inputs, *rest = item if isinstance(item, tuple | list) else (item,)
         image = pytree.tree_leaves(inputs)[0]  # of several inputs, torchvision transforms the first
         try:

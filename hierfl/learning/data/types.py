@@ -68,6 +68,7 @@ class Data:
         allows_nan: whether an input can be NaN, as with `missing: mean` of the reader `csv`.
         keys: for samples that are mappings, the keys of the input and the target; None: they have
             usual names, such as `image` and `label`.
+        test_batch_size: the batch size of evaluations, as a test DataLoader sets it; None: any.
     """
 
     train: Any
@@ -84,6 +85,7 @@ class Data:
     notes: Sequence[DataNote] = ()
     allows_nan: bool = False
     keys: Sequence[str] | None = None
+    test_batch_size: int | None = None
 
     def __post_init__(self) -> None:
         """Normalize class and column names to Unicode NFC, so that they match between nodes."""

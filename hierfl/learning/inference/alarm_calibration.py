@@ -18,13 +18,9 @@ from hierfl.learning.inference.alarms import choose_threshold, count_needed_samp
 from hierfl.learning.inference.anomaly_scorer import AnomalyScorer
 from hierfl.learning.inference.log_calibration import MIN_LOG_SAMPLES, LogCalibrator
 from hierfl.learning.inference.recent_past import RecentPast
-from hierfl.learning.models.builder import use_eval_mode
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch
-from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.learning.runtime.torch_settings import use_threads
-from hierfl.learning.runtime.user_code import guard_user_code
-from hierfl.learning.training.evaluation import compute_anomaly_threshold
+from hierfl.learning.training.evaluation import compute_anomaly_threshold, enter_evaluation
 from hierfl.learning.training.sample_log import SampleLog
 from hierfl.learning.training.tasks import Reconstruction, Task
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -132,14 +128,7 @@ def calibrate_alarms(
         return AlarmCalibration(compute_anomaly_threshold(task, model, trained))
     if not isinstance(task, Reconstruction):
         return AlarmCalibration()
-    model.enter()
-    with (
-        use_eval_mode(model.module),
-        torch.no_grad(),
-        seeded_rng(0, user_code=True),
-        use_threads(model.threads),
-        guard_user_code("scores"),
-    ):
+    with enter_evaluation(task, model, "scores"):
         if task.facts.columns and task.facts.shape:
             parts = _drop_wild_samples([*trained, *held_out], math.prod(task.facts.shape))
             trained, held_out = parts[: len(trained)], parts[len(trained) :]

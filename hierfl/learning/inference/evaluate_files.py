@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from dataclasses import replace
 from inspect import signature
@@ -46,8 +47,10 @@ from hierfl.learning.training.node_data import (
     read_dataset_classes,
 )
 from hierfl.learning.training.setup import prepare_evaluation_samples
-from hierfl.learning.training.target_kinds import summarize_samples
+from hierfl.learning.training.target_kinds import adopt_soft_targets, summarize_samples
 from hierfl.learning.training.tasks import Task, choose_sample_form, has_own_method
+
+log = logging.getLogger(__name__)
 
 
 def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -> dict[str, float]:
@@ -95,6 +98,9 @@ def _load_cloud_samples(run: SavedModel) -> tuple[SampleSet, bool]:
         samples = None
     else:
         loaded = load_node_data(run.config, CLOUD)
+        for remark in loaded.remarks:
+            if remark not in loaded.logged_remarks:
+                log.warning("%s", remark)
         samples = prepare_evaluation_samples(run.config, loaded, run.facts)
         if loaded.facts is not None and loaded.test is not None:
             _warn_of_unusual_samples(run, loaded.facts, loaded.test, "the cloud's data")
@@ -153,7 +159,7 @@ def check_samples_match_model(
         found_facts = compute_data_facts(data, samples, targets, moments)
     else:
         (found_facts,), _ = summarize_samples(run.task, data, [samples], moments)
-    new_facts = found_facts
+    new_facts = adopt_soft_targets(run.task, run.facts, found_facts)
     if targets == "none":
         new_facts = replace(new_facts, target_shape=run.facts.target_shape)
     if not run.facts.columns:

@@ -114,14 +114,15 @@ class TorchPredictor(BasePredictor):
             inputs = DatasetSamples(inputs)  # type: ignore[arg-type]  # they may differ in size
         form = choose_sample_form(self._task, needs_targets=False)
         has_own_loss = has_own_method(self._task, "loss")
-        given = as_samples(convert_loader_results(Data(inputs), form, None, has_own_loss).train)
+        converted = convert_loader_results(Data(inputs), form, None, has_own_loss)
+        given = as_samples(converted.train)
         samples = convert_to_samples(self._config, Data(given), self.facts).train
         if not len(samples):
             raise DataError("there are no samples")
         if isinstance(first := samples.get_batch(slice(0, 1)), torch.Tensor):
             self.check_shape(tuple(first.shape[1:]))
             self._check_pixel_range(given if self.facts.encoding else samples)
-        return self._score_samples(samples, Data(None))
+        return self._score_samples(samples, Data(None, test_batch_size=converted.test_batch_size))
 
     def _are_float64_rows(self, inputs: Any) -> bool:
         """Return whether inputs are float64 [n, f] or [n, window, f] that need no conversion."""
@@ -161,8 +162,9 @@ class TorchPredictor(BasePredictor):
         Raises:
             ConfigError: if the task has no scores.
         """
-        for start in range(0, len(samples), PREDICTION_BATCH_SIZE):
-            end = min(start + PREDICTION_BATCH_SIZE, len(samples))
+        size = samples.batch_size or PREDICTION_BATCH_SIZE
+        for start in range(0, len(samples), size):
+            end = min(start + size, len(samples))
             with (
                 torch.inference_mode(),
                 seeded_rng(

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import is_dataclass
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -18,6 +19,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.types import ModelShapes
 from hierfl.learning.models.flat_model import suggest_dtype_fix
+from hierfl.learning.models.state_snapshot import StateSnapshot
 from hierfl.learning.models.zoo import BUILTIN_MODELS
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import (
@@ -28,6 +30,9 @@ from hierfl.learning.runtime.user_code import (
     locate_user_error,
     make_unknown_name_error,
 )
+
+zero_initialized: WeakKeyDictionary[nn.Module, list[str]] = WeakKeyDictionary()
+"""The tensors of each user's model that have kept their values from the trial with zeros."""
 
 MODEL_KEY = "model"
 
@@ -93,7 +98,10 @@ def build_model(
             )
         is_own = is_user_reference(name)
         # The pass is needed even without the check, for lazy parameters.
-        with suppress(ConfigError) if is_own and not is_checked else nullcontext():
+        with (
+            _undo_trial_pass(module) if is_own else nullcontext(),
+            suppress(ConfigError) if is_own and not is_checked else nullcontext(),
+        ):
             _check_forward_pass(module, name, shapes, facts, accepts_shape if is_own else None)
     if not any(p.requires_grad for p in module.parameters()):
         raise ConfigError(MODEL_KEY, f"{name} has no trainable parameters")
@@ -198,6 +206,46 @@ def _build_builtin_model(name: str, options: dict[str, Any], shapes: ModelShapes
         raise ConfigError(
             MODEL_KEY, f"{name} cannot be built: {summarize_model_error(error)}"
         ) from error
+
+
+@contextmanager
+def _undo_trial_pass(module: nn.Module) -> Iterator[None]:
+    """Undo what a pass changes, except in the layers that create or initialize their tensors in it.
+
+    Those of PyTorch take only shapes from their inputs; others are noted in `zero_initialized`.
+    """
+    before = _list_tensor_shapes(module)
+    snapshot = StateSnapshot({"": module})
+    yield
+    after = _list_tensor_shapes(module)
+    parameters = dict(module.named_parameters())
+    shaped = [name for name in after if before.get(name) != after[name]]
+    written = [
+        name
+        for name in snapshot.find_written(shaped, is_thorough=True)
+        if name in parameters and parameters[name].requires_grad
+    ]
+    owners = {name: name.rpartition(".")[0] for name in (*shaped, *written)}
+    # A new layer can have been added, and noted in a flag, by any module above it.
+    created = [name.split(".") for name in shaped if name not in before]
+    kept = {*owners.values(), *(".".join(path[:n]) for path in created for n in range(len(path)))}
+    snapshot.restore(lambda name: name.rpartition(".")[0] not in kept, is_thorough=True)
+    layers = dict(module.named_modules())
+    zero_initialized[module] = [
+        name
+        for name, owner in owners.items()
+        if (name in written or name not in parameters)
+        and not type(layers.get(owner)).__module__.startswith(("torch.", "torchao."))
+    ]
+
+
+def _list_tensor_shapes(module: nn.Module) -> dict[str, torch.Size | None]:
+    """Return the shapes of the tensors in a `state_dict`; None for a lazy one."""
+    return {
+        name: None if nn.parameter.is_lazy(value) else value.shape
+        for name, value in module.state_dict().items()
+        if isinstance(value, torch.Tensor)
+    }
 
 
 def _check_forward_pass(

@@ -26,7 +26,13 @@ from hierfl.config.user_modules import fingerprint_user_code
 from hierfl.datastats.facts import EncoderInfo, Facts
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.images import ImageFolderDataset
-from hierfl.learning.data.samples import DatasetSamples, SampleSet, TableSamples, TextSamples
+from hierfl.learning.data.samples import (
+    DatasetSamples,
+    SampleSet,
+    TableSamples,
+    TextSamples,
+    drop_texts,
+)
 from hierfl.learning.models.encoder import load_encoder
 from hierfl.learning.models.flat_model import get_dtype_name, view_tensor_bytes
 from hierfl.learning.models.network_files import ENCODER_KEY
@@ -376,7 +382,7 @@ def _stack_embeddings(vectors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def _read_sample_parts(samples: SampleSet, index: int) -> Sequence[torch.Tensor]:
     """Return the input and the targets of one sample, each [1, ...]."""
-    single_batch = samples.get_batch(slice(index, index + 1))
+    single_batch = drop_texts(samples.get_batch(slice(index, index + 1)))
     parts = single_batch if isinstance(single_batch, tuple | list) else (single_batch,)
     if not all(isinstance(part, torch.Tensor) for part in parts) or len(parts) > 2:
         raise DataError(

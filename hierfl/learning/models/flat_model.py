@@ -65,6 +65,7 @@ class FlatModel:
         gradient: the gradient on the compute device, float32 [d]; see `zero_gradient`.
         buffer_layout: the persistent buffers, such as BatchNorm's statistics; b values.
         personal_layout: the parameters that each device trains alone; p values.
+        changed_by_evaluation: the parameters and buffers that a user's metrics have changed.
 
     Raises:
         ConfigError: if no parameter is trainable, or if the type of a tensor is not supported.
@@ -107,6 +108,7 @@ class FlatModel:
         self.options = collect_model_options(module)
         self.device = torch.device("cpu")
         self.threads: int | None = None
+        self.changed_by_evaluation: set[str] = set()
         self.layout = _make_layout(parameters)
         self.weights: Float32Array = torch.empty(self.layout.d).numpy()
         self.parameters = self.weights
@@ -312,6 +314,11 @@ def suggest_dtype_fix(parameter: torch.Tensor) -> str:
     return "Return model.float(). Frozen parameters (requires_grad_(False)) may have any type."
 
 
+def belongs_to_model(part: object) -> bool:
+    """Return whether a `FlatModel` has this trainable parameter, or this module with buffers."""
+    return _claimed_parts.get(id(part)) is part
+
+
 def _claim_parameters(
     module: nn.Module, parameters: Mapping[str, torch.Tensor], buffers: Mapping[str, torch.Tensor]
 ) -> None:
@@ -322,7 +329,7 @@ def _claim_parameters(
     owners = {name.rpartition(".")[0] for name in buffers}
     modules = module.named_modules(remove_duplicate=False)
     for name, part in (*parameters.items(), *((n, m) for n, m in modules if n in owners)):
-        if _claimed_parts.get(id(part)) is part:
+        if belongs_to_model(part):
             raise ConfigError(
                 "model",
                 f"{name or 'the module'} belongs to another model in this process already",

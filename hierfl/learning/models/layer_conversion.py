@@ -17,6 +17,7 @@ from torch import nn
 from hierfl.datastats.name_matching import ABSENT_COLUMN
 from hierfl.learning.models.builder import compute_output, use_eval_mode
 from hierfl.learning.models.head import WideAndDeepHead
+from hierfl.learning.models.state_snapshot import preserve_state
 from hierfl.learning.models.weights_file import get_tensor_state
 from hierfl.learning.models.window_conversion import WINDOW_CONVERTERS
 from hierfl.learning.runtime.seeding import seeded_rng
@@ -190,7 +191,12 @@ def _use_tensors(module: nn.Module, tensors: dict[str, torch.Tensor]) -> Iterato
 def _apply_network(module: nn.Module, inputs: torch.Tensor) -> torch.Tensor:
     device = next(module.parameters()).device
     try:
-        with torch.no_grad(), use_eval_mode(module), seeded_rng(0, user_code=True):
+        with (
+            seeded_rng(0, user_code=True),
+            preserve_state(module),
+            torch.no_grad(),
+            use_eval_mode(module),
+        ):
             return compute_output(module, inputs.to(device)).cpu().double()
     except Exception as error:  # a user's model can need other arguments, and fail in any way
         raise ConversionError("the model does not map one tensor to another") from error

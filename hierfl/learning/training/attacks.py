@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 from hierfl.errors import ConfigError
-from hierfl.learning.data.samples import Batch
+from hierfl.learning.data.samples import Batch, is_text_list
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.numerics.accelerator import move_to_device_of
 
@@ -49,8 +49,10 @@ class LabelFlipAttack(DeviceTrainer):
     def _read_batch(self, chosen: torch.Tensor) -> Batch:
         classes = self.task.facts.classes
         match super()._read_batch(chosen):
-            case (inputs, torch.Tensor() as labels) if classes > 1:
-                return inputs, classes - 1 - labels
+            case (inputs, torch.Tensor() as labels, *names) if classes > 1 and all(
+                map(is_text_list, names)
+            ):
+                return inputs, classes - 1 - labels, *names
         raise ConfigError("faults.label_flip", "needs samples that are pairs of input and class")
 
 

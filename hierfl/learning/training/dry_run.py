@@ -24,6 +24,7 @@ from hierfl.learning.data.noisy_facts import describe_unscaled_columns
 from hierfl.learning.data.samples import SampleSet, get_stored_targets
 from hierfl.learning.data.statistics import read_class_labels
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.models.state_snapshot import StateSnapshot
 from hierfl.learning.models.weights_file import load_weights
 from hierfl.learning.training.class_coverage import collect_class_warnings
 from hierfl.learning.training.evaluation import (
@@ -170,6 +171,7 @@ def _check_data_and_model(config: Config) -> DryRunResult:
     smallest_device = min(sample_counts, key=lambda name: sample_counts[name].samples)
     trainer = make_trainer(config, smallest_device, node_data[smallest_device], facts)
     metrics_bytes = _try_evaluation(config, trainer, cloud, node_data.values(), facts)
+    data_warnings += trainer.check_state(is_final=False)
     data_warnings += describe_unscaled_columns(config, facts)
     if config.privacy and not (metrics_bytes or cloud.test or config.evaluate.at == "cloud"):
         data_warnings.append(explain_missing_metric(config))
@@ -212,7 +214,7 @@ def _try_evaluation(
     evaluating_device = next((loaded for loaded in device_data if loaded.test is not None), None)
     if evaluating_device is not None:  # the device with the fewest samples may hold out none
         trainer.test = prepare_evaluation_samples(config, evaluating_device, facts)
-        trainer.check_metrics(config.evaluate)
+        trainer.check_metrics(config.evaluate.model_copy(update={"at": "devices"}))
     elif config.evaluate.is_required:
         raise make_no_evaluation_data_error()
     return trainer.metrics_bytes
@@ -248,7 +250,7 @@ def is_loss_rising(
     """
     model = trainer.model
     weights = model.weights.copy()
-    buffers = model.buffers()
+    snapshot = StateSnapshot({"": model.module, "task": trainer.task})
     mean = np.zeros_like(weights)
     losses = list[float]()
     end = time.thread_time() + MAX_TRIAL_CPU_S
@@ -268,7 +270,7 @@ def is_loss_rising(
                 model.weights -= np.float32(lr) * np.sign(mean)
     finally:
         model.weights[:] = weights
-        model.set_buffers(buffers)
+        snapshot.restore(is_thorough=True)
         model.release_gradient()
     first = fmean(losses[:LOSS_WINDOW_STEPS])
     last = fmean(losses[-LOSS_WINDOW_STEPS:])

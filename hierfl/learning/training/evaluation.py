@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from math import isfinite, nan
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -15,11 +16,21 @@ from hierfl.errors import ConfigError
 from hierfl.learning.data.samples import Batch, SampleSet, copy_batch
 from hierfl.learning.models.builder import use_eval_mode
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.models.state_snapshot import StateSnapshot, preserve_state
 from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.torch_settings import use_threads
 from hierfl.learning.runtime.user_code import guard_user_code, has_user_model_or_task
 from hierfl.learning.training.baseline_counter import BaselineCounter
+from hierfl.learning.training.metric_objects import (
+    STATE_PREFIX,
+    UNSUMMED_PREFIX,
+    compute_metric_objects,
+    find_metric_objects,
+    is_metric_object,
+    read_metric_states,
+    reset_metric_objects,
+)
 from hierfl.learning.training.noisy_metrics import (
     compute_noisy_metrics,
     find_metric_limits,
@@ -31,6 +42,7 @@ from hierfl.learning.training.tasks import (
     Reconstruction,
     Task,
     guard_inherited_method,
+    has_own_method,
 )
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.runs.missing_metric import explain_missing_metric
@@ -46,6 +58,14 @@ MAX_CHECKED_SAMPLES = 64
 
 MAX_THRESHOLD_SAMPLES = 5000
 """The maximum number of samples per device from which the anomaly threshold is computed."""
+
+MAX_RESTORED_BYTES = 1 << 20
+"""An evaluation can undo changes to all buffers, and to this much of a model's other tensors."""
+
+PROBED_SAMPLES = 8
+
+_sample_axes: WeakKeyDictionary[FlatModel, dict[type, dict[str, int]]] = WeakKeyDictionary()
+"""The results of `_find_sample_axes`, by model and class of task."""
 
 
 def choose_evaluation_batch_size(batch_size: int) -> int:
@@ -88,56 +108,194 @@ def compute_metric_sums(
 ) -> dict[str, torch.Tensor]:
     """Return a task's metrics and its loss as sums over all samples, float64.
 
-    The model is in evaluation mode meanwhile.
+    The model is in evaluation mode meanwhile, and unchanged afterwards. Values for each sample are
+    concatenated; like all results that cannot be added, they get `UNSUMMED_PREFIX`.
 
     Args:
         task: defines the metrics.
         model: the model.
         samples: the samples, prepared for the model.
-        batch_size: the batch size.
+        batch_size: the batch size, unless the samples have their own.
         counter: watches each batch, if given.
 
     Raises:
         UserCodeError: if the user's code fails.
         ConfigError: if the task's metrics are invalid.
     """
+    batch_size = samples.batch_size or batch_size
+    known_axes = _sample_axes.setdefault(model, {})
+    if (axes := known_axes.get(type(task))) is None:
+        axes = known_axes[type(task)] = _find_sample_axes(task, model, samples, batch_size)
     total: dict[str, torch.Tensor] = {}
-    with _enter_evaluation(model):
+    sample_values: dict[str, list[torch.Tensor]] = {}
+    with enter_evaluation(task, model) as evaluator:
+        reset_metric_objects(task, model.device)
         for batch in _iter_scored_batches(task, samples, batch_size):
             with counter.watch_batch(model.module, batch) if counter else nullcontext():
-                batch_sums = _compute_batch_sums(task, model, move_batch(batch, model.device))
-            for name, value in batch_sums.items():
-                part = _to_float64_sum(name, value)
-                if name in total and total[name].shape != part.shape:
-                    raise ConfigError("task", f"the shape of the sum {name!r} changes")
-                total[name] = total[name] + part if name in total else part
+                batch_sums = evaluator.compute_sums(batch)
+            for name, part in batch_sums.items():
+                if name in axes:
+                    sample_values.setdefault(name, []).append(part if part.ndim else part[None])
+                elif name in total and total[name].shape != part.shape:
+                    raise _make_shape_error(name)
+                else:
+                    total[name] = total[name] + part if name in total else part
+        total |= read_metric_states(task)
+    for name, parts in sample_values.items():
+        try:
+            total[UNSUMMED_PREFIX + name] = torch.cat(parts, axes[name])
+        except (RuntimeError, IndexError):
+            raise _make_shape_error(name) from None
     return total
+
+
+def _make_shape_error(name: str) -> ConfigError:
+    return ConfigError(
+        "task",
+        f"the shape of the sum {name!r} changes",
+        "Return sums of a fixed shape; for other metrics, such as AUC, use a torchmetrics.Metric.",
+    )
+
+
+def _find_sample_axes(
+    task: Task, model: FlatModel, samples: SampleSet, batch_size: int
+) -> dict[str, int]:
+    """Return the results of `metrics` that have a value for each sample, and along which axis.
+
+    A sum keeps its shape if each sample of a batch occurs twice. If no such batch can be evaluated,
+    an axis with the length of the batch counts.
+    """
+    if not has_own_method(task, "metrics") or not len(samples):
+        return {}
+
+    def find_shapes(positions: torch.Tensor) -> dict[str, torch.Size]:
+        with (
+            suppress(Exception),  # the evaluation reports what is wrong with a real batch
+            enter_evaluation(task, model) as evaluator,
+            preserve_state(None, task),
+        ):
+            reset_metric_objects(task, model.device)
+            sums = evaluator.compute_sums(copy_batch(samples.get_batch(positions)))
+            return {name: value.shape for name, value in sums.items()}
+        return {}
+
+    count = min(batch_size, len(samples))
+    positions = torch.linspace(0, len(samples) - 1, min(count, PROBED_SAMPLES)).long()
+    once = find_shapes(positions)
+    twice = find_shapes(positions.repeat(2))
+    if not (once and twice):
+        shapes = find_shapes(torch.arange(count))
+        return {name: shape.index(count) for name, shape in shapes.items() if count in shape}
+    return {
+        name: next(
+            (axis for axis, size in enumerate(shape) if (size,) != twice[name][axis : axis + 1]), 0
+        )
+        for name, shape in once.items()
+        if twice.get(name, shape) != shape
+    }
 
 
 def iter_sample_metrics(
     task: Task, model: FlatModel, samples: SampleSet
 ) -> Iterator[dict[str, float]]:
     """Yield the scalar metrics of each sample, which the model sees apart from all others."""
-    with _enter_evaluation(model):
+    with enter_evaluation(task, model) as evaluator:
         for batch in _iter_scored_batches(task, samples, 1):
-            sums = _compute_batch_sums(task, model, move_batch(batch, model.device))
-            values = {name: _to_float64_sum(name, value) for name, value in sums.items()}
+            values = evaluator.compute_sums(batch)
             yield {name: float(value) for name, value in values.items() if not value.ndim}
 
 
+class BatchEvaluator:
+    """Computes the metrics of batches, none of which changes the model for the next one."""
+
+    def __init__(self, task: Task, model: FlatModel) -> None:
+        self._task = task
+        self._model = model
+        self._modes = [(part, part.training) for part in model.module.modules()]
+        self._buffer_names = {*model.buffer_layout.names}
+        self._needs_training_mode = False
+        self._batches = 0
+        self._has_changed = False
+        self._is_watching = True
+        self._snapshot: StateSnapshot | None = None
+
+    @contextmanager
+    def preserve_model(self) -> Iterator[None]:
+        """Put the model into evaluation mode, and then undo what a user's code has changed."""
+        with use_eval_mode(self._model.module):
+            if has_user_model_or_task(self._task):
+                self._snapshot = StateSnapshot(
+                    {"": self._model.module}, MAX_RESTORED_BYTES, is_metric_object
+                )
+            try:
+                yield
+            finally:
+                self._undo_metrics(lambda name: True)
+
+    def compute_sums(self, batch: Batch) -> dict[str, torch.Tensor]:
+        """Return the metrics of a batch and its loss, float64.
+
+        Raises:
+            ConfigError: if the task has no metrics, or if they are invalid.
+        """
+        batch = move_batch(batch, self._model.device)
+        sums = _call_metrics(self._task, self._model, batch)
+        # Comparing the state can take as long as a small batch, so code that has changed nothing
+        # in the first batch is checked again only at the end.
+        self._is_watching = self._has_changed or not self._batches
+        self._batches += 1
+        if "loss" not in sums:
+            if self._is_watching:
+                self._undo_metrics(lambda name: True)
+            sums["loss"] = self._compute_loss(batch) * sums["examples"]
+        elif self._is_watching and self._buffer_names:  # caches may serve all batches
+            self._undo_metrics(self._buffer_names.__contains__)
+        return sums
+
+    def _undo_metrics(self, selects: Callable[[str], bool]) -> None:
+        if self._snapshot is not None and (undone := self._snapshot.restore(selects)):
+            self._has_changed = True
+            saved = self._buffer_names.union(dict(self._model.module.named_parameters()))
+            self._model.changed_by_evaluation.update(saved.intersection(undone))
+
+    def _compute_loss(self, batch: Batch) -> torch.Tensor:
+        if not self._needs_training_mode:
+            with suppress(Exception):  # torchvision's detectors return no losses in this mode
+                return self._call_loss(batch)
+            self._needs_training_mode = True
+        for part, mode in self._modes:
+            part.training = mode
+        return self._call_loss(batch)
+
+    def _call_loss(self, batch: Batch) -> torch.Tensor:
+        module = self._model.module
+        if not (self._is_watching or self._needs_training_mode):
+            return self._task.loss(module, batch).cpu().double()
+        of_task = StateSnapshot({"task": self._task}, MAX_RESTORED_BYTES, lambda one: one is module)
+        try:
+            return self._task.loss(module, batch).cpu().double()
+        finally:
+            for snapshot in filter(None, (of_task, self._snapshot)):
+                self._has_changed |= bool(snapshot.restore())
+
+
 @contextmanager
-def _enter_evaluation(model: FlatModel) -> Iterator[None]:
+def enter_evaluation(
+    task: Task, model: FlatModel, description: str = "the metrics"
+) -> Iterator[BatchEvaluator]:
+    """Prepare a model for passes that leave no trace; `description` names them in errors."""
     model.enter()
+    evaluator = BatchEvaluator(task, model)
     with (
-        use_eval_mode(model.module),
-        torch.no_grad(),  # a tensor that the module keeps may be used in training
         # A fixed seed makes the metrics repeatable even if the samples or the model are random.
         seeded_rng(0, user_code=True),
+        evaluator.preserve_model(),
+        torch.no_grad(),
         seeded_gpu_rng(0, model.device),
         use_threads(model.threads),
-        guard_user_code("the metrics"),
+        guard_user_code(description),
     ):
-        yield
+        yield evaluator
 
 
 def _iter_scored_batches(task: Task, samples: SampleSet, size: int) -> Iterator[Batch]:
@@ -156,6 +314,15 @@ def _iter_scored_batches(task: Task, samples: SampleSet, size: int) -> Iterator[
             yield batch
 
 
+def try_metrics(
+    task: Task, model: FlatModel, samples: SampleSet
+) -> tuple[dict[str, torch.Tensor], dict[str, float]]:
+    """Return the sums and the metrics of a few samples, and leave the task as it was."""
+    with seeded_rng(0), preserve_state(None, task):
+        sums = compute_metric_sums(task, model, select_checked_samples(samples))
+        return sums, compute_metrics(task, sums)
+
+
 def check_metrics(
     task: Task, model: FlatModel, samples: SampleSet, evaluate: Evaluate
 ) -> dict[str, torch.Tensor]:
@@ -171,8 +338,8 @@ def check_metrics(
         ConfigError: if the task lacks that metric, or if its metrics are invalid.
         UserCodeError: if the user's code fails.
     """
-    sums = compute_metric_sums(task, model, select_checked_samples(samples))
-    metrics = compute_metrics(task, sums)
+    sums, metrics = try_metrics(task, model, samples)
+    model.changed_by_evaluation.clear()  # an untrained layer may initialize itself in any mode
     if evaluate.compares and evaluate.metric not in metrics:
         metric_names = ", ".join(metrics)
         raise ConfigError(
@@ -194,14 +361,16 @@ def check_noisy_metrics(config: Config, task: Task) -> None:
 
 
 def select_checked_samples(samples: SampleSet) -> SampleSet:
-    """Return at most `MAX_CHECKED_SAMPLES` samples, for a trial of the evaluation."""
+    """Return at most `MAX_CHECKED_SAMPLES` samples or one batch, for a trial of the evaluation."""
     # Evenly spaced samples cover all classes even if the data are sorted by class.
-    step = -(-len(samples) // MAX_CHECKED_SAMPLES)
-    return samples.take_subset(torch.arange(0, len(samples), step))
+    count = min(len(samples), MAX_CHECKED_SAMPLES)
+    if size := samples.batch_size:  # the user's code may need whole batches
+        count = min(len(samples), max(size, count - count % size))
+    return samples.take_subset(torch.arange(count) * len(samples) // count)
 
 
-def _compute_batch_sums(task: Task, model: FlatModel, batch: Any) -> dict[str, Any]:
-    """Return the metrics of a batch, and its loss.
+def _call_metrics(task: Task, model: FlatModel, batch: Batch) -> dict[str, torch.Tensor]:
+    """Return the results of a task's `metrics`, float64.
 
     Raises:
         ConfigError: if the task has no metrics, or if they are invalid.
@@ -225,9 +394,15 @@ def _compute_batch_sums(task: Task, model: FlatModel, batch: Any) -> dict[str, A
     examples = float(_to_float64_sum("examples", sums["examples"]))
     if not examples > 0:
         raise ConfigError("task", f"metrics returned {sums['examples']} as 'examples'")
-    if "loss" in sums:
-        return dict(sums)
-    return {**sums, "loss": task.loss(model.module, batch).cpu().double() * examples}
+    objects = [name for name, value in sums.items() if is_metric_object(value)]
+    for name in objects:
+        if find_metric_objects(task).get(name) is not sums[name]:
+            raise ConfigError(
+                "task",
+                f"metrics returns a torchmetrics object as {name!r}",
+                f"Create it once, as self.{name}, and only call its update in metrics.",
+            )
+    return {name: _to_float64_sum(name, sums[name]) for name in sums if name not in objects}
 
 
 def _to_float64_sum(name: str, value: Any) -> torch.Tensor:
@@ -245,10 +420,17 @@ def compute_metrics(task: Task, sums: MetricSums) -> dict[str, float]:
         UserCodeError: if the user's code fails.
         ConfigError: if its result is invalid.
     """
-    with guard_user_code("compute"):
-        metrics = task.compute(sums)
+    own = {name.removeprefix(UNSUMMED_PREFIX): value for name, value in sums.items()}
+    own = {name: value for name, value in own.items() if not name.startswith(STATE_PREFIX)}
+    has_objects = len(own) < len(sums)
+    # With the generators' lock, since the nodes of one process may share a Metric.
+    with seeded_rng(0) if has_objects else nullcontext(), guard_user_code("compute"):
+        results = compute_metric_objects(task, sums) if has_objects else {}
+        metrics = task.compute(own)
         try:
-            return {str(name): float(value) for name, value in metrics.items()}
+            # A sum with a Metric's name has only its values for single batches.
+            results = {key: results[key] for key in results if key in own or key not in metrics}
+            return {str(name): float(value) for name, value in metrics.items()} | results
         except (AttributeError, TypeError, ValueError, RuntimeError):
             raise ConfigError(
                 "task", f"compute must return {{name: number}}, not {metrics!r:.200}"
@@ -277,13 +459,7 @@ def compute_anomaly_threshold(
         return None
     if not task.facts.columns and task.config.data.dataset.sound is None:
         return None
-    model.enter()
-    with (
-        use_eval_mode(model.module),
-        torch.no_grad(),
-        seeded_rng(0, user_code=True),
-        guard_user_code("scores"),
-    ):
+    with enter_evaluation(task, model, "scores"):
         batches = (
             part.get_batch(torch.arange(0, len(part), 1 + len(part) // MAX_THRESHOLD_SAMPLES))
             for part in device_samples

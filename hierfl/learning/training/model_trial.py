@@ -30,6 +30,7 @@ from hierfl.learning.models.builder import (
     use_eval_mode,
 )
 from hierfl.learning.models.outputs import ModelTraits, OutputScale, find_activation, has_one_output
+from hierfl.learning.models.state_snapshot import preserve_state
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.training.tasks import (
     Classification,
@@ -60,7 +61,7 @@ def find_model_traits(task: Task, module: nn.Module) -> ModelTraits:
     if find_builtin_base(task) is Task or not (has_own_model(task) or has_own_method(task, "loss")):
         return ModelTraits()
     inputs = _make_inputs(task.facts)
-    with _enter_trial(module) as model:
+    with _enter_trial(task, module) as model:
         outputs = _try_model(task, model, inputs)
         takes_last_token = outputs is not None or task.facts.shape is None
         if isinstance(task, NextToken) and not takes_last_token:
@@ -89,7 +90,7 @@ def find_missed_activation(task: Task, module: nn.Module, samples: SampleSet) ->
     is_own = has_own_method(task, "loss") and has_own_method(task, "metrics")
     if is_own and has_own_method(task, "scores"):
         return None
-    with _enter_trial(module) as model:
+    with _enter_trial(task, module) as model:
         batch = copy_batch(samples.get_batch(slice(0, TRIAL_SAMPLES)))
         outputs = _try_model(task, model, batch[0]) if isinstance(batch, tuple | list) else None
         activation = _inspect_outputs(task, outputs).activation
@@ -128,7 +129,12 @@ def accepts_batch(task: Task, facts: Facts, batch: Batch) -> bool:
     """Return whether a task's loss can be computed for a batch, with a new model."""
     task = copy(task)
     task.facts = facts
-    with suppress(Exception), seeded_rng(0, user_code=True), torch.enable_grad():
+    with (
+        suppress(Exception),
+        seeded_rng(0, user_code=True),
+        preserve_state(None, task),
+        torch.enable_grad(),
+    ):
         module = task.build(facts)
         loss = task.loss(set_training_mode(module), batch)
         # Some losses, such as mse_loss, check their types only in the backward pass.
@@ -139,11 +145,16 @@ def accepts_batch(task: Task, facts: Facts, batch: Batch) -> bool:
 
 
 @contextmanager
-def _enter_trial(module: nn.Module) -> Iterator[nn.Module]:
+def _enter_trial(task: Task, module: nn.Module) -> Iterator[nn.Module]:
     """Yield a copy with the same parameters, so that state which `forward` keeps is discarded."""
     with suppress(Exception):  # not every module can be copied
         module = deepcopy(module, {id(parameter): parameter for parameter in module.parameters()})
-    with seeded_rng(0, user_code=True), use_eval_mode(module), warnings.catch_warnings():
+    with (
+        seeded_rng(0, user_code=True),
+        preserve_state(module, task),
+        use_eval_mode(module),
+        warnings.catch_warnings(),
+    ):
         warnings.simplefilter("ignore")
         yield module
 

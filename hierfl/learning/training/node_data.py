@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -49,6 +49,7 @@ from hierfl.learning.data.profiling import (
 )
 from hierfl.learning.data.readers.images import ImageFolderDataset
 from hierfl.learning.data.samples import (
+    DatasetSamples,
     SampleSet,
     TextSamples,
     as_samples,
@@ -81,7 +82,11 @@ from hierfl.learning.splitting.layout import Integers
 from hierfl.learning.training.forecast_layout import describe_missing_past, share_target_scaling
 from hierfl.learning.training.model_trial import choose_classes
 from hierfl.learning.training.sample_hashes import count_missing_hashes, hash_timed_samples
-from hierfl.learning.training.target_kinds import find_needed_dtype, summarize_samples
+from hierfl.learning.training.target_kinds import (
+    adopt_soft_targets,
+    find_needed_dtype,
+    summarize_samples,
+)
 from hierfl.learning.training.tasks import Task, choose_sample_form, has_own_method, make_task
 from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
 from hierfl.numerics.secret_noise import draw_secret
@@ -187,9 +192,7 @@ def load_node_data(config: Config, name: str = CLOUD, secret: bytes = b"") -> No
     node = make_node(config, name)
     is_own_cloud = config.data.is_own and node.role == "cloud"
     if is_own_cloud and (not _has_data_folder(config, node) or _loads_partitions(config, task)):
-        return _load_cloud_test_data(config, task, node) or NodeData(
-            task, None, None, None, Data(None)
-        )
+        return _load_cloud_test_data(config, task, node)
     loaded = _run_loader(config, task, node)
     if not (config.is_noisy and config.data.is_own and node.role == "device"):
         return loaded
@@ -227,25 +230,38 @@ def _loads_partitions(config: Config, task: Task) -> bool:
     return "partition_id" in arguments and arguments.isdisjoint({"node", "role"})
 
 
-def _load_cloud_test_data(config: Config, task: Task, node: Node) -> NodeData | None:
-    """Return the test data that the user's loader has for a cloud without `data.root`, or None.
+def _load_cloud_test_data(config: Config, task: Task, node: Node) -> NodeData:
+    """Return the test data that the user's loader has for a cloud without `data.root`.
 
     Only a loader that can tell the cloud by its role is asked, and only if the topology does not
-    let the devices evaluate.
+    let the devices evaluate. A result or an error that is not used becomes a remark.
     """
+    empty = NodeData(task, None, None, None, Data(None))
+    is_required = config.evaluate.at == "cloud"
     devices_evaluate = (
         config.data.validation or config.evaluate.at == "devices" or config.has_device_models
     )
-    if config.data.root is not None or (devices_evaluate and config.evaluate.at != "cloud"):
-        return None
+    if config.data.root is not None or (devices_evaluate and not is_required):
+        return empty
     if list_loader_node_arguments(config, task).isdisjoint({"node", "role"}):
-        return None
+        return empty
     try:
         loaded = _run_loader(config, task, node)
     except HierflError as error:  # a loader that is meant for devices alone has to keep working
-        log.info("the cloud has no test data: %s", error.message)
-        return None
-    return None if loaded.data.test is None else loaded
+        if is_required:
+            raise
+        problem = f"it has no test data: {' '.join(error.message.split())}"
+    else:
+        if loaded.test is None or loaded.data.test is not None or is_required:
+            return loaded
+        problem = (
+            f"its {len(loaded.test):,} samples are not used, since a single set is a training set: "
+            "to evaluate on them, set evaluate.at: cloud, or return hierfl.Data(None, test)"
+        )
+    remark = (
+        f"{CLOUD}: {problem}. With evaluate.at: devices, the loader is not called for the cloud"
+    )
+    return replace(empty, remarks=(remark,))
 
 
 def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
@@ -264,15 +280,20 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
             guard_user_code(loader_name),
         ):
             data = task.load(node)
+        only_evaluates = config.data.is_own and node.role == "cloud"
+        if only_evaluates and _is_empty(data):
+            return NodeData(task, None, None, None, Data(None))
         if not isinstance(data, Data):
             raise DataError(f"load must return hierfl.Data, not {type(data).__name__}")
         with guard_user_code(loader_name):
             given = data
             if is_user_reference(loader_name):
                 form = choose_sample_form(task)
-                data = convert_loader_results(
-                    data, form, config.algorithm.batch_size, has_own_method(task, "loss")
-                )
+                is_trained = not only_evaluates or data.test is not None
+                size = config.algorithm.batch_size if is_trained else None
+                data = convert_loader_results(data, form, size, has_own_method(task, "loss"))
+                unused = _describe_unused_parts(config, data)
+                data = replace(data, remarks=(*data.remarks, *unused))
             data, classes = read_dataset_classes(config, task, given, data)
             folders = [
                 split for split in (data.train, data.test) if isinstance(split, ImageFolderDataset)
@@ -293,7 +314,7 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
                 remarks = (*loaded.data.remarks, AUGMENTED_WARNING)
                 loaded = replace(loaded, data=replace(loaded.data, remarks=remarks))
             # The loader's remarks are shown by the parents, unless privacy keeps them here.
-            shown = data.remarks if config.privacy is None else ()
+            shown = data.remarks if config.privacy is None and config.data.is_own else ()
             found = [line for line in loaded.data.remarks if line not in shown]
             logged = tuple(f"{node.name}: {line}" for line in found)
             for line in logged if config.data.is_own else found:
@@ -315,6 +336,26 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         raise DataError(f"{error_prefix}: {error.message}", error.hint) from error
     except OSError as error:  # of a reader; those of the user's code are UserCodeErrors
         raise DataError(f"{error_prefix}: {error}") from error
+
+
+def _is_empty(data: object) -> bool:
+    return data is None or (isinstance(data, Data) and data.train is None and data.test is None)
+
+
+def _describe_unused_parts(config: Config, data: Data) -> Iterator[str]:
+    """Yield what the topology's keys override of a loader's converted result."""
+    settings = config.data
+    if settings.validation and data.test is not None and not settings.is_own:
+        yield "the loader's test set is not used, since data.validation takes its place"
+    keys = {
+        "data.transforms": settings.transforms,
+        "data.augment": settings.augment,
+        "data.encoder": settings.encoder,
+        "privacy.epsilon": config.is_noisy,
+    }
+    key = next((key for key, is_set in keys.items() if is_set), None)
+    if key and isinstance(data.train, DatasetSamples) and data.train.collate:
+        yield f"with {key}, collate_fn gets each sample alone, so it cannot mix samples"
 
 
 def _has_own_loader(config: Config, task: Task) -> bool:
@@ -562,7 +603,7 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
         data, remarks=(*data.remarks, *constant_warnings, *describe_missing_past(config, facts))
     )
     if test is not None:
-        test_facts = other_facts[0].without_samples()
+        test_facts = adopt_soft_targets(task, facts, other_facts[0].without_samples())
         if difference := facts.difference(test_facts, "train", "test"):
             raise DataError(difference, TRAIN_TEST_PAIR_HINT)
         # The test split adds the classes and columns that only it has, but no sample counts.
@@ -720,6 +761,7 @@ def prepare_samples(
     columns = _find_model_columns(loaded.data, facts)
     allows_nan = loaded.data.allows_nan or config.data.fills_with_mean
     prepared = PreparedSamples(samples, standard, map_targets, columns, allows_nan)
+    prepared.batch_size = loaded.data.test_batch_size
     if map_targets and (dtype := find_needed_dtype(loaded.task, facts, samples, prepared)):
         prepared.map_targets = lambda targets: map_targets(targets).to(dtype)
     return prepared

@@ -17,6 +17,7 @@ from hierfl.config.sections import Evaluate
 from hierfl.errors import CheckpointError, ConfigError
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.models.state_snapshot import preserve_state, summarize_value
 from hierfl.learning.runtime.compute_device import (
     get_widest_float_dtype,
     move_batch,
@@ -267,14 +268,26 @@ class PrivateTrainer(DeviceTrainer):
         """
         super().check_gradient(name)
         module = self.model.module
-        saved_buffers = {key: buffer.clone() for key, buffer in module.named_buffers()}
-        with seeded_rng(0, user_code=self.runs_user_code), torch.no_grad():
-            self.task.loss(
-                module, move_batch(self.samples.get_batch(torch.arange(1)), self.model.device)
-            )
-        for key, buffer in module.named_buffers():
-            if key not in saved_buffers or not torch.equal(buffer, saved_buffers[key]):
-                buffer.data = saved_buffers.get(key, buffer).to(buffer)
+
+        def summarize_buffers() -> dict[str, object]:
+            return {key: summarize_value(buffer) for key, buffer in module.named_buffers()}
+
+        def read_buffers_after(index: int) -> dict[str, object]:
+            with (
+                seeded_rng(0, user_code=self.runs_user_code),
+                preserve_state(module, self.task),
+                torch.no_grad(),
+            ):
+                batch = self.samples.get_batch(torch.tensor([index]))
+                self.task.loss(module, move_batch(batch, self.model.device))
+                return summarize_buffers()
+
+        initial = summarize_buffers()
+        # A buffer that is not sent may be a cache, which is the same after any sample.
+        expected = read_buffers_after(len(self.samples) - 1)
+        expected |= {key: initial[key] for key in self.model.buffer_layout.names}
+        for key, summary in read_buffers_after(0).items():
+            if summary != expected.get(key):
                 raise ConfigError(
                     "privacy",
                     f"the model stores statistics of the data in {key}, without noise",

@@ -39,6 +39,7 @@ from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.thread_counts import choose_threads, count_useful_threads
 from hierfl.learning.runtime.user_code import (
     guard_user_code,
+    has_user_model_or_task,
     hide_repeated_loading_reports,
     is_user_reference,
 )
@@ -60,6 +61,8 @@ from hierfl.learning.training.node_data import (
 )
 from hierfl.learning.training.private_trainer import GaussianMechanism, PrivateTrainer
 from hierfl.learning.training.sample_log import read_sample_log
+from hierfl.learning.training.saved_model_check import SavedModelCheck
+from hierfl.learning.training.state_watcher import StateWatcher
 from hierfl.learning.training.tasks import (
     Classification,
     Segmentation,
@@ -362,8 +365,16 @@ def make_trainer(
     trainer.profile = data.facts.profile if data.facts else None
     if (device := select_compute_device(config, name)).type != "cpu":
         trainer.model.to(device)
+    if has_user_model_or_task(data.task):
+        trainer.watcher = StateWatcher(data.task, model)
+        # All devices run the same code, so one of each cluster is enough.
+        if any(name in devices[:1] for devices in config.tree.clusters.values()):
+            trainer.saved_model_check = SavedModelCheck(data.task, build_flat_model)
     trainer.check_gradient(name)
-    trainer.check_metrics(config.evaluate)
+    # An edge only skips a device that fails in a secure sum, so its metrics are refused now.
+    may_be_masked = config.is_masked and config.devices_evaluate and config.evaluate.at is None
+    at = "devices" if config.adapt or config.personal or may_be_masked else config.evaluate.at
+    trainer.check_metrics(config.evaluate.model_copy(update={"at": at}))
     model.threads = choose_threads(config, name, count_useful_threads(config, model.module, facts))
     return trainer
 

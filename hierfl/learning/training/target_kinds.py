@@ -58,6 +58,19 @@ def summarize_samples(
     return facts, _describe_unused_targets(task, _read_first_batch(splits[0]))
 
 
+def adopt_soft_targets(task: Task, train: Facts, test: Facts) -> Facts:
+    """Return a test set's facts, as if its single targets were the vectors of training.
+
+    Mixup turns only the training classes into vectors, and the user's loss knows that.
+    """
+    is_soft = len(train.target_shape or ()) == 1 and not train.labels and test.target_shape == ()
+    if not (is_soft and task.targets != "values" and has_own_method(task, "loss")):
+        return test
+    return replace(
+        test, target_shape=train.target_shape, labels=(), targets=train.without_samples().targets
+    )
+
+
 def find_needed_dtype(
     task: Task, facts: Facts, source: SampleSet, prepared: SampleSet
 ) -> torch.dtype | None:

@@ -1,6 +1,6 @@
 """The base class of tasks and the built-in ones: a task defines data, model, loss and metrics.
 
-The metrics are sums, and simple enough to need no torchmetrics. Importing that takes 177 MB and
+Their metrics are sums, and simple enough to need no torchmetrics. Importing that takes 177 MB and
 also imports torchvision, which is more than a device's model and data.
 """
 
@@ -26,7 +26,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.datasets import load_configured_dataset
 from hierfl.learning.data.loader_results import SampleForm
-from hierfl.learning.data.samples import Batch
+from hierfl.learning.data.samples import Batch, drop_texts
 from hierfl.learning.data.statistics import IGNORE_INDEX
 from hierfl.learning.data.token_batches import list_token_parts, read_token_batch
 from hierfl.learning.data.types import Data, ModelShapes, Node, TargetKind
@@ -104,7 +104,8 @@ class Task:
         """Return the mean loss of a batch, a scalar; torch, NumPy and `random` are seeded.
 
         Args:
-            model: the model, in training mode for gradients, in evaluation mode for metrics.
+            model: the model, in training mode for gradients, in evaluation mode for metrics,
+                unless the loss fails in that mode.
             batch: k samples: the collated samples of a Dataset, or (inputs, targets).
         """
         raise NotImplementedError(f"{type(self).__name__} defines no loss")
@@ -113,7 +114,8 @@ class Task:
         """Return each metric summed over a batch, and the number of samples as "examples".
 
         Sums can be numbers, or tensors of any shape. If "loss" is missing, it is computed from
-        `loss`, weighted with the number of samples.
+        `loss`, weighted with the number of samples. This method may also update a
+        `torchmetrics.Metric` that is an attribute of the task, which is reported by that name.
         """
         raise NotImplementedError
 
@@ -325,7 +327,7 @@ class Classification(Task):
         self, model: nn.Module, batch: Batch
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return at least two logits for each sample, [k, outputs], and the classes, [k]."""
-        inputs, labels = batch
+        inputs, labels = drop_texts(batch)
         outputs = compute_task_output(self, model, inputs)
         if has_one_output(labels):
             labels = labels.reshape(-1).long()
@@ -436,7 +438,7 @@ class Regression(Task):
         self, model: nn.Module, batch: Batch
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the outputs and the targets in one shape, [k] or [k, values]."""
-        inputs, values = batch
+        inputs, values = drop_texts(batch)
         values = values.flatten(1) if values.ndim > 2 else values
         return compute_task_output(self, model, inputs).reshape_as(values), values
 
@@ -524,12 +526,12 @@ class Segmentation(Task):
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         """Return the mean cross-entropy over all pixels with a class."""
-        inputs, labels = batch
+        inputs, labels = drop_texts(batch)
         return functional.cross_entropy(compute_task_output(self, model, inputs), labels)
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """Return a batch's summed loss and, per class, its true, predicted and correct pixels."""
-        inputs, labels = batch
+        inputs, labels = drop_texts(batch)
         outputs = compute_task_output(self, model, inputs)
         labels = labels.long()
         classes = outputs.shape[1]

@@ -24,6 +24,7 @@ from hierfl.learning.models.builder import (
     summarize_model_error,
 )
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.models.state_snapshot import preserve_state
 from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import capture_rng_state, seeded_rng
 from hierfl.learning.runtime.torch_settings import use_threads
@@ -39,10 +40,14 @@ from hierfl.learning.training.evaluation import (
     compute_metrics_from_devices,
     select_checked_samples,
 )
+from hierfl.learning.training.metric_objects import UNSUMMED_PREFIX, check_summable
 from hierfl.learning.training.sample_log import SampleLog
+from hierfl.learning.training.saved_model_check import SavedModelCheck
+from hierfl.learning.training.state_watcher import StateWatcher
 from hierfl.learning.training.tasks import Task
 from hierfl.numerics.accelerator import clip_norm
 from hierfl.protocol.evaluation_sums import EvaluationSums
+from hierfl.protocol.model_warnings import OWN_LOOP_HINT
 from hierfl.secure.array_sums import count_masked_bytes, describe_shapes
 
 
@@ -88,6 +93,8 @@ class DeviceTrainer:
         metrics_bytes: the size of an evaluation's result; 0 before `check_metrics`.
         masked_metrics_bytes: its size in a secure sum.
         batch_norm_hint: what to do if a minibatch is too small for BatchNorm.
+        watcher: names state that nodes do not share; None without a user's model or task.
+        saved_model_check: runs once, on the last model; None if it is left to another device.
     """
 
     batch_norm_hint = (
@@ -117,6 +124,9 @@ class DeviceTrainer:
         self.has_final_model = False
         self.metrics_bytes = 0
         self.masked_metrics_bytes = 0
+        self.watcher: StateWatcher | None = None
+        self.saved_model_check: SavedModelCheck | None = None
+        self._unchecked_gradients = 0
         self._prefetched: DrawnMinibatch | None = None
 
     @property
@@ -161,13 +171,47 @@ class DeviceTrainer:
         ):
             batch = move_batch(read_batch(), device)
             self.model.zero_gradient()
+            marks = self.watcher.mark_weights() if self.watcher and self._ends_round() else None
             with seeded_gpu_rng(seed, device):
                 loss = self.task.loss(self.model.module, batch)
                 loss.backward()  # type: ignore[no-untyped-call]
+        if self.watcher and marks:
+            self.watcher.check_weights(marks)
+            self.watcher.check_loss(loss)
         self.model.gather_gradient()
         if self.clip is not None:
             clip_norm(self.model.gradient, self.clip)
         return loss.item()
+
+    def _ends_round(self) -> bool:
+        """Count a gradient, and return True once for as many as a round has steps."""
+        self._unchecked_gradients += 1
+        self._unchecked_gradients %= self.task.config.algorithm.edge_steps
+        return not self._unchecked_gradients
+
+    def check_state(self, is_final: bool) -> list[str]:
+        """Return all warnings so far about state that nodes do not share; call it between rounds.
+
+        Args:
+            is_final: whether the model is the run's last one.
+        """
+        if self.watcher is None:
+            return []
+        self.watcher.check_state(self._compute_trial_loss, is_thorough=is_final)
+        if is_final and (check := self.saved_model_check):
+            self.saved_model_check = None
+            self.watcher.warnings += check.list_warnings(self.model, self.held_out or self.samples)
+        return self.watcher.warnings
+
+    def _compute_trial_loss(self) -> torch.Tensor:
+        """Run a forward and a backward pass on the last samples, and return the loss."""
+        self.model.enter()
+        last = torch.arange(len(self.samples) - self.batch_size, len(self.samples))
+        batch = move_batch(self.samples.get_batch(last), self.model.device)
+        with seeded_gpu_rng(0, self.model.device), use_threads(self.model.threads):
+            loss = self.task.loss(self.model.module, batch)
+            loss.backward()  # type: ignore[no-untyped-call]
+        return loss
 
     def prefetch_minibatch(self, generator: np.random.Generator) -> None:
         """Load the minibatch for a later call of `compute_gradient` with an equal generator.
@@ -232,7 +276,9 @@ class DeviceTrainer:
         return self._evaluate_samples(self.former_test, metric)
 
     def _evaluate_samples(self, samples: SampleSet, metric: str) -> EvaluationSums | None:
-        return self._compute_exact_sums(samples, metric)
+        evaluation = self._compute_exact_sums(samples, metric)
+        check_summable(evaluation.sums)
+        return evaluation
 
     def _compute_exact_sums(self, samples: SampleSet, metric: str) -> EvaluationSums:
         batch_size = choose_evaluation_batch_size(self.batch_size)
@@ -244,10 +290,15 @@ class DeviceTrainer:
         """Try the task's metrics on a few held-out samples, and set `metrics_bytes`."""
         if self.test is None:
             return
-        check_metrics(self.task, self.model, self.test, evaluate)
         samples = select_checked_samples(self.test)
         samples.group_kind = self.test.group_kind
-        self._note_metrics_size(self._compute_exact_sums(samples, evaluate.metric))
+        with seeded_rng(0), preserve_state(None, self.task):
+            trial = self._compute_exact_sums(samples, evaluate.metric)
+        check_metrics(self.task, self.model, self.test, evaluate)
+        if evaluate.at == "devices":
+            check_summable(trial.sums)
+        if not any(name.startswith(UNSUMMED_PREFIX) for name in trial.sums):  # or it is never sent
+            self._note_metrics_size(trial)
 
     def _note_metrics_size(self, trial: EvaluationSums) -> None:
         self.metrics_bytes = len(trial.to_bytes())
@@ -264,12 +315,11 @@ class DeviceTrainer:
             UserCodeError: if the user's code fails.
         """
         module = self.model.module
-        saved_buffers = {key: buffer.clone() for key, buffer in module.named_buffers()}
         self.model.enter()
         marks = self.model.marks()
         batch: Batch = None
         try:
-            with seeded_rng(0, user_code=self.runs_user_code):
+            with seeded_rng(0, user_code=self.runs_user_code), preserve_state(module, self.task):
                 batch = move_batch(
                     self.samples.get_batch(torch.arange(self.batch_size)), self.model.device
                 )
@@ -278,14 +328,10 @@ class DeviceTrainer:
                     raise ConfigError("task", problem)
                 loss.backward()  # type: ignore[no-untyped-call]
                 self.model.buffers()  # raises if the forward pass has changed a buffer's shape
-            for key, mark in self.model.marks().items():
-                if mark != marks[key]:
-                    raise ConfigError(
-                        "model",
-                        f"its forward pass writes to {key}, so the devices' models would differ",
-                        "Let forward use a changed copy, as torch.nn.utils.parametrize does. The\n"
-                        "max_norm of nn.Embedding changes the parameter itself.",
-                    )
+                _check_unchanged_weights(marks, self.model.marks())
+                if self.watcher is not None:
+                    self.watcher.check_loss(loss)
+                    self.watcher.check_state(self._compute_trial_loss, is_trial=True)
         except (HierflError, KeyboardInterrupt):
             raise
         except BaseException as error:
@@ -295,10 +341,18 @@ class DeviceTrainer:
                 error, batch_description, module, batch, self.batch_norm_hint
             ) from error
         finally:
-            for key, buffer in module.named_buffers():
-                # The trial batch must not affect the run, as through BatchNorm's statistics.
-                buffer.data = saved_buffers.get(key, buffer).to(buffer)
             self.model.zero_gradient()
+
+
+def _check_unchanged_weights(before: Mapping[str, object], after: Mapping[str, object]) -> None:
+    for key, mark in after.items():
+        if mark != before[key]:
+            raise ConfigError(
+                "model",
+                f"its forward pass writes to {key}, so the devices' models would differ",
+                "Let forward use a changed copy, as torch.nn.utils.parametrize does. The\n"
+                f"max_norm of nn.Embedding changes the parameter itself.\n{OWN_LOOP_HINT}.",
+            )
 
 
 def _find_loss_problem(loss: object) -> str | None:

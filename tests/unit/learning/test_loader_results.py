@@ -63,13 +63,18 @@ def load(dataset, **options):
         load(Mappings(), shuffle=True),
         load(torch_data.TensorDataset(X, Y)),
         load(Mappings(), collate_fn=partial(torch_data.default_collate)),
-        load(PAIRS, sampler=torch_data.RandomSampler(PAIRS, replacement=True, num_samples=5)),
     ],
 )
 def test_each_form_gives_the_same_batch(split):
     samples, remarks = convert(split)
     inputs, targets = samples.get_batch(slice(0, 40))
     assert torch.equal(inputs, X) and torch.equal(targets, Y) and not remarks
+
+
+def test_a_random_sampler_can_draw_all_samples():
+    sampler = torch_data.RandomSampler(PAIRS, replacement=True, num_samples=5)
+    samples, (remark,) = convert(load(PAIRS, sampler=sampler))
+    assert torch.equal(samples.get_batch(slice(0, 40))[0], X) and "num_samples" in remark
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,78 @@
+"""Shows what the devices and the cloud find out about a user's model, each warning once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+
+from hierfl.cloud.initial_state import CloudInitialState
+from hierfl.cloud.views.base import View, Waiting
+from hierfl.learning.models.flat_model import MAX_BUFFER_INTEGER
+from hierfl.learning.runtime.user_code import has_user_model_or_task
+from hierfl.learning.training.saved_model_check import SavedModelCheck
+from hierfl.learning.training.setup import build_flat_model
+from hierfl.learning.training.state_watcher import StateWatcher
+from hierfl.protocol.model_warnings import MAX_MODEL_WARNINGS, OWN_LOOP_HINT, merge_model_warnings
+from hierfl.rounds.runner import RoundRunner
+from hierfl.units import join_names
+
+
+class ModelChecks:
+    """Checks the cloud's model, and collects the devices' warnings about theirs."""
+
+    def __init__(self, initial: CloudInitialState, view: View) -> None:
+        self._view = view
+        self._model = model = initial.model
+        self._samples = initial.test_samples
+        self._shown: dict[str, str] = {}
+        is_own = has_user_model_or_task(initial.task)
+        self._watcher = StateWatcher(initial.task, model) if is_own else None
+        self._saved_model_check = SavedModelCheck(initial.task, build_flat_model)
+        buffers = dict(model.module.named_buffers())
+        places = zip(model.buffer_layout.names, model.buffer_layout.slices, strict=True)
+        self._integer_buffers = {
+            name: place for name, place in places if not buffers[name].is_floating_point()
+        }
+
+    @property
+    def warnings(self) -> list[str]:
+        """The lines that were shown."""
+        return [*self._shown.values()]
+
+    def check_round(self, rounds: RoundRunner) -> None:
+        """Show the news in the replies to a round's base, and about the averaged buffers."""
+        lines = merge_model_warnings(rounds.coordinator.acks.values())
+        places = self._integer_buffers.items()
+        if rounded := [name for name, at in places if _is_rounded(rounds.state.buffers[at])]:
+            self._integer_buffers = {name: at for name, at in places if name not in rounded}
+            lines.append(
+                f"the integers in {join_names(rounded, 4)} are averaged over the devices as "
+                f"float32, and rounded: do not keep classes, masks or seeds there. {OWN_LOOP_HINT}"
+            )
+        self._show(rounds.state.round - 1, lines)
+
+    def check_evaluated_model(self, round_: int, is_final: bool = False) -> None:
+        """Show what the cloud's evaluations have changed; no other thread may use the model."""
+        if self._watcher is None or self._samples is None:
+            return
+        self._watcher.check_state(is_thorough=is_final)
+        self._show(round_, self._watcher.warnings)
+        if is_final:
+            self._show(round_, self._saved_model_check.list_warnings(self._model, self._samples))
+
+    def _show(self, round_: int, lines: Iterable[str]) -> None:
+        for line in lines:
+            if line not in self._shown and len(self._shown) < 3 * MAX_MODEL_WARNINGS:
+                self._shown[line] = (
+                    f"warning: round {round_}: {line}" if round_ else f"warning: {line}"
+                )
+                self._view.handle(Waiting(self._shown[line]))
+
+
+def _is_rounded(means: np.ndarray) -> bool:
+    """Return whether an integer buffer is too large for float32, or differs between the devices."""
+    if means.size == 1:  # a counter, as of BatchNorm, differs whenever a device is late
+        return bool(abs(means[0]) > MAX_BUFFER_INTEGER)
+    is_whole = np.allclose(means, means.round(), rtol=1e-6, atol=1e-3)
+    return not is_whole or bool((np.abs(means) > MAX_BUFFER_INTEGER).any())

@@ -1,0 +1,224 @@
+"""Names what a user's code changes or trains beyond the shared parameters and buffers.
+
+hierfl sends, checkpoints and saves only those. Any other state drifts apart between the nodes, and
+the saved model lacks it. The checks compare the state, and never read the code.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+
+import numpy as np
+import torch
+from torch import nn
+
+from hierfl.learning.models.builder import zero_initialized
+from hierfl.learning.models.flat_model import FlatModel, belongs_to_model
+from hierfl.learning.models.state_snapshot import (
+    StateSnapshot,
+    is_user_class,
+    preserve_state,
+    summarize_value,
+)
+from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.training.metric_objects import is_metric_object
+from hierfl.learning.training.tasks import Task
+from hierfl.protocol.model_warnings import OWN_LOOP_HINT
+from hierfl.units import join_names
+
+SAMPLED_WEIGHTS = 32
+"""So many values of each trained parameter are compared before and after a step."""
+
+_GLOBAL_PREFIX = "the global "
+
+_UNSHARED = (
+    "your code changes {}, which nodes do not share and the saved model lacks: keep such state in "
+    "persistent buffers"
+)
+_UNTRAINED = (
+    "the loss has a gradient for {}, which is never trained: make it a trainable part of the model "
+    "that `build` returns, or freeze it with requires_grad_(False)"
+)
+_WRITTEN = (
+    "your code writes to or freezes {}, which only the federation's updates may change: let "
+    "forward use a changed copy"
+)
+_EVALUATED = (
+    "the evaluation changes {}; hierfl undoes that, so your own loop may give other metrics: leave "
+    "the model unchanged and in evaluation mode"
+)
+_FROM_ZEROS = (
+    "the model initializes {} in its first pass, which is hierfl's trial with zeros: do that in "
+    "`build`, with the same values on all nodes"
+)
+_UNSAVED = (
+    "the saved file lacks {}, since it has only the tensors of the state_dict: keep such state in "
+    "persistent buffers, or load the file with strict=False"
+)
+
+
+class StateWatcher:
+    """Compares a node's model and task with what they were when this object was made.
+
+    Attributes:
+        warnings: a line for each finding so far; it has names, but no values.
+    """
+
+    def __init__(self, task: Task, model: FlatModel) -> None:
+        self.warnings: list[str] = []
+        self._task = task
+        self._model = model
+        module = model.module
+        parameters = dict(module.named_parameters())
+        self._trained = {name: parameters[name] for name in model.layout.names}
+        self._trained_ids = {id(one) for one in parameters.values() if one.requires_grad}
+        self._named: set[tuple[str, str]] = set()
+        self._ignored = {*model.buffer_layout.names}
+        self._last_leaves: list[torch.Tensor] = []
+        own_ids = {*map(id, module.modules())}
+        self._snapshot = StateSnapshot(
+            {"": module, "task": task, **_find_global_state(task, module)},
+            copied_bytes=0,
+            skips=lambda part: (
+                is_metric_object(part) or (id(part) not in own_ids and belongs_to_model(part))
+            ),
+        )
+        self._snapshot.add_checksums((_GLOBAL_PREFIX, "task."))  # these can be a whole data set
+        spans = [range(place.start, place.stop) for place in model.layout.slices]
+        self._positions = np.array(
+            [at for span in spans for at in span[:: len(span) // SAMPLED_WEIGHTS | 1]], np.intp
+        )
+        self._warn(_FROM_ZEROS, zero_initialized.get(module, ()))
+        self._warn(_UNSAVED, _find_unsaved_state(module, self._trained))
+
+    def mark_weights(self) -> tuple[list[int], np.ndarray]:
+        """Return the argument of `check_weights`; call this before a forward pass."""
+        pointers = [parameter.data_ptr() for parameter in self._trained.values()]
+        return pointers, self._model.weights[self._positions].view(np.int32)
+
+    def check_weights(self, marks: tuple[list[int], np.ndarray]) -> None:
+        """Name the trained parameters that were written to since `mark_weights`, or frozen."""
+        names = [name for name, one in self._trained.items() if not one.requires_grad]
+        pointers, values = self.mark_weights()
+        is_same = pointers == marks[0] and values.tobytes() == marks[1].tobytes()
+        if not is_same and self._model.device.type == "cpu":  # cuDNN moves an LSTM's parameters
+            changed = self._positions[values != marks[1]]
+            parts = zip(self._trained, self._model.layout.slices, pointers, marks[0], strict=True)
+            for name, place, pointer, former in parts:
+                if pointer != former or ((place.start <= changed) & (changed < place.stop)).any():
+                    names.append(name)
+        self._warn(_WRITTEN, names)
+
+    def check_loss(self, loss: torch.Tensor) -> None:
+        """Name the tensors that get a gradient from a loss, but are not trained."""
+        leaves = [leaf for leaf in _iter_graph_leaves(loss) if id(leaf) not in self._trained_ids]
+        names = []
+        for leaf in leaves:
+            name = self._snapshot.find_name(leaf)
+            # Inputs get gradients too, as in a gradient penalty, but are new in each step.
+            is_lasting = any(leaf is one for one in self._last_leaves)
+            if name or is_lasting or isinstance(leaf, nn.Parameter):
+                names.append(name or f"a tensor {list(leaf.shape)} outside the model")
+        self._last_leaves = leaves
+        self._warn(_UNTRAINED, sorted(names))
+
+    def check_state(
+        self,
+        compute_loss: Callable[[], torch.Tensor] | None = None,
+        is_thorough: bool = False,
+        is_trial: bool = False,
+    ) -> None:
+        """Name what has changed, apart from the shared parameters and buffers.
+
+        Args:
+            compute_loss: runs a pass on a fixed batch, which tells state from caches; without it,
+                only writes to tensors count.
+            is_thorough: whether all values of the model's tensors are compared.
+            is_trial: whether the weights are untrained, so that a copy of them looks like a cache.
+        """
+        changed = self._snapshot.find_written(self._ignored, is_thorough)
+        replaced = [name for name in self._snapshot.find_replaced() if name not in self._ignored]
+        if replaced and compute_loss is not None:
+            changed += self._select_carried(replaced, compute_loss)
+            self._ignored.update(() if is_trial else replaced)
+        self._ignored.update(changed)
+        self._warn(_UNSHARED, changed)
+        self._warn(_EVALUATED, sorted(self._model.changed_by_evaluation))
+
+    def _select_carried(
+        self, names: list[str], compute_loss: Callable[[], torch.Tensor]
+    ) -> list[str]:
+        """Return the attributes that carry something from one step to the next.
+
+        A cache or a stored activation does not: a pass ends the same with its initial value.
+        """
+
+        def run_pass(reset: Collection[str]) -> tuple[torch.Tensor, dict[str, object]]:
+            with seeded_rng(1, user_code=True), preserve_state(self._model.module, self._task):
+                self._snapshot.restore(reset.__contains__)
+                loss = compute_loss().detach()
+                values = self._snapshot.find_replaced()
+                return loss, {name: summarize_value(values.get(name)) for name in names}
+
+        with suppress(Exception):  # the user's code relies on what it has set
+            loss, values = run_pass(())
+            reset_loss, reset_values = run_pass(names)
+            carried = [name for name in names if values[name] != reset_values[name]]
+            if carried or loss.allclose(reset_loss, equal_nan=True):
+                return carried
+        return names
+
+    def _warn(self, template: str, names: Iterable[str]) -> None:
+        if new := [name for name in dict.fromkeys(names) if (template, name) not in self._named]:
+            self._named.update((template, name) for name in new)
+            self.warnings.append(f"{template.format(join_names(new, 4))}. {OWN_LOOP_HINT}")
+
+
+def _find_global_state(task: Task, module: nn.Module) -> dict[str, object]:
+    """Return the tensors of the user's classes, and of the files that define these, by name."""
+    found: dict[str, object] = {}
+    kinds: list[type] = [*inspect.getmro(type(task)), *map(type, module.modules())]
+    for kind in filter(is_user_class, dict.fromkeys(kinds)):
+        variables = getattr(sys.modules.get(kind.__module__), "__dict__", {})
+        for name, value in {**variables, **vars(kind)}.items():
+            if isinstance(value, torch.Tensor):
+                found[_GLOBAL_PREFIX + name] = value
+            elif isinstance(value, nn.Module) and not any(
+                map(belongs_to_model, value.parameters())
+            ):
+                tensors = (*value.named_parameters(name), *value.named_buffers(name))
+                found |= {_GLOBAL_PREFIX + key: tensor for key, tensor in tensors}
+    return found
+
+
+def _find_unsaved_state(module: nn.Module, trained: dict[str, nn.Parameter]) -> list[str]:
+    """Return the extra states that are no tensors, and trained parameters that are left out."""
+    state = module.state_dict()
+    pointers = {
+        one.data_ptr()
+        for one in state.values()
+        if isinstance(one, torch.Tensor) and one.layout == torch.strided
+    }
+    names = [name for name, value in state.items() if not isinstance(value, torch.Tensor)]
+    return names + [
+        name
+        for name, one in trained.items()
+        if name not in state and one.data_ptr() not in pointers
+    ]
+
+
+def _iter_graph_leaves(loss: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield the tensors into which a loss's backward pass accumulates gradients."""
+    pending = [loss.grad_fn] if loss.grad_fn else []
+    seen = set()
+    for node in pending:
+        inputs = node.next_functions
+        if not inputs and hasattr(node, "variable"):
+            yield node.variable
+        for one, _ in inputs:
+            if one is not None and one not in seen:
+                seen.add(one)
+                pending.append(one)
