@@ -62,8 +62,8 @@ def _check_container_name(project: ComposeProject, option: str, name: str) -> No
         if name in devices:
             hint = f"Limit {host}, or take {name} out of `hosts`."
             raise ConfigError(option, f"{name} shares the container {host}", hint)
-    hint = make_unknown_node_error("container", name, [*project.roles]).hint
-    raise ConfigError(option, f"there is no container {name!r}", hint)
+    suggestion = make_unknown_node_error("container", name, [*project.roles]).hint
+    raise ConfigError(option, f"there is no container {name!r}", suggestion)
 
 
 def _parse_cores(text: str) -> float:
