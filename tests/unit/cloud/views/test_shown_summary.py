@@ -13,7 +13,7 @@ from tests.unit.cloud.views.events import CONFIG, finished
 
 def test_the_tutorial_shows_lines_that_a_summary_has(tmp_path: Path) -> None:
     page = (ROOT / "docs/tutorial-containers.md").read_text()
-    (shown,) = (block.text for block in blocks(page) if block.kind == "text")
+    shown = next(block.text for block in blocks(page) if block.kind == "text")
     printed = "\n".join(format_summary_lines(finished().summary, tmp_path, CONFIG))
     shown = re.sub(r"[0-9a-f]{64}|\b[kMG]B\b", "...", shown)
     assert is_shown(shown, printed, with_numbers=False), printed
