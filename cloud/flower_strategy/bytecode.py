@@ -27,7 +27,7 @@ def check_python_version(stored: bytes) -> bool:
 
 
 def make_checked_code(*fields: Any) -> CodeType:
-    """Return `CodeType(*fields)` for a pickle of hierfl 0.8.0, which names no Python version.
+    """Return `CodeType(*fields)` for a pickle that names no Python version.
 
     Raises:
         ConfigError: if the instructions are not those of this version.

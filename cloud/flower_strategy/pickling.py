@@ -8,6 +8,8 @@ import pickle
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from enum import Enum
+from pathlib import PurePath
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -31,7 +33,10 @@ def pickle_state(state: object, left_out: Mapping[int, str]) -> bytes:
 
 def pickle_reproducibly(strategy: object) -> bytes:
     """Return a pickle that is the same in each process, since it is a part of a run's identity."""
-    return _ReproduciblePickler().dump_to_bytes(strategy)
+    pickler = _ReproduciblePickler()
+    stored = pickler.dump_to_bytes(strategy)
+    # Runs of 0.8.0 have the plain pickle, and their scripts must still find them.
+    return stored if pickler.has_varying_parts else bytes(cloudpickle.dumps(strategy))
 
 
 def unpickle(stored: bytes, find_part: Callable[[str], object] = lambda name: None) -> Any:
@@ -59,11 +64,15 @@ class _VersionedPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Adds the Python version to bytecode, and stores a script's classes without an id.
 
     The id is random. With it, reading a pickle also overwrites the methods of the original class.
+
+    Attributes:
+        has_varying_parts: whether cloudpickle's own result would differ between processes.
     """
 
     def __init__(self) -> None:
         self._file = io.BytesIO()
         self._has_bytecode = False
+        self.has_varying_parts = False
         super().__init__(self._file)
 
     def dump_to_bytes(self, value: object) -> bytes:
@@ -81,6 +90,7 @@ class _VersionedPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reduced
         make, arguments, *rest = reduced
         if position := _CLASS_ID_POSITIONS.get(getattr(make, "__name__", "")):
+            self.has_varying_parts = True
             arguments = (*arguments[:position], None, *arguments[position + 1 :])
         return make, arguments, *rest
 
@@ -110,6 +120,12 @@ class _SortedSet:
         return type(self.members), (sorted(self.members, key=repr),)
 
 
+def _has_random_hash(value: object) -> bool:
+    if isinstance(value, tuple | frozenset):
+        return any(map(_has_random_hash, value))
+    return isinstance(value, str | bytes | Enum | PurePath) and not isinstance(value, int)
+
+
 class _ReproduciblePickler(_VersionedPickler):
     """Leaves out hash orders, addresses, and folders: a notebook's is named after its process."""
 
@@ -120,14 +136,21 @@ class _ReproduciblePickler(_VersionedPickler):
     def persistent_id(self, value: Any) -> _SortedSet | None:
         # This is the only hook that pickle calls for a set.
         is_set = type(value) in (set, frozenset) and len(value) > 1
-        if is_set and any(isinstance(member, str | bytes | tuple) for member in value):
+        if is_set and any(map(_has_random_hash, value)):
+            self.has_varying_parts = True
             return self._sets.setdefault(id(value), _SortedSet(value))
         return None
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, CodeType):
-            value = value.replace(co_filename=os.path.basename(value.co_filename))
-        reduced = reduce_plain_tensor(value) or super().reducer_override(value)
+            folder, name = os.path.split(value.co_filename)
+            is_cell = bool(folder) and not os.path.exists(value.co_filename)
+            self.has_varying_parts |= is_cell
+            value = value.replace(co_filename=name)
+        if reduced_tensor := reduce_plain_tensor(value):
+            self.has_varying_parts = True
+            return reduced_tensor
+        reduced = super().reducer_override(value)
         if isinstance(value, FunctionType) and reduced is not NotImplemented:
             _, shared_globals, *_ = reduced[1]
             shared_globals.pop("__file__", None)  # a function that reads it has it in its state

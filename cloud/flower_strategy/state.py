@@ -65,7 +65,7 @@ class StrategyState:
 
         restored = unpickle(stored, find_part)
         if isinstance(restored, Strategy):  # hierfl 0.8.0 stored nothing else
-            _check_former_pickle(stored, requested)
+            _check_former_pickle(stored, requested, new_strategy)
             return cls(restored, has_given_model=True, left_out=[*dict.fromkeys(requested)])
         state = cls(**restored)
         for name, layer, attribute in [*_iter_attributes(state.strategy)]:
@@ -120,10 +120,15 @@ def _iter_attributes(strategy: Strategy) -> Iterator[tuple[str, object, str]]:
         yield from ((f"{prefix}.{key}", layer, key) for key in vars(layer))
 
 
-def _check_former_pickle(stored: bytes, requested: list[str]) -> None:
+def _check_former_pickle(stored: bytes, requested: list[str], new_strategy: Strategy) -> None:
     """Refuse a pickle of 0.8.0 in which a part that became None has taken the place of all None."""
     repeated = [name for name in {*requested} if requested.count(name) > 1]
-    if repeated and all(code.name != "NONE" for code, *_ in pickletools.genops(stored)):
+    if not repeated or any(code.name == "NONE" for code, *_ in pickletools.genops(stored)):
+        return
+    # A strategy may also have no None at all, and refer to a part twice, as a new one does then.
+    left_out = _name_objects(new_strategy, find_unstorable_parts(new_strategy))
+    codes = pickletools.genops(pickle_state(new_strategy, left_out))
+    if len(requested) != sum(code.name == "BINPERSID" for code, *_ in codes):
         raise ConfigError(
             STRATEGY_KEY,
             f"the state that hierfl 0.8.0 has stored does not tell {min(repeated)} from None",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,6 +12,9 @@ import torch
 def reduce_plain_tensor(value: object) -> tuple[Any, ...] | None:
     """Return a result for `__reduce__` if a NumPy array can stand for the value, else None."""
     if type(value) is torch.Tensor and not vars(value):
-        with suppress(TypeError, RuntimeError):  # another dtype, device or layout, or a gradient
-            return torch.from_numpy, (value.numpy(),)
+        with suppress(TypeError, RuntimeError):  # another dtype, device or layout
+            # Both sides copy: a tensor that has shared memory with NumPy cannot be resized.
+            copy = value.float() if value.dtype == torch.bfloat16 else value.clone()
+            make = partial(torch.tensor, dtype=value.dtype, requires_grad=value.requires_grad)
+            return make, (copy.detach().numpy(),)
     return None

@@ -86,12 +86,35 @@ def test_a_released_state_is_read_unless_it_has_lost_none():
         StrategyState.from_bytes(pickle_as_released(Holder(lock=None, best=None)), new)
 
 
-def test_an_object_without_code_keeps_its_released_identity():
-    assert pickle_reproducibly(FedAdam(eta=0.3)) == cloudpickle.dumps(FedAdam(eta=0.3))
+def test_a_released_state_may_refer_to_a_part_twice():
+    used, new = (Holder(lock=lock, locks=[lock]) for lock in (threading.Lock(), threading.Lock()))
+    assert StrategyState.from_bytes(pickle_as_released(used), new).strategy.locks == [new.lock]
+
+
+@pytest.mark.parametrize(
+    "strategy", [FedAdam(eta=0.3), Holder(rule=lambda x: x.real), Holder(pairs={(1, 2), (3, 4)})]
+)
+def test_an_object_keeps_a_released_identity_that_was_stable(strategy):
+    assert pickle_reproducibly(strategy) == cloudpickle.dumps(strategy)
+
+
+def test_a_notebooks_function_is_the_same_in_each_kernel(tmp_path):
+    cells = [compile("lambda: 1", str(tmp_path / kernel / "7.py"), "eval") for kernel in "12"]
+    assert len({pickle_reproducibly(Holder(rule=eval(cell, {}))) for cell in cells}) == 1
+
+
+@pytest.mark.parametrize("options", [{}, {"dtype": torch.bfloat16}, {"requires_grad": True}])
+def test_equal_tensors_have_equal_pickles(options):
+    first, second = (torch.full((2,), 0.3, **options) for _ in "12")
+    assert pickle_reproducibly(first) == pickle_reproducibly(second)
+    copy = unpickle(pickle_reproducibly(first))
+    torch.testing.assert_close(copy, first, rtol=0, atol=0)
+    assert copy.requires_grad == first.requires_grad
+    assert all(tensor.untyped_storage().resizable() for tensor in (first, copy))
 
 
 def test_bytecode_of_another_python_is_refused():
-    strategy = Holder(rule=lambda: 1)
+    strategy = Holder(rule=lambda: 1, names={"a", "b"})
     for stored in (pickle_reproducibly(strategy), StrategyState(strategy).to_bytes()):
         with pytest.raises(ConfigError, match=r"bytecode of Python 3\.9,"):
             unpickle(stored.replace(PYTHON_VERSION.encode(), b"Python 3.9"))
@@ -145,7 +168,7 @@ SCRIPT = """
 import dataclasses, enum, hierfl, torch
 from flwr.serverapp.strategy import FedAvg
 
-Mode = enum.Enum("Mode", "FAST SLOW")
+Mode = enum.Enum("Mode", "FAST SLOW A B C D")
 
 @dataclasses.dataclass
 class Options:
@@ -156,7 +179,7 @@ class InScript(FedAvg):
         return name in {"weight", "bias", "scale", "shift"}
 
 strategy = InScript(train_metrics_aggr_fn=lambda replies, key: None)
-strategy.parts = Options(), set("abcdef"), torch.nn.BatchNorm1d(2)
+strategy.parts = Options(), set("abcdef"), set(Mode), torch.nn.BatchNorm1d(2)
 print(hierfl.Topology(cloud={"strategy": strategy}).config.cloud.strategy)
 """
 
