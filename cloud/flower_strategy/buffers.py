@@ -24,7 +24,8 @@ def correct_statistics(
     """Replace statistics by the children's weighted mean if any leaves the children's range.
 
     A mean, a median or a choice of one child stays in that range, and so keeps its robustness.
-    Server momentum does not, and can make a variance negative.
+    Server momentum does not, and can make a variance negative. A strategy that rejects a round
+    returns the former statistics, and keeps them.
 
     Args:
         layout: the model's buffers.
@@ -50,7 +51,7 @@ def correct_statistics(
     # A strategy that adds changes to the last model rounds at that model's scale.
     rounding = 4 * np.spacing(np.abs(np.where(np.isfinite(before), before, 0)))
     is_in_range = np.isclose(returned, nearest, RANGE_TOLERANCE, rounding)
-    if is_in_range[is_statistic].all():
+    if is_in_range[is_statistic].all() or (returned == before)[is_statistic].all():
         return False
     shares = [child.share for child in children]
     returned[is_statistic] = np.average(reported[:, is_statistic], axis=0, weights=shares)

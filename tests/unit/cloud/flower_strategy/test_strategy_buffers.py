@@ -16,6 +16,7 @@ LAYOUT = Layout(("variance", "temperature", "mask"), ((1,), (), (1,)))
     ("reported", "known", "returned", "expected"),
     [
         ((2, 6), [], 2.5, 2.5),
+        ((2, 6), [], 1, 1),  # a rejected round
         ((2, 6), [], -1, 5),
         ((2, 6), [], 7, 5),
         ((2, 6), [], np.nan, 5),
