@@ -103,11 +103,12 @@ class ModelEvaluator:
         self._evaluates_at_devices = should_evaluate_at_devices(config, self._test_samples)
         # A strategy needs the global generators in each round. In one process, devices do anyway.
         has_strategy = config.cloud.strategy is not None
+        is_parallel = config.runtime != "memory" and not config.evaluate.decides
         self._seeding = LazySeeding(
-            has_strategy and config.runtime != "memory", partial(warn, _RANDOM_EVALUATION_WARNING)
+            has_strategy and is_parallel, partial(warn, _RANDOM_EVALUATION_WARNING)
         )
         if self._test_samples is not None and not self._evaluates_at_devices:
-            self._seeding.call(
+            self._seeding.call_as_trial(
                 partial(check_metrics, self._task, self._model, self._test_samples, config.evaluate)
             )
         if self._evaluates_at_devices:
@@ -182,7 +183,9 @@ class ModelEvaluator:
             evaluation.coverage = Coverage(
                 devices=0, samples=len(samples), split=dict(sums.split) or None
             )
-            evaluation.metrics = compute_metrics_from_devices(self._task, sums)
+            evaluation.metrics = self._seeding.call(
+                partial(compute_metrics_from_devices, self._task, sums)
+            )
             evaluation.baselines = compute_baselines(
                 self._task, sums, evaluation.metrics, evaluation.round
             )

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pickle
 import random
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from types import FrameType
 from typing import TypeVar
 
 import numpy as np
@@ -71,6 +73,23 @@ class LazySeeding:
     def __init__(self, is_enabled: bool, on_draw: Callable[[], None]) -> None:
         self._on_draw = on_draw
         self._is_enabled = is_enabled
+        self._has_restored_state = False
+
+    def call_as_trial(self, evaluate: Callable[[], _Result]) -> _Result:
+        """Like `call`, but slower: it also sees draws that are undone, as by torch's `fork_rng`."""
+        if not self._is_enabled or sys.getprofile() is not None:
+            return self.call(evaluate)
+        setters = (torch.default_generator.set_state, random.setstate.__code__)
+
+        def watch_call(frame: FrameType, event: str, function: object) -> None:
+            if (function if event == "c_call" else frame.f_code) in setters:
+                self._has_restored_state = True
+
+        sys.setprofile(watch_call)
+        try:
+            return self.call(evaluate)
+        finally:
+            sys.setprofile(None)
 
     def call(self, evaluate: Callable[[], _Result]) -> _Result:
         """Call a function without its `seeded_rng` blocks; if it has drawn, repeat it with them."""
@@ -81,11 +100,12 @@ class LazySeeding:
                 result = evaluate()
             finally:
                 _skips_seeding.reset(token)
-            if _read_rng_states() == states:
+            if _read_rng_states() == states and not self._has_restored_state:
                 return result
             self._is_enabled = False
             self._on_draw()
-        return evaluate()
+        with _GLOBAL_RNG_LOCK:  # a task's `compute` may draw outside any seeded block
+            return evaluate()
 
 
 def _read_rng_states() -> bytes:

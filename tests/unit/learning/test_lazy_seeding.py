@@ -34,3 +34,24 @@ def test_an_evaluation_that_draws_is_seeded(draw):
     seeding = LazySeeding(True, on_draw)
     assert [seeding.call(lambda: call_seeded(draw)) for _ in "12"] == [call_seeded(draw)] * 2
     on_draw.assert_called_once()
+
+
+def draw_in_fork():
+    with torch.random.fork_rng([]):
+        return torch.rand(()).item()
+
+
+def draw_and_restore():
+    state = random.getstate()
+    number = random.random()
+    random.setstate(state)
+    return number
+
+
+@pytest.mark.parametrize(("draw", "warnings"), [(draw_in_fork, 1), (draw_and_restore, 1), (int, 0)])
+def test_the_trial_sees_draws_that_are_undone(draw, warnings):
+    on_draw = Mock()
+    seeding = LazySeeding(True, on_draw)
+    seeding.call_as_trial(lambda: call_seeded(draw))
+    assert seeding.call(lambda: call_seeded(draw)) == call_seeded(draw)
+    assert on_draw.call_count == warnings
