@@ -9,10 +9,10 @@ import numpy as np
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.views.base import View, Waiting
 from hierfl.learning.models.flat_model import MAX_BUFFER_INTEGER
-from hierfl.learning.runtime.user_code import has_user_model_or_task
 from hierfl.learning.training.saved_model_check import SavedModelCheck
 from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.state_watcher import StateWatcher
+from hierfl.learning.training.tasks import has_own_passes
 from hierfl.protocol.model_warnings import MAX_MODEL_WARNINGS, OWN_LOOP_HINT, merge_model_warnings
 from hierfl.rounds.runner import RoundRunner
 from hierfl.units import join_names
@@ -26,7 +26,7 @@ class ModelChecks:
         self._model = model = initial.model
         self._samples = initial.test_samples
         self._shown: dict[str, str] = {}
-        is_own = has_user_model_or_task(initial.task)
+        is_own = has_own_passes(initial.task)
         self._watcher = StateWatcher(initial.task, model) if is_own else None
         self._saved_model_check = SavedModelCheck(initial.task, build_flat_model)
         buffers = dict(model.module.named_buffers())

@@ -39,7 +39,6 @@ from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.thread_counts import choose_threads, count_useful_threads
 from hierfl.learning.runtime.user_code import (
     guard_user_code,
-    has_user_model_or_task,
     hide_repeated_loading_reports,
     is_user_reference,
 )
@@ -69,6 +68,7 @@ from hierfl.learning.training.tasks import (
     Task,
     has_own_method,
     has_own_model,
+    has_own_passes,
     make_task,
 )
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -365,7 +365,7 @@ def make_trainer(
     trainer.profile = data.facts.profile if data.facts else None
     if (device := select_compute_device(config, name)).type != "cpu":
         trainer.model.to(device)
-    if has_user_model_or_task(data.task):
+    if has_own_passes(data.task):
         trainer.watcher = StateWatcher(data.task, model)
         # All devices run the same code, so one of each cluster is enough.
         if any(name in devices[:1] for devices in config.tree.clusters.values()):

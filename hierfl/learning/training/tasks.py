@@ -163,6 +163,11 @@ def has_own_model(task: Task) -> bool:
     return has_own_method(task, "build") or is_user_reference(get_spec_name(task.config.model))
 
 
+def has_own_passes(task: Task) -> bool:
+    """Return whether training or evaluating runs the user's model, loss or metrics."""
+    return has_own_model(task) or has_own_method(task, "loss") or has_own_method(task, "metrics")
+
+
 @contextmanager
 def guard_inherited_method(task: Task, name: str) -> Iterator[None]:
     """Raise a ConfigError if a built-in method fails on what the user's own loss accepts."""
