@@ -108,7 +108,7 @@ def test_each_device_keeps_what_its_load_has_noted(run, task, data):
 def test_each_device_has_a_task_of_its_own_and_data_are_loaded_once(run):
     _, seen = run("task=study_code:Counting")
     assert seen.count("loaded") == 1
-    assert max(count for count in seen if count != "loaded") == 3
+    assert max(count for count in seen if count != "loaded") == 2  # trials leave no trace
 
 
 def test_each_device_has_an_algorithm_of_its_own_in_this_process(run):

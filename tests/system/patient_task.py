@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -16,12 +17,9 @@ from hierfl.learning.training.tasks import Classification
 class Patient(Classification):
     """Classification that is evaluated late."""
 
-    _was_checked = False
-
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, Any]:
         """See `Task.metrics`."""
-        if not self._was_checked:  # the cloud tries the metrics on one batch before round 1
-            self._was_checked = True
+        if not threading.current_thread().name.startswith("evaluation"):  # a trial
             return super().metrics(model, batch)
         end = time.monotonic() + 60
         while not Path(os.environ["EVALUATE"]).exists() and time.monotonic() < end:

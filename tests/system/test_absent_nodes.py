@@ -21,12 +21,12 @@ import os, signal, threading
 from hierfl.learning.training.tasks import Classification
 
 class Faulty(Classification):
-    '''The process of a device hangs or stops in its 5th step, once, if there is a file for that.'''
+    '''The process of a device hangs or stops in its 4th step, once, if there is a file for that.'''
     steps = 0
 
     def loss(self, model, batch):
         self.steps += 1
-        if self.steps == 5 and os.path.exists(fault := os.environ.get("FAULT", "")):
+        if self.steps == 4 and os.path.exists(fault := os.environ.get("FAULT", "")):
             os.rename(fault, f"{fault}.done")
             open("pid", "w").write(str(os.getpid()))
             threading.Event().wait() if fault == "hang" else os.kill(os.getpid(), signal.SIGSTOP)

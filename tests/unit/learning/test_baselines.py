@@ -32,10 +32,8 @@ class Echo(nn.Module):
     def __init__(self):
         super().__init__()
         self.scale = nn.Parameter(torch.ones(1))
-        self.calls = 0
 
     def forward(self, inputs):
-        self.calls += 1
         return inputs * self.scale
 
 
@@ -173,8 +171,10 @@ def test_own_methods_see_no_new_sums_and_the_model_runs_once():
     record, metrics = evaluate_federation(task, *draw_classified(3))
     assert record.classes and metrics.keys() == {"loss", "accuracy"}
     module = Echo()
+    calls = []
+    module.register_forward_pre_hook(lambda *_: calls.append(None))
     sent = evaluate_device(task, *draw_classified(3, (60,)), module=module).to_bytes()
-    assert module.calls == 1 and not module._forward_hooks
+    assert len(calls) == 1 and not module._forward_hooks
     # This is how a node of an earlier release reads the message.
     assert load(sent).keys() == {"\0worst", "examples", "loss", "accuracy"}
 

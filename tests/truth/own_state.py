@@ -1,0 +1,242 @@
+"""Models and tasks with state beyond the shared tensors, and ordinary ones that only look so."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from functools import partial
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.nn.utils import prune
+
+import hierfl
+from tests.truth import own_code
+
+STEPS = 4
+CENTER = torch.zeros(6)
+TEMPERATURE = torch.ones(1, requires_grad=True)
+
+
+class Stateful(nn.Module):
+    """Has state of each kind, and calls `change(self, inputs)` in training, from a round on."""
+
+    def __init__(self, change, first_round=1):
+        super().__init__()
+        self.change = change
+        self.first_round = first_round
+        self.student = nn.Linear(6, 3)
+        self.teacher = deepcopy(self.student).requires_grad_(False)
+        self.table = nn.Parameter(torch.zeros(300, 30), requires_grad=False)
+        self.register_buffer("steps", torch.tensor(0))
+        self.register_buffer("signs", torch.zeros(6, dtype=torch.int64))
+        self.register_buffer("mean", torch.zeros(6), persistent=False)
+        self.shift = 0.0
+        self.queue = {}
+        self.helper = SimpleNamespace(counts=np.zeros(2))
+
+    def forward(self, x):
+        if self.training:
+            self.steps += 1
+            if self.steps > STEPS * (self.first_round - 1):
+                with torch.no_grad():
+                    self.change(self, x)
+        return self.student(x - self.mean - self.shift) + self.teacher(x)
+
+
+def follow_student(model, x):
+    model.teacher.weight.data.lerp_(model.student.weight, 0.5)
+
+
+def shift_by_first_batch(model, x):
+    if not torch.is_tensor(model.shift):
+        model.shift = x.mean(0)
+
+
+def fill_cache(model, x):
+    if not hasattr(model, "positions"):
+        model.register_buffer("positions", torch.arange(6), persistent=False)
+
+
+class ExtraState(nn.Linear):
+    def get_extra_state(self):
+        return {"version": 2}
+
+    def set_extra_state(self, state):
+        pass
+
+
+class FirstRange(nn.Linear):
+    def __init__(self, top=None):
+        super().__init__(6, 3)
+        self.register_buffer("top", None if top is None else torch.tensor(top))
+
+    def forward(self, x):
+        if self.top is None or self.top < 0:
+            self.top = x.abs().max()
+        return super().forward(x.clamp(-self.top, self.top))
+
+
+def build_with_closure():
+    offset = torch.zeros(3)
+
+    def forward(layer, x):
+        offset[0] += 0.1 * layer.training
+        return layer(x) + offset
+
+    return own_code.Net(forward, nn.Linear(6, 3))
+
+
+def build_quantized():
+    from torch.ao import quantization
+
+    model = nn.Sequential(quantization.QuantStub(), nn.Linear(6, 3))
+    model.qconfig = quantization.get_default_qat_qconfig("x86")
+    return quantization.prepare_qat(model)
+
+
+def build_normalized():
+    return nn.Sequential(nn.BatchNorm1d(6), nn.Dropout(0.1), nn.Linear(6, 3))
+
+
+def build_for_sequences():
+    return own_code.Net(
+        lambda attention, lstm, x: lstm(attention(x.view(-1, 3, 2)))[0][:, -1],
+        nn.TransformerEncoderLayer(2, 1, 4, batch_first=True),
+        nn.LSTM(2, 3, batch_first=True),
+    )
+
+
+class Proxies(hierfl.Classification):
+    def __init__(self):
+        self.criterion = nn.Linear(3, 3)
+
+    def loss(self, model, batch):
+        return functional.cross_entropy(self.criterion(model(batch[0])), batch[1])
+
+
+class Tempered(hierfl.Classification):
+    def loss(self, model, batch):
+        return super().loss(model, batch) * TEMPERATURE[0]
+
+
+class WarmUp(hierfl.Classification):
+    calls = 0
+
+    def loss(self, model, batch):
+        self.calls += 1
+        return super().loss(model, batch)
+
+
+class Penalized(hierfl.Classification):
+    def loss(self, model, batch):
+        inputs = batch[0].requires_grad_()
+        self.last = loss = super().loss(model, (inputs, batch[1]))
+        return loss + torch.autograd.grad(loss, inputs, create_graph=True)[0].square().sum()
+
+
+class TrainsOnTests(hierfl.Classification):
+    def metrics(self, model, batch):
+        return super().metrics(model.train(), batch)
+
+
+def changing(change, first_round=1):
+    return partial(Stateful, change, first_round)
+
+
+linear = partial(nn.Linear, 6, 3)
+
+NAMED = {
+    "teacher": (changing(follow_student), None, "round 1: your code changes teacher.weight,"),
+    "late teacher": (changing(follow_student, 2), None, "round 2: your code changes teacher.w"),
+    "last round": (changing(follow_student, 3), None, "round 3: your code changes teacher.w"),
+    "one value": (
+        changing(lambda m, x: m.table[0, 1].add_(1), 2),
+        None,
+        "2: your code changes table",
+    ),
+    "uncounted value": (changing(lambda m, x: m.table.data[0, 1].add_(1)), None, "changes table"),
+    "unsent buffer": (changing(lambda m, x: m.mean.lerp_(x[0], 0.1)), None, "changes mean,"),
+    "number": (changing(lambda m, x: setattr(m, "shift", m.shift + 0.1)), None, "changes shift,"),
+    "first batch": (changing(shift_by_first_batch), None, "changes shift,"),
+    "dict": (changing(lambda m, x: m.queue.update({x.sum().item(): x})), None, "changes queue,"),
+    "array": (changing(lambda m, x: m.helper.counts.fill(m.steps)), None, "helper.counts"),
+    "global": (changing(lambda m, x: CENTER.add_(1)), None, "the global CENTER"),
+    "integers": (changing(lambda m, x: m.signs.copy_(x[0] > 0)), None, "the integers in signs"),
+    "unfrozen": (
+        changing(lambda m, x: m.teacher.requires_grad_(), 2),
+        None,
+        "round 2: the loss has a gradient for teacher.bias, teacher.weight",
+    ),
+    "clamped": (
+        changing(lambda m, x: m.student.bias.data.mul_(0.5), 2),
+        None,
+        "round 2: your code writes to or freezes student.bias,",
+    ),
+    "closure": (build_with_closure, None, "the saved model gives other metrics"),
+    "extra state": (partial(ExtraState, 6, 3), None, "lacks _extra_state"),
+    "buffer from zeros": (FirstRange, None, "initializes top"),
+    "parameters of the loss": (linear, "Proxies", "task.criterion.weight"),
+    "global parameter": (linear, "Tempered", "gradient for the global TEMPERATURE"),
+    "counter of the task": (linear, "WarmUp", "changes task.calls"),
+    "metrics train": (build_normalized, "TrainsOnTests", "0.running_mean"),
+    "quantized": (build_quantized, None, "the evaluation changes"),
+}
+"""A model, the name of a task, and a part of the warning."""
+
+ORDINARY = {
+    "shared counter": (changing(lambda m, x: None), None),
+    "cache": (changing(fill_cache), None),
+    "stored activation": (changing(lambda m, x: m.queue.update(last=m.student(x))), None),
+    "write without effect": (changing(lambda m, x: m.table.clamp_(0, 1)), None),
+    "range": (partial(FirstRange, -1.0), None),
+    "normalized": (build_normalized, None),
+    "lazy": (lambda: nn.Sequential(nn.LazyBatchNorm1d(), nn.LazyLinear(3)), None),
+    "sequences": (build_for_sequences, None),
+    "spectral norm": (lambda: nn.utils.spectral_norm(linear()), None),
+    "weight norm": (lambda: nn.utils.parametrizations.weight_norm(linear()), None),
+    "pruned": (lambda: prune.l1_unstructured(linear(), "weight", 0.3), None),
+    "scripted": (lambda: torch.jit.script(build_normalized()), None),
+    "gradient penalty": (linear, "Penalized"),
+}
+
+ROWS = NAMED | ORDINARY
+
+
+def build(row):
+    return ROWS[row][0]()
+
+
+def make_topology(row="normalized", is_own=False, **keys):
+    loader = f"{own_code.__name__}:{'load' if is_own else 'load_shared'}"
+    task = ROWS[row][1]
+    settings = {
+        "task": f"{__name__}:{task}" if task else "classification",
+        "model": {f"{__name__}:build": {"row": row}},
+        "data": {
+            "dataset": {"name": loader, "options": {"row": "classes"}},
+            "partition": {"kind": "own" if is_own else "iid"},
+        },
+        "algorithm": {"lr": 0.03, "edge_steps": STEPS, "rounds": 3, "batch_size": 16},
+        "edges": [{"name": "east", "devices": ["a", "b", "c"]}],
+    }
+    return hierfl.Topology(**settings | keys)
+
+
+def train(folder, *args, runtime="memory", **keys):
+    return hierfl.run(make_topology(*args, **keys), runtime=runtime, out=folder)
+
+
+def list_warnings(run):
+    return [line for line in run.summary.get("conversions", []) if line.startswith("warning")]
+
+
+REGIONS = [
+    {
+        "name": "north",
+        "rounds": 2,
+        "edges": [{"name": "east", "devices": ["a", "b"]}, {"name": "west", "devices": ["c"]}],
+    }
+]

@@ -1,0 +1,84 @@
+"""State that nodes do not share is named, and hierfl's own passes leave no trace."""
+
+from __future__ import annotations
+
+import pytest
+from safetensors.torch import load_file
+
+import hierfl
+from hierfl.learning.training.dry_run import perform_dry_run
+from hierfl.rounds import follower
+from tests.truth.own_state import NAMED, ORDINARY, REGIONS, STEPS, list_warnings, train
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*(deprecated|not supported in Python)")
+
+
+@pytest.mark.some(2)
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("name", NAMED)
+def test_unshared_state_is_named(name, is_own, tmp_path):
+    lines = list_warnings(train(tmp_path, name, is_own))
+    assert any(NAMED[name][2] in line and "--vote" in line for line in lines), lines
+
+
+@pytest.mark.some(1)
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("name", ORDINARY)
+def test_ordinary_models_cause_no_warning(name, is_own, tmp_path):
+    assert list_warnings(train(tmp_path, name, is_own)) == []
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"edges": REGIONS},
+        {"privacy": {"kind": "secure-sum"}},
+        {"overlap": {"rounds": 1}},
+        {"personal": ["student.bias"]},
+        {"evaluate": {"metric": "accuracy", "stop_at": 0.01}},
+        pytest.param({"runtime": "process"}, marks=pytest.mark.system),
+    ],
+    ids=str,
+)
+def test_warnings_reach_the_cloud(keys, tmp_path):
+    changed, different = list_warnings(train(tmp_path, "teacher", **keys))
+    assert "round 1: your code changes teacher.weight" in changed
+    assert "the saved model gives other metrics" in different
+
+
+@pytest.mark.medium
+def test_a_parent_of_an_earlier_release_gets_no_warnings(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(follower, "PROTOCOL_REVISION", 8)
+    assert not list_warnings(train(tmp_path, "teacher"))
+    assert "a: your code changes teacher.weight" in caplog.text
+
+
+@pytest.mark.medium
+def test_with_noise_only_the_devices_name_the_state(tmp_path, caplog):
+    keys = {"privacy": {"epsilon": 8}, "algorithm": {"edge_steps": 2, "rounds": 1}}
+    (line,) = list_warnings(train(tmp_path, "counter of the task", **keys))
+    assert "task.calls" in caplog.text and "task.calls" not in line
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("name", ["number", "parameters of the loss", "extra state"])
+def test_validate_names_what_one_batch_shows(name, tmp_path):
+    train(tmp_path, name)
+    (line,) = perform_dry_run(hierfl.load_model(tmp_path).config).data_warnings
+    assert NAMED[name][2] in line
+
+
+@pytest.mark.some(1)
+@pytest.mark.parametrize(
+    ("name", "tensor", "low", "high"),
+    [
+        ("range", "top", 1.5, 5),  # the largest of 96 normal values
+        ("quantized", "0.activation_post_process.activation_post_process.max_val", 1.5, 5),
+        ("number", "steps", 3 * STEPS, 3 * STEPS),
+        ("metrics train", "0.num_batches_tracked", 3 * STEPS, 3 * STEPS),
+    ],
+)
+def test_only_training_steps_change_the_buffers(name, tensor, low, high, tmp_path):
+    train(tmp_path, name, is_own=True)
+    assert low <= load_file(tmp_path / "model.safetensors")[tensor] <= high
