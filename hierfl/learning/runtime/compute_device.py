@@ -197,6 +197,10 @@ def _seed_gpu_generator(seed: int, device: torch.device) -> Iterator[None]:
         finally:
             torch.mps.set_rng_state(state)
         return
-    with torch.random.fork_rng([device]):
-        torch.cuda.manual_seed_all(seed)
+    # `fork_rng` would also restore the CPU's generator, which another thread may be using.
+    state = torch.cuda.get_rng_state(device)
+    torch.cuda.manual_seed_all(seed)
+    try:
         yield
+    finally:
+        torch.cuda.set_rng_state(state, device)
