@@ -21,6 +21,7 @@ services:
     - west-0-certs:/certs/west-0
     - west-1-certs:/certs/west-1
     - west-2-certs:/certs/west-2
+    working_dir: /work
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     build:
@@ -30,7 +31,7 @@ services:
     environment:
       HIERFL_COMPOSE: '{"command": "docker run --rm -u root -v \"$$PWD:$$PWD\" -w \"$$PWD\" hierfl
         compose examples/demo.yaml --page 127.0.0.1:8080 --stay --build . > compose.yaml", "name":
-        "demo", "hashes": {"nodes": "e22330"}}'
+        "demo", "hashes": {"name": "99e509", "nodes": "cc9bc6"}}'
   cloud:
     image: hierfl
     container_name: demo-cloud

@@ -21,11 +21,12 @@ services:
     - west-0-certs:/certs/west-0
     - west-1-certs:/certs/west-1
     - west-2-certs:/certs/west-2
+    working_dir: /work
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     environment:
       HIERFL_COMPOSE: '{"command": "hierfl compose ../examples/demo.yaml > compose.yaml", "name":
-        "demo", "hashes": {"nodes": "e22330"}}'
+        "demo", "hashes": {"name": "99e509", "nodes": "cc9bc6"}}'
   cloud:
     image: ${HIERFL_IMAGE:-hierfl}
     container_name: demo-cloud

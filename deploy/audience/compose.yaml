@@ -23,6 +23,7 @@ services:
     - west-1-certs:/certs/west-1
     - west-2-certs:/certs/west-2
     - east-3-certs:/certs/east-3
+    working_dir: /work
     cap_drop: [ALL]
     security_opt: ['no-new-privileges:true', label=disable]
     build:
@@ -32,7 +33,8 @@ services:
     environment:
       HIERFL_COMPOSE: '{"command": "docker run --rm -u root -v \"$$PWD/../..:$$PWD/../..\" -w \"$$PWD\"
         hierfl compose ../../examples/audience.yaml --page 127.0.0.1:8081 --stay --build ../.. > compose.yaml",
-        "name": "audience", "has_later_nodes": true, "hashes": {"nodes": "8d2dce", "links": "5682a3"}}'
+        "name": "audience", "has_later_nodes": true, "hashes": {"name": "40301f", "nodes": "60c693",
+        "links": "5682a3"}}'
   cloud:
     image: hierfl
     container_name: audience-cloud

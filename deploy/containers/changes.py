@@ -64,7 +64,7 @@ def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
     problems = []
     if changed := sorted({name for name, _ in hashes.items() ^ origin.hashes.items()}):
         problems.append(f"the compose file is older than the topology's {join_names(changed)}")
-    run = Path(layout.STATE_PATH, origin.name)
+    run = Path(layout.STATE_PATH, config.name)
     if differences := _list_run_differences(config, run):
         problems.append("\n  ".join(["the stored run has other settings:", *differences]))
     if problems:
@@ -104,17 +104,18 @@ def format_restart_commands(run: Path | None, needs_new_file: bool = False) -> s
     profile = f" --profile {layout.LATER_PROFILE}" if origin.has_later_nodes else ""
     commands = []
     if run is not None:
-        prefix = origin.project or make_container_prefix(run.name)
+        prefix = origin.project or make_container_prefix(origin.name or run.name)
         copy = f"{prefix}-{datetime.now():%Y%m%d-%H%M%S}"  # `docker cp` overwrites
         commands.append(format_bash_command(["docker", "cp", f"{prefix}-{CLOUD}:{run}", copy]))
         if origin.has_app:
             commands.append(f"docker cp {prefix}-{CLOUD}:{layout.WORK_PATH} {copy}")
     # Before the file is replaced, since only the old one knows the volumes of removed nodes.
     commands.append(f"{compose}{profile} down{' -v' if run else ''} --remove-orphans")
+    commands = [" && ".join(commands)]  # if a copy fails, the volumes must stay
     if needs_new_file:
         commands.append(origin.command or f"(the `hierfl compose` in line 1 of {file}) > {file}")
     commands.append(f"{compose} up")
-    loss = ["-v deletes all volumes, also devices' own models and privacy ledgers."] if run else []
+    loss = ["-v also deletes other runs, devices' own models and privacy ledgers."] if run else []
     return "\n".join([*(f"  {command}" for command in commands), *loss])
 
 

@@ -9,6 +9,7 @@ import re
 from dataclasses import asdict, dataclass
 
 from hierfl.config.boards import list_gateways
+from hierfl.config.data_owners import has_only_public_data
 from hierfl.config.formats import get_dotted_value
 from hierfl.config.read import apply_set_options, read_raw_config
 from hierfl.config.requirements import ALL_ROLES, get_pretrained_name, list_extra_rules
@@ -90,10 +91,14 @@ def hash_fixed_settings(project: ComposeProject) -> dict[str, str]:
     dataset = config.data.dataset.name or "files"
     node_config = config.app.node_config if config.app else {}
     extras = {rule.extra for rule in list_extra_rules(config, ALL_ROLES)}
+    modules = {module for module, _ in iter_module_references(config)}
+    reader = {} if config.data.dataset.name else dict(config.data.dataset.reader[1])
+    data_files = [reader.get(key) for key in ("files", "folder", "test")]
     settings = {
+        "name": config.name,
         "nodes": [
             {name: project.list_parents(name) for name in project.roles},
-            {name: tree.key_of(name) for name in tree.children},
+            dict(tree.children),  # {edge} and {partition-id} in the mounts of data follow from it
             sorted(project.roles.keys() & project.left_out),
         ],
         "hosts": config.hosts,
@@ -103,7 +108,9 @@ def hash_fixed_settings(project: ComposeProject) -> dict[str, str]:
         },
         "links": config.links.model_dump(mode="json", exclude_defaults=True),
         "threads": config.threads is not None,
-        "modules": sorted({module for module, _ in iter_module_references(config)}),
+        "modules": sorted(modules),
+        # They decide which files among the code are data, which no export may hold.
+        "data files": bool(modules) and not has_only_public_data(config) and data_files,
         "include_files": config.include_files is not None and [config.include_files],
         "packages": sorted(extras - IMAGE_EXTRAS),
         "private settings": sorted(project.with_own_settings),

@@ -51,4 +51,6 @@ def build_setup_service(project: ComposeProject) -> dict[str, Any] | None:
         "cap_add": FlowStyleList(["CHOWN", "DAC_OVERRIDE", "FOWNER"]),
         **(network or {"network_mode": "none"}),
         "volumes": mounts,
+        # Modules are looked for in the current folder, and the image's is the cloud's volume.
+        "working_dir": layout.WORK_PATH,
     }

@@ -1,6 +1,7 @@
 """What the containers say when the topology no longer fits their compose file or their volumes."""
 
 import shutil
+import subprocess
 from pathlib import Path
 from string import Template
 
@@ -59,6 +60,7 @@ def find_refusal(text, *overrides):
         (EDGES.replace("west", "north"), "nodes"),
         (EDGES.replace("a, b", "a").replace("[c]", "[b, c]"), "nodes"),
         ("edges: [{name: west, devices: [c]}, {name: east, devices: [a, b]}]", "nodes"),
+        (EDGES.replace("a, b", "b, a"), "nodes"),
         (EDGES + "failover: {after: 5}", "nodes"),
         (EDGES + "model: nets:Net", "modules"),
         (EDGES + "data: {dataset: mnist}", "data.dataset"),
@@ -92,6 +94,55 @@ def test_other_training_needs_only_a_new_run(compose, key):
     hint = find_refusal(EDGES).hint
     assert hint.index("docker cp demo-cloud:state/demo ") < hint.index("docker compose down -v")
     assert "hierfl compose" not in hint
+
+
+@pytest.mark.parametrize(
+    ("keys", "old", "new", "setting"),
+    [
+        (
+            "hosts: {box: [a, b, c]}",
+            EDGES,
+            EDGES.replace(", b", "").replace("[c", "[b, c"),
+            "nodes",
+        ),
+        ("model: own:Net\ndata: {root: sets, dataset: mnist}", "mnist", "own:load", "data files"),
+        (
+            "model: own:Net\ndata: {dataset: {csv: {files: x1, target: y}}}",
+            "x1",
+            "x2",
+            "data files",
+        ),
+    ],
+)
+def test_a_change_of_who_gets_a_file_is_noticed(compose, keys, old, new, setting):
+    Path("own.py").touch()
+    TOPOLOGY.write_text(EDGES + keys)
+    compose()
+    assert find_refusal((EDGES + keys).replace(old, new)).message.endswith(f"topology's {setting}")
+
+
+def test_another_name_keeps_the_volumes(compose):
+    compose()
+    store_run()
+    error = find_refusal(EDGES + "name: other\nmodel: mlp")
+    assert error.message.endswith("topology's name")
+    assert " -v" not in error.hint
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("copy_code", [0, 1])
+def test_the_volumes_are_deleted_only_after_a_copy(compose, copy_code):
+    compose()
+    store_run()
+    commands = find_refusal(EDGES + "model: mlp").hint.splitlines()[1:-1]
+    docker = f'docker() {{ echo "$@"; [ $1 != cp ] || return {copy_code}; }}'
+    calls = subprocess.check_output(["sh", "-c", "\n".join([docker, *commands])], text=True)
+    assert ("down -v" in calls) == (copy_code == 0)
+
+
+def test_the_setup_looks_for_no_module_in_a_volume():
+    setup = yaml.safe_load(render_compose_file(TOPOLOGY, []))["services"]["setup"]
+    assert setup["working_dir"] not in [mount.split(":")[1] for mount in setup["volumes"]]
 
 
 def test_a_node_ignores_its_own_paths_and_options(compose):
