@@ -24,11 +24,8 @@ from hierfl.units import join_names
 MAX_SINGLE_FILES = 100
 """A folder among the code with more files, all listed and none a module, is one mount."""
 
-_COMPOSE_FILES = (
-    "/dev/stdout",
-    *(f"{stem}.{suffix}" for stem in ("compose", "docker-compose") for suffix in ("yaml", "yml")),
-)
-"""Where the compose file may be, which has the secrets of `--set`."""
+_COMPOSE_FILE_PATTERNS = ("compose.*ml", "docker-compose.*ml")
+"""Where the compose file may be. It is still empty, and will have the secrets of `--set`."""
 
 
 class MountedUserFiles:
@@ -47,7 +44,8 @@ class MountedUserFiles:
     """
 
     def __init__(self, config: Config, topology: Path) -> None:
-        private = [topology, *map(Path, _COMPOSE_FILES)]
+        outputs = [file for pattern in _COMPOSE_FILE_PATTERNS for file in Path().glob(pattern)]
+        private = [topology, Path("/dev/stdout"), *outputs]
         self._rules = FileRules.from_config(config, private)
         self.code = list_code_files(self._rules)
         self.exported_patterns = list_node_patterns(config, private)

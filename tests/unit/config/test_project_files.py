@@ -286,3 +286,9 @@ def test_secrets_in_named_topologies_logins_and_modules_do_not_leave_in_silence(
     code = list_project_files(configure("include_files=[lab/, t.yaml]"))
     assert code.other_paths == ["lab/words.txt"]
     assert "since they are code:\n  lab/login.py" in "\n".join(code.describe_other_files())
+
+
+def test_the_compose_file_of_a_second_copy_is_not_mounted() -> None:
+    touch("compose.second.yaml composers.yaml")
+    files = MountedUserFiles(configure("include_files=['*.yaml']"), Path("tree.yaml"))
+    assert files.code.other_paths == ["composers.yaml"]
