@@ -121,6 +121,7 @@ def test_a_device_keeps_a_fault_that_only_others_have_had(with_onnx, tmp_path):
 
 
 @pytest.mark.parametrize("scaling", ["federation", pytest.param("device", marks=pytest.mark.slow)])
+@pytest.mark.medium
 def test_a_new_device_is_as_good_as_alone(scaling, tmp_path, capsys, caplog):
     topology = make_site_topology(tmp_path, {"a": draw_rows(0, 200, [1, 1, 0])})
     topology = topology.replace(f"data.standardize={scaling}", adapt=False)

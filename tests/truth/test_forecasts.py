@@ -157,6 +157,7 @@ def test_several_targets_of_alternating_series_are_evaluated_as_they_are_predict
     assert reported == pytest.approx(np.abs(errors).mean(), rel=1e-3)
 
 
+@pytest.mark.medium
 def test_a_later_run_with_other_columns_and_scales_starts_with_the_same_forecasts():
     log = make_log(0, 400)
     keys = init_forecast([log])
