@@ -18,8 +18,10 @@ from hierfl.config.types import NameWithOptions, get_spec_name, get_spec_options
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.types import ModelShapes
+from hierfl.learning.models.drawn_constants import find_drawn_constants, undo_first_pass
 from hierfl.learning.models.flat_model import suggest_dtype_fix
-from hierfl.learning.models.state_snapshot import StateSnapshot
+from hierfl.learning.models.state_snapshot import HOOKS, StateSnapshot, preserve_state
+from hierfl.learning.models.trial_traces import record_undone_traces
 from hierfl.learning.models.zoo import BUILTIN_MODELS
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import (
@@ -99,7 +101,7 @@ def build_model(
         is_own = is_user_reference(name)
         # The pass is needed even without the check, for lazy parameters.
         with (
-            _undo_trial_pass(module) if is_own else nullcontext(),
+            _undo_trial_pass(module, shapes, facts) if is_own else nullcontext(),
             suppress(ConfigError) if is_own and not is_checked else nullcontext(),
         ):
             _check_forward_pass(module, name, shapes, facts, accepts_shape if is_own else None)
@@ -209,7 +211,7 @@ def _build_builtin_model(name: str, options: dict[str, Any], shapes: ModelShapes
 
 
 @contextmanager
-def _undo_trial_pass(module: nn.Module) -> Iterator[None]:
+def _undo_trial_pass(module: nn.Module, shapes: ModelShapes, facts: Facts) -> Iterator[None]:
     """Undo what a pass changes, except in the layers that create or initialize their tensors in it.
 
     Those of PyTorch take only shapes from their inputs; others are noted in `zero_initialized`.
@@ -229,7 +231,19 @@ def _undo_trial_pass(module: nn.Module) -> Iterator[None]:
     # A new layer can have been added, and noted in a flag, by any module above it.
     created = [name.split(".") for name in shaped if name not in before]
     kept = {*owners.values(), *(".".join(path[:n]) for path in created for n in range(len(path)))}
-    snapshot.restore(lambda name: name.rpartition(".")[0] not in kept, is_thorough=True)
+
+    def may_undo(name: str) -> bool:
+        if name.endswith(HOOKS):  # their flag can be in any module above
+            return not name.startswith(tuple(owner and f"{owner}." for owner in kept))
+        return name.rpartition(".")[0] not in kept
+
+    def run_pass(value: int) -> None:
+        with torch.no_grad(), use_eval_mode(module):
+            module(_make_zeros(shapes, facts) + value)
+
+    drawn = find_drawn_constants(snapshot, may_undo, run_pass, lambda: preserve_state(module))
+    with record_undone_traces(module):
+        undo_first_pass(snapshot, drawn, may_undo)
     layers = dict(module.named_modules())
     zero_initialized[module] = [
         name
@@ -248,6 +262,11 @@ def _list_tensor_shapes(module: nn.Module) -> dict[str, torch.Size | None]:
     }
 
 
+def _make_zeros(shapes: ModelShapes, facts: Facts) -> torch.Tensor:
+    dtype = torch.int64 if facts.input_kind == "tokens" else torch.float32
+    return torch.zeros(2, *shapes.shape or (), dtype=dtype)
+
+
 def _check_forward_pass(
     module: nn.Module,
     name: str,
@@ -261,9 +280,9 @@ def _check_forward_pass(
     """
     if shapes.shape is None:
         return
-    dtype = torch.int64 if facts.input_kind == "tokens" else torch.float32
+    zeros = _make_zeros(shapes, facts)
+    dtype = zeros.dtype
     dtype_name = str(dtype).removeprefix("torch.")
-    zeros = torch.zeros(2, *shapes.shape, dtype=dtype)
     try:
         with torch.no_grad(), use_eval_mode(module):
             try:

@@ -35,6 +35,9 @@ MAX_COMPARED_BYTES = 1 << 14
 SAMPLED_VALUES = 128
 """Of a larger tensor, about so many values are compared, unless PyTorch has counted a write."""
 
+HOOKS = "(hooks)"
+"""Ends the name of a module's hooks. They are undone with other changes, but never reported."""
+
 _SCALAR_TYPES = frozenset({bool, int, float, complex, str, bytes, type(None)})
 _CONTAINER_TYPES = (dict, list, set, deque)
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
@@ -151,6 +154,7 @@ class StateSnapshot:
         self._attributes: list[tuple[str, dict[str, Any], dict[str, Any]]] = []
         self._containers: list[_ContainerRecord] = []
         self._tensors: list[_TensorRecord] = []
+        self._hooks: list[tuple[str, dict[int, Any], tuple[tuple[int, Any], ...]]] = []
         for name, root in roots.items():
             if root is None or isinstance(root, torch.Tensor | nn.Module):
                 self._add_value(name, root)
@@ -184,6 +188,12 @@ class StateSnapshot:
         found = {name: now.get(key) for name, key, now, _ in self._iter_replaced_attributes()}
         return found | {one.name: one.container for one in self._containers if one.has_changed()}
 
+    def summarize_changes(self, selects: Callable[[str], bool]) -> dict[str, object]:
+        """Return `summarize_value` of what was set or written to, for the selected names."""
+        written = {one.name: one.tensor for one in self._tensors if one.has_changed(False)}
+        changes = written | self.find_replaced()
+        return {name: summarize_value(value) for name, value in changes.items() if selects(name)}
+
     def restore(
         self, selects: Callable[[str], bool] = lambda name: True, is_thorough: bool = False
     ) -> list[str]:
@@ -204,6 +214,11 @@ class StateSnapshot:
             if selects(tensor.name) and tensor.has_changed(is_thorough):
                 names.append(tensor.name)
                 tensor.restore()
+        # Code whose flag was undone adds its hook again.
+        for prefix, hooks, items in self._hooks if names or is_thorough else ():
+            if (hooks or items) and selects(prefix + HOOKS):
+                hooks.clear()
+                hooks.update(items)
         return names
 
     def _iter_replaced_attributes(self) -> Iterator[tuple[str, str, dict[str, Any], Any]]:
@@ -247,6 +262,8 @@ class StateSnapshot:
 
     def _add_module(self, prefix: str, module: nn.Module) -> None:
         self._buffer_ids.update(map(id, module._buffers.values()))
+        for hooks in (module._forward_pre_hooks, module._forward_hooks, module._backward_hooks):
+            self._hooks.append((prefix, hooks, tuple(hooks.items()) if hooks else ()))
         members: list[Any] = [module._parameters, module._buffers, module._modules, vars(module)]
         if not isinstance(members[0], dict):  # TorchScript has wrappers
             members = [dict(wrapper.items()) for wrapper in members[:3]]

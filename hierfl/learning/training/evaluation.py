@@ -141,7 +141,8 @@ def compute_metric_sums(
                 else:
                     total[name] = total[name] + part if name in total else part
         total |= read_metric_states(task)
-    for name, parts in sample_values.items():
+    # Only a user's `compute` reads them, and devices could not send them.
+    for name, parts in sample_values.items() if has_own_method(task, "compute") else ():
         try:
             total[UNSUMMED_PREFIX + name] = torch.cat(parts, axes[name])
         except (RuntimeError, IndexError):
@@ -162,37 +163,50 @@ def _find_sample_axes(
 ) -> dict[str, int]:
     """Return the results of `metrics` that have a value for each sample, and along which axis.
 
-    A sum keeps its shape if each sample of a batch occurs twice. If no such batch can be evaluated,
-    an axis with the length of the batch counts.
+    A sum is not empty, and keeps its shape if each sample of a batch occurs twice. If no such batch
+    can be evaluated, an axis counts whose values move with the samples.
     """
     if not has_own_method(task, "metrics") or not len(samples):
         return {}
 
-    def find_shapes(positions: torch.Tensor) -> dict[str, torch.Size]:
+    def try_batch(positions: torch.Tensor) -> dict[str, torch.Tensor]:
         with (
             suppress(Exception),  # the evaluation reports what is wrong with a real batch
             enter_evaluation(task, model) as evaluator,
             preserve_state(None, task),
         ):
             reset_metric_objects(task, model.device)
-            sums = evaluator.compute_sums(copy_batch(samples.get_batch(positions)))
-            return {name: value.shape for name, value in sums.items()}
+            return evaluator.compute_sums(copy_batch(samples.get_batch(positions)))
         return {}
 
     count = min(batch_size, len(samples))
-    positions = torch.linspace(0, len(samples) - 1, min(count, PROBED_SAMPLES)).long()
-    once = find_shapes(positions)
-    twice = find_shapes(positions.repeat(2))
-    if not (once and twice):
-        shapes = find_shapes(torch.arange(count))
-        return {name: shape.index(count) for name, shape in shapes.items() if count in shape}
+    for size in (min(count, PROBED_SAMPLES), count):
+        positions = torch.linspace(0, len(samples) - 1, size).long()
+        if (once := try_batch(positions)) and (twice := try_batch(positions.repeat(2))):
+            return {
+                name: _find_growing_axis(part.shape, twice.get(name, part).shape)
+                for name, part in once.items()
+                if twice.get(name, part).shape != part.shape or not part.numel()
+            }
+    once, moved = (try_batch(torch.arange(count).roll(shift)) for shift in (0, 1))
     return {
-        name: next(
-            (axis for axis, size in enumerate(shape) if (size,) != twice[name][axis : axis + 1]), 0
-        )
-        for name, shape in once.items()
-        if twice.get(name, shape) != shape
+        name: axis
+        for name, part in once.items()
+        for axis in reversed(range(part.ndim))
+        if part.shape[axis] == count and not _ignores_order(part, moved.get(name), axis)
     }
+
+
+def _find_growing_axis(once: torch.Size, twice: torch.Size) -> int:
+    axes = (axis for axis, size in enumerate(once) if not size or (size,) != twice[axis : axis + 1])
+    return next(axes, 0)
+
+
+def _ignores_order(part: torch.Tensor, moved: torch.Tensor | None, axis: int) -> bool:
+    """Return whether different values have stayed in their places, though the samples moved."""
+    if moved is None or moved.shape != part.shape:
+        return False
+    return part.allclose(moved, rtol=1e-4) and not part.allclose(part.roll(1, axis), rtol=1e-4)
 
 
 def iter_sample_metrics(
@@ -263,20 +277,32 @@ class BatchEvaluator:
             with suppress(Exception):  # torchvision's detectors return no losses in this mode
                 return self._call_loss(batch)
             self._needs_training_mode = True
+        former = [(part, part.training) for part, _ in self._modes]
         for part, mode in self._modes:
             part.training = mode
-        return self._call_loss(batch)
+        loss = self._call_loss(batch)
+        for part, mode in former:  # a snapshot lacks the mode of TorchScript
+            part.training = mode
+        return loss
 
     def _call_loss(self, batch: Batch) -> torch.Tensor:
         module = self._model.module
         if not (self._is_watching or self._needs_training_mode):
             return self._task.loss(module, batch).cpu().double()
         of_task = StateSnapshot({"task": self._task}, MAX_RESTORED_BYTES, lambda one: one is module)
+        networks = _count_networks(self._task)
         try:
             return self._task.loss(module, batch).cpu().double()
         finally:
-            for snapshot in filter(None, (of_task, self._snapshot)):
+            # A network that the loss makes at its first call must not be made for each batch.
+            is_kept = _count_networks(self._task) > networks
+            self._has_changed |= is_kept
+            for snapshot in filter(None, (None if is_kept else of_task, self._snapshot)):
                 self._has_changed |= bool(snapshot.restore())
+
+
+def _count_networks(task: Task) -> int:
+    return sum(isinstance(value, torch.nn.Module) for value in vars(task).values())
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.models.state_snapshot import StateSnapshot
 from hierfl.learning.training.evaluation import try_metrics
 from hierfl.learning.training.tasks import Task
 from hierfl.protocol.model_warnings import OWN_LOOP_HINT
@@ -50,6 +51,8 @@ class SavedModelCheck:
             > MAX_REBUILT_BYTES
         ):
             return []
+        # A `build` that returns the same module again may initialize it anew.
+        snapshot = StateSnapshot({"": model.module}, MAX_REBUILT_BYTES)
         try:
             # Before the build, which may reset what the user's module holds.
             evaluated, repeated = (try_metrics(self._task, model, samples)[1] for _ in range(2))
@@ -57,6 +60,8 @@ class SavedModelCheck:
         except Exception as error:  # the user's code need not work twice, or on training samples
             log.info("the saved model is not checked: %s", error)
             return []
+        finally:
+            snapshot.restore(is_thorough=True)
         for name, value in evaluated.items():
             others = [metrics.get(name, value) for metrics in (repeated, saved)]
             is_repeatable = others[0] == value  # unlike a measured time

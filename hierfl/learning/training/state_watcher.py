@@ -18,6 +18,7 @@ from torch import nn
 from hierfl.learning.models.builder import zero_initialized
 from hierfl.learning.models.flat_model import FlatModel, belongs_to_model
 from hierfl.learning.models.state_snapshot import (
+    HOOKS,
     StateSnapshot,
     is_user_class,
     preserve_state,
@@ -158,7 +159,7 @@ class StateWatcher:
 
         def run_pass(reset: Collection[str]) -> tuple[torch.Tensor, dict[str, object]]:
             with seeded_rng(1, user_code=True), preserve_state(self._model.module, self._task):
-                self._snapshot.restore(reset.__contains__)
+                self._snapshot.restore(lambda name: name in reset or name.endswith(HOOKS))
                 loss = compute_loss().detach()
                 values = self._snapshot.find_replaced()
                 return loss, {name: summarize_value(values.get(name)) for name in names}

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -23,8 +23,9 @@ from hierfl.learning.models.builder import (
     explain_dtype_error,
     summarize_model_error,
 )
+from hierfl.learning.models.drawn_constants import find_drawn_constants, undo_first_pass
 from hierfl.learning.models.flat_model import FlatModel
-from hierfl.learning.models.state_snapshot import preserve_state
+from hierfl.learning.models.state_snapshot import StateSnapshot, preserve_state
 from hierfl.learning.runtime.compute_device import move_batch, seeded_gpu_rng
 from hierfl.learning.runtime.seeding import capture_rng_state, seeded_rng
 from hierfl.learning.runtime.torch_settings import use_threads
@@ -203,11 +204,29 @@ class DeviceTrainer:
             self.watcher.warnings += check.list_warnings(self.model, self.held_out or self.samples)
         return self.watcher.warnings
 
-    def _compute_trial_loss(self) -> torch.Tensor:
-        """Run a forward and a backward pass on the last samples, and return the loss."""
+    @contextmanager
+    def _undo_trial_pass(self) -> Iterator[None]:
+        """Undo a pass on the first samples, except the random values that it draws once."""
+        snapshot = StateSnapshot({"": self.model.module, "task": self.task})
+        shared = {*self.model.buffer_layout.names}
+        drawn: set[str] = set()
+        try:
+            yield
+            drawn = find_drawn_constants(
+                snapshot,
+                lambda name: name not in shared,
+                lambda batch: self._compute_trial_loss(takes_last=bool(batch)),
+                lambda: preserve_state(self.model.module, self.task),
+            )
+        finally:
+            undo_first_pass(snapshot, drawn)
+
+    def _compute_trial_loss(self, takes_last: bool = True) -> torch.Tensor:
+        """Run a forward and a backward pass on the last or first samples, and return the loss."""
         self.model.enter()
-        last = torch.arange(len(self.samples) - self.batch_size, len(self.samples))
-        batch = move_batch(self.samples.get_batch(last), self.model.device)
+        start = len(self.samples) - self.batch_size if takes_last else 0
+        chosen = torch.arange(start, start + self.batch_size)
+        batch = move_batch(self.samples.get_batch(chosen), self.model.device)
         with seeded_gpu_rng(0, self.model.device), use_threads(self.model.threads):
             loss = self.task.loss(self.model.module, batch)
             loss.backward()  # type: ignore[no-untyped-call]
@@ -319,7 +338,7 @@ class DeviceTrainer:
         marks = self.model.marks()
         batch: Batch = None
         try:
-            with seeded_rng(0, user_code=self.runs_user_code), preserve_state(module, self.task):
+            with seeded_rng(0, user_code=self.runs_user_code), self._undo_trial_pass():
                 batch = move_batch(
                     self.samples.get_batch(torch.arange(self.batch_size)), self.model.device
                 )

@@ -1,0 +1,60 @@
+"""Finds the random values that a user's code draws once, in its first pass.
+
+A trial has the same seed on all nodes, and a step has not. If a random projection were undone with
+the rest of a trial, each device would draw another one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+
+from hierfl.learning.models.state_snapshot import HOOKS, StateSnapshot
+from hierfl.learning.runtime.seeding import seeded_rng
+
+
+def find_drawn_constants(
+    snapshot: StateSnapshot,
+    selects: Callable[[str], bool],
+    run_pass: Callable[[int], object],
+    preserve: Callable[[], AbstractContextManager[None]],
+) -> set[str]:
+    """Return what a first pass has set by the seed alone, with the flags of the same objects.
+
+    Args:
+        snapshot: the state before that pass, which had batch 0.
+        selects: tells the names that may be undone.
+        run_pass: runs a pass on batch 0 or 1.
+        preserve: undoes a further pass.
+    """
+
+    def repeat_pass(batch: int, is_first: bool) -> dict[str, object]:
+        with seeded_rng(1, user_code=True), preserve():
+            if is_first:
+                snapshot.restore(selects)
+            run_pass(batch)
+            return snapshot.summarize_changes(selects)
+
+    def find_owner(name: str) -> str:
+        return name.rpartition(".")[0]
+
+    with suppress(Exception):  # the user's code need not take the other batch
+        first = snapshot.summarize_changes(selects)
+        second = repeat_pass(1, is_first=False) if first else {}
+        once = [name for name in first if first[name] == second.get(name)]
+        reseeded = repeat_pass(0, is_first=True) if once else {}
+        if owners := {find_owner(name) for name in once if first[name] != reseeded.get(name)}:
+            other = repeat_pass(1, is_first=True)
+            owners -= {find_owner(name) for name in once if other.get(name) != reseeded.get(name)}
+        return {name for name in once if find_owner(name) in owners}
+    return set()
+
+
+def undo_first_pass(
+    snapshot: StateSnapshot, drawn: set[str], selects: Callable[[str], bool] = lambda name: True
+) -> None:
+    """Undo the selected changes, except `drawn` and the hooks that its flags may stand for."""
+    snapshot.restore(
+        lambda name: selects(name) and not (drawn and (name in drawn or name.endswith(HOOKS))),
+        is_thorough=True,
+    )
