@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -27,6 +28,8 @@ from hierfl.runs.earlier_results import has_results
 from hierfl.runs.folder import describe_config_changes
 from hierfl.units import join_names
 
+_LIMIT_PATTERN = re.compile(r" --(?:cpus|memory) ([\w.-]+)=\S+")
+
 
 class OutdatedProjectError(ConfigError):
     """The compose file or the stored run is from before a change, and no restart can help.
@@ -35,11 +38,22 @@ class OutdatedProjectError(ConfigError):
         problem: what has changed.
         run: the run folder, if its run cannot go on.
         needs_new_file: whether `hierfl compose` must be run again.
+        containers: the containers of the changed topology, if they are known.
     """
 
-    def __init__(self, problem: str, run: Path | None, needs_new_file: bool = False) -> None:
+    def __init__(
+        self,
+        problem: str,
+        run: Path | None,
+        needs_new_file: bool = False,
+        containers: Collection[str] = (),
+    ) -> None:
         goal = "to keep the results and begin anew, " if run else ""
         commands = format_restart_commands(run, needs_new_file)
+        if containers:  # `hierfl compose` would refuse the limit of a node that was removed
+            commands = _LIMIT_PATTERN.sub(
+                lambda limit: limit[0] if limit[1] in containers else "", commands
+            )
         hint = f"Undo the change. Or {goal}type beside the compose file:\n{commands}"
         super().__init__("", problem, hint)
 
@@ -60,7 +74,8 @@ def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
         return
     overrides = overrides[: origin.overrides]
     config = load_config(topology, overrides)
-    hashes = hash_fixed_settings(ComposeProject(config, topology, overrides))
+    project = ComposeProject(config, topology, overrides)
+    hashes = hash_fixed_settings(project)
     problems = []
     if changed := sorted({name for name, _ in hashes.items() ^ origin.hashes.items()}):
         problems.append(f"the compose file is older than the topology's {join_names(changed)}")
@@ -69,7 +84,10 @@ def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
         problems.append("\n  ".join(["the stored run has other settings:", *differences]))
     if problems:
         raise OutdatedProjectError(
-            ", and ".join(problems), run if differences else None, needs_new_file=bool(changed)
+            ", and ".join(problems),
+            run if differences else None,
+            needs_new_file=bool(changed),
+            containers=project.roles,
         )
 
 

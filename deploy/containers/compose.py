@@ -126,7 +126,7 @@ def render_compose_file(
         _check_project_name(project_name)
         arguments += ["--project-name", project_name]
         remarks.append(f"Name this file {file}, and start it with: docker compose -f {file} up")
-    command = f"{_format_program(topology, build)} compose {format_bash_command(arguments)}"
+    command = f"{_format_program(topology, build, image)} compose {format_bash_command(arguments)}"
     _add_origin(services, project, f"{command} > {file}", project_name)
     if config.app is not None:
         remarks += _iter_app_remarks(project, services[CLOUD]["container_name"], internet)
@@ -177,13 +177,13 @@ def _check_project_name(name: str) -> None:
         raise ConfigError("--project-name", f"Compose does not take the name {name!r}", hint)
 
 
-def _format_program(topology: Path, build: Path | None) -> str:
+def _format_program(topology: Path, build: Path | None, image: str) -> str:
     """Return how the user starts hierfl: in its image, if the host may have no Python."""
     if build is None and not is_in_container():
         return "hierfl"
     paths = (Path(os.path.relpath(path)) for path in (topology, build or Path()))
     top = "$PWD" + "/.." * max(path.parts.count("..") for path in paths)
-    return f'docker run --rm -u root -v "{top}:{top}" -w "$PWD" {IMAGE_NAME}'
+    return f'docker run --rm -u root -v "{top}:{top}" -w "$PWD" {image}'
 
 
 def _add_origin(

@@ -190,3 +190,10 @@ def test_the_cloud_of_such_a_file_advises_no_option(hierfl, monkeypatch):
     assert result.code == 2
     assert "docker compose down -v" in result.err
     assert "--out" not in result.err
+
+
+def test_the_advised_command_has_the_user_s_image_and_no_removed_node(compose, monkeypatch):
+    monkeypatch.setenv("HIERFL_CONTAINER", "1")
+    compose(cpus=["0.5", "a=1"], memory=["b=100M"])
+    hint = find_refusal(EDGES.replace("a, b", "a")).hint
+    assert "${HIERFL_IMAGE:-hierfl} compose tree.yaml --cpus 0.5 --cpus a=1 > compose.yaml" in hint
