@@ -39,6 +39,12 @@ class Projected(nn.Linear):
         return super().forward(x @ self.projection)
 
 
+class RandomFeatures(Projected):
+    def __init__(self):
+        super().__init__()
+        self.projection = torch.randn(6, 32)
+
+
 class Codebook(nn.Linear):
     def __init__(self):
         super().__init__(6, 3)

@@ -56,3 +56,14 @@ class ReturnsSamples(hierfl.Classification):
 
     def compute(self, sums):
         return {"auc": roc_auc_score(sums["labels"] == 0, sums["auc_scores"][0])}
+
+
+class ReturnsResults(hierfl.Classification):
+    def __init__(self):
+        self.ranking = classification.BinaryAUROC(thresholds=21)
+        self.matrix = classification.BinaryConfusionMatrix()
+
+    def metrics(self, model, batch):
+        pair = model(batch[0]).softmax(1)[:, 0], batch[1] == 0
+        self.matrix.update(*pair)
+        return super().metrics(model, batch) | {"auc": self.ranking(*pair).item()}

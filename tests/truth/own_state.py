@@ -17,6 +17,7 @@ from tests.truth import own_code
 
 STEPS = 4
 CENTER = torch.zeros(6)
+TOTALS = {"inputs": torch.zeros(6)}
 TEMPERATURE = torch.ones(1, requires_grad=True)
 
 
@@ -164,6 +165,11 @@ NAMED = {
     "dict": (changing(lambda m, x: m.queue.update({x.sum().item(): x})), None, "changes queue,"),
     "array": (changing(lambda m, x: m.helper.counts.fill(m.steps)), None, "helper.counts"),
     "global": (changing(lambda m, x: CENTER.add_(1)), None, "the global CENTER"),
+    "global dict": (
+        changing(lambda m, x: TOTALS.update(inputs=TOTALS["inputs"] + x[0])),
+        None,
+        "the global TOTALS",
+    ),
     "integers": (changing(lambda m, x: m.signs.copy_(x[0] > 0)), None, "the integers in signs"),
     "unfrozen": (
         changing(lambda m, x: m.teacher.requires_grad_(), 2),

@@ -23,7 +23,12 @@ pytestmark = [
 def test_values_that_are_drawn_once_are_equal_on_all_nodes(name, highest, tmp_path):
     run = train(tmp_path, name)
     assert run.summary["loss"] < highest
-    assert bool(list_warnings(run)) == (name != "Projected")  # whose saved model draws them again
+    assert ("task.teacher" if name == "Distilled" else "projection") in list_warnings(run)[0]
+
+
+def test_random_values_that_the_file_lacks_are_named(tmp_path):
+    (line,) = list_warnings(train(tmp_path, "RandomFeatures"))
+    assert "the saved file lacks projection" in line
 
 
 def test_random_values_that_depend_on_the_inputs_are_not_kept(tmp_path):

@@ -97,3 +97,15 @@ def test_a_missing_argument_is_explained(tmp_path):
     with pytest.raises(HierflError) as caught:
         train(tmp_path, data=make_data())
     assert "options: {for_cloud: VALUE}" in caught.value.hint
+
+
+def test_a_failing_collate_fn_is_told_the_batch_size():
+    with pytest.raises(HierflError) as caught:
+        list_remarks(DataLoader(SAMPLES, 2, collate_fn=lambda items: items[1]))
+    assert "batch_size=2 is not used" in caught.value.hint
+
+
+def test_a_test_set_alone_needs_own_data(tmp_path):
+    with pytest.raises(HierflError, match="at cloud") as caught:
+        train(tmp_path, data=make_data(for_cloud="pair") | {"partition": {"kind": "iid"}})
+    assert "{kind: own}" in caught.value.hint

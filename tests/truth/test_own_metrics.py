@@ -82,3 +82,11 @@ def test_samples_never_leave_a_device(task, keys, tmp_path):
 def test_a_state_that_a_secure_sum_leaves_out_is_an_error(tmp_path):
     with pytest.raises(HierflError, match="too large for a secure sum"):
         train(tmp_path, is_own=True, task=f"{MODULE}:Large", **SECURE)
+
+
+def test_results_of_batches_and_unreported_metrics_are_named(tmp_path, caplog):
+    for is_own in (False, True):
+        run = train(tmp_path / str(is_own), is_own=is_own, task=f"{MODULE}:ReturnsResults")
+        (line,) = list_warnings(run)
+        assert "auc of your metrics is a Metric's result for one batch" in line
+    assert "the Metric matrix is not reported" in caplog.text

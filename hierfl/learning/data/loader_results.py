@@ -31,7 +31,7 @@ from hierfl.learning.data.samples import (
 from hierfl.learning.data.types import Data
 from hierfl.learning.data.whole_batches import WholeBatchCollator
 from hierfl.learning.runtime.seeding import seeded_rng
-from hierfl.learning.runtime.user_code import guard_user_code
+from hierfl.learning.runtime.user_code import UserCodeError, guard_user_code
 from hierfl.protocol.model_warnings import OWN_LOOP_HINT
 from hierfl.units import join_names
 
@@ -166,7 +166,13 @@ class _SplitConverter:
         if has_own_collate or (
             is_unbatched and batch_size is None and _have_several_shapes(collated)
         ):
-            return self._convert_collated(collated, size)
+            try:
+                return self._convert_collated(collated, size)
+            except UserCodeError as error:
+                if (own := _get_batch_size(loader)) in (None, size):
+                    raise
+                hint = f"The loader's batch_size={own} is not used: algorithm.batch_size is {size}."
+                raise UserCodeError(error.message, hint) from error
         if isinstance(dataset, torch_data.TensorDataset) and indices is None:
             return dataset
         return self._convert_dataset(DatasetSamples(dataset, indices))

@@ -66,6 +66,7 @@ class FlatModel:
         buffer_layout: the persistent buffers, such as BatchNorm's statistics; b values.
         personal_layout: the parameters that each device trains alone; p values.
         changed_by_evaluation: the parameters and buffers that a user's metrics have changed.
+        summed_batch_results: the sums of a user's metrics that are a Metric's results for batches.
 
     Raises:
         ConfigError: if no parameter is trainable, or if the type of a tensor is not supported.
@@ -109,6 +110,7 @@ class FlatModel:
         self.device = torch.device("cpu")
         self.threads: int | None = None
         self.changed_by_evaluation: set[str] = set()
+        self.summed_batch_results: set[str] = set()
         self.layout = _make_layout(parameters)
         self.weights: Float32Array = torch.empty(self.layout.d).numpy()
         self.parameters = self.weights

@@ -156,7 +156,7 @@ class StateSnapshot:
         self._tensors: list[_TensorRecord] = []
         self._hooks: list[tuple[str, dict[int, Any], tuple[tuple[int, Any], ...]]] = []
         for name, root in roots.items():
-            if root is None or isinstance(root, torch.Tensor | nn.Module):
+            if root is None or isinstance(root, torch.Tensor | nn.Module | dict | list):
                 self._add_value(name, root)
             else:
                 self._seen.add(id(root))
@@ -173,6 +173,10 @@ class StateSnapshot:
         for record in self._tensors:
             if record.copy is None and not record.name.startswith(prefixes_left_out):
                 record.checksum = _compute_checksum(record.tensor)
+
+    def list_tensor_names(self) -> list[str]:
+        """Return the names of the recorded tensors and arrays."""
+        return [record.name for record in self._tensors]
 
     def find_name(self, tensor: torch.Tensor) -> str | None:
         """Return the name of a tensor; None if the snapshot lacks it."""
@@ -280,12 +284,14 @@ class StateSnapshot:
 
 
 @contextmanager
-def preserve_state(module: nn.Module | None, task: object = None) -> Iterator[None]:
-    """Undo what a block changes in a model and a task.
+def preserve_state(
+    module: nn.Module | None, task: object = None, **others: object
+) -> Iterator[None]:
+    """Undo what a block changes in a model, a task and other named objects.
 
     Enter `seeded_rng` first: its lock keeps out other nodes, whose tasks may share objects.
     """
-    snapshot = StateSnapshot({"": module, "task": task})
+    snapshot = StateSnapshot({"": module, "task": task, **others})
     try:
         yield
     finally:

@@ -26,6 +26,7 @@ from hierfl.learning.training.metric_objects import (
     STATE_PREFIX,
     UNSUMMED_PREFIX,
     compute_metric_objects,
+    find_batch_results,
     find_metric_objects,
     is_metric_object,
     read_metric_states,
@@ -254,6 +255,7 @@ class BatchEvaluator:
         """
         batch = move_batch(batch, self._model.device)
         sums = _call_metrics(self._task, self._model, batch)
+        self._model.summed_batch_results.update(find_batch_results(self._task, sums))
         # Comparing the state can take as long as a small batch, so code that has changed nothing
         # in the first batch is checked again only at the end.
         self._is_watching = self._has_changed or not self._batches

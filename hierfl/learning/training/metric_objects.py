@@ -10,12 +10,14 @@ import logging
 import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from typing import Any
 
 import torch
 from torch import nn
 
 from hierfl.errors import ConfigError
+from hierfl.learning.training.tasks import Task, has_own_method
 from hierfl.protocol.model_warnings import OWN_LOOP_HINT
 from hierfl.units import join_names
 
@@ -66,6 +68,25 @@ def reset_metric_objects(task: object, device: torch.device) -> None:
             metric.to(device)
 
 
+def find_batch_results(task: object, sums: Mapping[str, torch.Tensor]) -> list[str]:
+    """Return the sums of a batch that are what the call of a Metric with another name returned."""
+    metrics = find_metric_objects(task)
+    results = {
+        float(result)
+        for metric in metrics.values()
+        if torch.is_tensor(result := metric._forward_cache)
+        and not result.ndim
+        and not isinstance(metric, sys.modules["torchmetrics"].SumMetric)
+    }
+    if not results or sums["examples"] == 1:
+        return []
+    values = {
+        name: float(one) for name, one in sums.items() if name not in metrics and not one.ndim
+    }
+    # A count can equal a result of 0 or 1 by chance.
+    return [name for name, value in values.items() if value in results and not value.is_integer()]
+
+
 def read_metric_states(task: object) -> dict[str, torch.Tensor]:
     """Return what an evaluation has added to a task's `Metric`s, float64.
 
@@ -89,7 +110,7 @@ def read_metric_states(task: object) -> dict[str, torch.Tensor]:
     return sums
 
 
-def compute_metric_objects(task: object, sums: Mapping[str, torch.Tensor]) -> dict[str, float]:
+def compute_metric_objects(task: Task, sums: Mapping[str, torch.Tensor]) -> dict[str, float]:
     """Give a task's `Metric`s the totals of `read_metric_states`, and return their results.
 
     Raises:
@@ -111,11 +132,22 @@ def compute_metric_objects(task: object, sums: Mapping[str, torch.Tensor]) -> di
         elif UNSUMMED_PREFIX + STATE_PREFIX + name not in sums:
             continue
         try:
-            results.update(_iter_numbers(name, metric.compute()))
+            results |= (numbers := dict(_iter_numbers(name, metric.compute())))
+            if not numbers and not has_own_method(task, "compute"):
+                _warn_once_of_unreported(name)
         except ValueError as error:  # such as R2Score on a device with one held-out sample
             log.warning("the metric %s has no value: %s", name, error)
             results[name] = math.nan
     return results
+
+
+@cache
+def _warn_once_of_unreported(name: str) -> None:
+    log.warning(
+        "the Metric %s is not reported, as its result is no number or short vector: call its "
+        "compute() in the task's compute, and return numbers",
+        name,
+    )
 
 
 def check_summable(sums: Iterable[str]) -> None:

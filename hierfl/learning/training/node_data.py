@@ -592,6 +592,11 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
     test = data.test
     if train is None and config.data.is_own and node.role == "cloud":
         train = test  # the cloud only evaluates
+    if train is None and test is not None and not config.data.is_own:
+        raise DataError(
+            f"there are no samples for training at {node.name}, but all nodes need the same data",
+            "If each node loads its own, set data.partition: {kind: own}.",
+        )
     if train is None or not len(train) or (test is not None and not len(test)):
         raise DataError("there are no samples")
     moments = _needs_input_moments(config, data, train)

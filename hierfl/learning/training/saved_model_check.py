@@ -19,6 +19,7 @@ from hierfl.learning.models.state_snapshot import StateSnapshot
 from hierfl.learning.training.evaluation import try_metrics
 from hierfl.learning.training.tasks import Task
 from hierfl.protocol.model_warnings import OWN_LOOP_HINT
+from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +29,12 @@ MAX_REBUILT_BYTES = 1 << 27
 DIFFERENT_MODEL_WARNING = (
     "the saved model gives other metrics than the one that was trained and evaluated, which has "
     f"state beyond its trained parameters and persistent buffers. {OWN_LOOP_HINT}"
+)
+
+RANDOM_MODEL_WARNING = (
+    "the saved file lacks {}, and gives other metrics in a model that is built with another seed: "
+    "keep random tensors in persistent buffers and layers in an nn.ModuleList, or load the run "
+    "with hierfl.load_model"
 )
 
 
@@ -54,20 +61,40 @@ class SavedModelCheck:
         # A `build` that returns the same module again may initialize it anew.
         snapshot = StateSnapshot({"": model.module}, MAX_REBUILT_BYTES)
         try:
-            # Before the build, which may reset what the user's module holds.
-            evaluated, repeated = (try_metrics(self._task, model, samples)[1] for _ in range(2))
-            saved = try_metrics(self._initial_task, self._rebuild_model(model), samples)[1]
+            return self._compare_models(model, samples, snapshot.list_tensor_names())
         except Exception as error:  # the user's code need not work twice, or on training samples
             log.info("the saved model is not checked: %s", error)
             return []
         finally:
             snapshot.restore(is_thorough=True)
-        for name, value in evaluated.items():
-            others = [metrics.get(name, value) for metrics in (repeated, saved)]
-            is_repeatable = others[0] == value  # unlike a measured time
-            if is_repeatable and not np.isclose(others[1], value, rtol=1e-3, atol=1e-6):
-                log.info("%s is %g for the saved model, and was %g", name, others[1], value)
-                return [DIFFERENT_MODEL_WARNING]
+
+    def _compare_models(self, model: FlatModel, samples: SampleSet, names: list[str]) -> list[str]:
+        # Before the build, which may reset what the user's module holds.
+        evaluated, repeated = (try_metrics(self._task, model, samples)[1] for _ in range(2))
+
+        def differs(task: Task, other: FlatModel) -> bool:
+            other.threads = model.threads
+            if model.device.type != "cpu":
+                other.to(model.device)
+            saved = try_metrics(task, other, samples)[1]
+            for name, value in evaluated.items():
+                is_repeatable = repeated.get(name, value) == value  # unlike a measured time
+                is_close = np.isclose(saved.get(name, value), value, rtol=1e-3, atol=1e-6)
+                if is_repeatable and not is_close:
+                    log.info("%s is %g for the saved model, and was %g", name, saved[name], value)
+                    return True
+            return False
+
+        if differs(self._initial_task, self._rebuild_model(model)):
+            return [DIFFERENT_MODEL_WARNING]
+        state = model.module.state_dict()
+        if unsaved := [name for name in dict.fromkeys(names) if name not in state]:
+            task = copy(self._initial_task)
+            task.config = task.config.model_copy(update={"seed": task.config.seed + 1})
+            reseeded = self._build(task.config, task, task.facts)
+            reseeded.module.load_state_dict(state, strict=False)
+            if differs(task, reseeded):
+                return [RANDOM_MODEL_WARNING.format(join_names(unsaved, 4))]
         return []
 
     def _rebuild_model(self, model: FlatModel) -> FlatModel:
@@ -78,7 +105,4 @@ class SavedModelCheck:
         rebuilt.set_personal(model.personal())
         # The user's class may convert its tensors on their way to the file, or back.
         rebuilt.module.load_state_dict(rebuilt.module.state_dict(), strict=False)
-        rebuilt.threads = model.threads
-        if model.device.type != "cpu":
-            rebuilt.to(model.device)
         return rebuilt

@@ -19,6 +19,7 @@ from hierfl.learning.models.builder import zero_initialized
 from hierfl.learning.models.flat_model import FlatModel, belongs_to_model
 from hierfl.learning.models.state_snapshot import (
     HOOKS,
+    MAX_FOLLOWED_VALUES,
     StateSnapshot,
     is_user_class,
     preserve_state,
@@ -55,6 +56,10 @@ _FROM_ZEROS = (
     "the model initializes {} in its first pass, which is hierfl's trial with zeros: do that in "
     "`build`, with the same values on all nodes"
 )
+_BATCH_RESULT = (
+    "{} of your metrics is a Metric's result for one batch, which is added like a sum: only call "
+    "the Metric's update, and read its result under the name of its attribute"
+)
 _UNSAVED = (
     "the saved file lacks {}, since it has only the tensors of the state_dict: keep such state in "
     "persistent buffers, or load the file with strict=False"
@@ -79,9 +84,13 @@ class StateWatcher:
         self._named: set[tuple[str, str]] = set()
         self._ignored = {*model.buffer_layout.names}
         self._last_leaves: list[torch.Tensor] = []
+        found = _find_global_state(task, module)
+        self._global_containers = {
+            name: one for name, one in found.items() if not torch.is_tensor(one)
+        }
         own_ids = {*map(id, module.modules())}
         self._snapshot = StateSnapshot(
-            {"": module, "task": task, **_find_global_state(task, module)},
+            {"": module, "task": task, **found},
             copied_bytes=0,
             skips=lambda part: (
                 is_metric_object(part) or (id(part) not in own_ids and belongs_to_model(part))
@@ -148,6 +157,7 @@ class StateWatcher:
         self._ignored.update(changed)
         self._warn(_UNSHARED, changed)
         self._warn(_EVALUATED, sorted(self._model.changed_by_evaluation))
+        self._warn(_BATCH_RESULT, sorted(self._model.summed_batch_results))
 
     def _select_carried(
         self, names: list[str], compute_loss: Callable[[], torch.Tensor]
@@ -158,7 +168,10 @@ class StateWatcher:
         """
 
         def run_pass(reset: Collection[str]) -> tuple[torch.Tensor, dict[str, object]]:
-            with seeded_rng(1, user_code=True), preserve_state(self._model.module, self._task):
+            with (
+                seeded_rng(1, user_code=True),
+                preserve_state(self._model.module, self._task, **self._global_containers),
+            ):
                 self._snapshot.restore(lambda name: name in reset or name.endswith(HOOKS))
                 loss = compute_loss().detach()
                 values = self._snapshot.find_replaced()
@@ -185,7 +198,7 @@ def _find_global_state(task: Task, module: nn.Module) -> dict[str, object]:
     for kind in filter(is_user_class, dict.fromkeys(kinds)):
         variables = getattr(sys.modules.get(kind.__module__), "__dict__", {})
         for name, value in {**variables, **vars(kind)}.items():
-            if isinstance(value, torch.Tensor):
+            if isinstance(value, torch.Tensor) or _holds_tensors(value):
                 found[_GLOBAL_PREFIX + name] = value
             elif isinstance(value, nn.Module) and not any(
                 map(belongs_to_model, value.parameters())
@@ -193,6 +206,14 @@ def _find_global_state(task: Task, module: nn.Module) -> dict[str, object]:
                 tensors = (*value.named_parameters(name), *value.named_buffers(name))
                 found |= {_GLOBAL_PREFIX + key: tensor for key, tensor in tensors}
     return found
+
+
+def _holds_tensors(value: object) -> bool:
+    """Return whether a value is a short dict or list of tensors, and perhaps of numbers."""
+    if not isinstance(value, dict | list) or len(value) > MAX_FOLLOWED_VALUES:
+        return False
+    kinds = {*map(type, value.values() if isinstance(value, dict) else value)}
+    return kinds - {bool, int, float, str, type(None)} == {torch.Tensor}
 
 
 def _find_unsaved_state(module: nn.Module, trained: dict[str, nn.Parameter]) -> list[str]:

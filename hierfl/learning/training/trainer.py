@@ -370,7 +370,8 @@ def _check_unchanged_weights(before: Mapping[str, object], after: Mapping[str, o
                 "model",
                 f"its forward pass writes to {key}, so the devices' models would differ",
                 "Let forward use a changed copy, as torch.nn.utils.parametrize does. The\n"
-                f"max_norm of nn.Embedding changes the parameter itself.\n{OWN_LOOP_HINT}.",
+                "max_norm of nn.Embedding changes the parameter itself. Keep a moving average,\n"
+                f"such as an EMA teacher, in persistent buffers.\n{OWN_LOOP_HINT}.",
             )
 
 
