@@ -35,6 +35,7 @@ LINKS_AS_TEXT = {
 EXTRAS = {
     "digits": "sklearn",
     "excel": "python_calamine, xlsxwriter",
+    "metrics": "torchmetrics",
     "mlflow": "mlflow",
     "notebook": "ipykernel",
     "onnx": "onnxscript",
@@ -80,7 +81,7 @@ def main() -> None:
             check_run(alone, project["version"])
         for extra, module in EXTRAS.items():
             install(whole, f"{wheel}[{extra}]")
-            setup = TORCHVISION_SETUP if extra == "pretrained" else ""
+            setup = TORCHVISION_SETUP if extra in ("metrics", "pretrained") else ""
             call(str(whole / "bin" / "python"), "-c", f"{setup}import {module}", cwd=folder)
             print(f"ok: the extra {extra}")
 
