@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from threading import Event, Thread
+
 import pytest
 from torch.nn import functional
 
 import hierfl
+from hierfl.learning.training.evaluation import enter_evaluation
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.setup import make_trainer
 from tests.truth.first_pass import load, train
@@ -42,11 +45,31 @@ def test_a_hook_of_the_first_pass_is_added_once(tmp_path):
     assert run.summary["loss"] == pytest.approx(loss.item()) and not list_warnings(run)
 
 
-def test_the_second_build_leaves_the_trained_model(tmp_path):
+@pytest.fixture
+def trainer(tmp_path):
     train(tmp_path, "ReusesModel")
     config = hierfl.load_model(tmp_path).config
     data = load_node_data(config, "a")
-    trainer = make_trainer(config, "a", data, data.facts)
+    return make_trainer(config, "a", data, data.facts)
+
+
+def test_the_last_check_does_not_keep_the_mode_of_another_nodes_evaluation(trainer):
+    has_begun, is_checked = Event(), Event()
+
+    def evaluate():
+        with enter_evaluation(trainer.task, trainer.model):
+            has_begun.set()
+            is_checked.wait(0.3)  # a check that waits for the evaluation never sets it in time
+
+    (thread := Thread(target=evaluate)).start()
+    assert has_begun.wait(60)
+    lines = trainer.saved_model_check.list_warnings(trainer.model, trainer.samples)
+    is_checked.set()
+    thread.join()
+    assert trainer.model.module.training and not lines
+
+
+def test_the_second_build_leaves_the_trained_model(trainer):
     trainer.model.weights[:] = 1
     trainer.check_state(is_final=True)
     assert all((one == 1).all() for one in trainer.model.module.parameters())

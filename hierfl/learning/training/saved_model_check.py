@@ -16,6 +16,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.state_snapshot import StateSnapshot
+from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.training.evaluation import try_metrics
 from hierfl.learning.training.tasks import Task
 from hierfl.protocol.model_warnings import OWN_LOOP_HINT
@@ -58,15 +59,18 @@ class SavedModelCheck:
             > MAX_REBUILT_BYTES
         ):
             return []
-        # A `build` that returns the same module again may initialize it anew.
-        snapshot = StateSnapshot({"": model.module}, MAX_REBUILT_BYTES)
+        # A `build` that returns the same module again may initialize it anew. The generators'
+        # lock keeps out other nodes of the process, whose models may share a layer.
+        with seeded_rng(0):
+            snapshot = StateSnapshot({"": model.module}, MAX_REBUILT_BYTES)
         try:
             return self._compare_models(model, samples, snapshot.list_tensor_names())
         except Exception as error:  # the user's code need not work twice, or on training samples
             log.info("the saved model is not checked: %s", error)
             return []
         finally:
-            snapshot.restore(is_thorough=True)
+            with seeded_rng(0):
+                snapshot.restore(is_thorough=True)
 
     def _compare_models(self, model: FlatModel, samples: SampleSet, names: list[str]) -> list[str]:
         # Before the build, which may reset what the user's module holds.

@@ -150,14 +150,19 @@ class StateWatcher:
             is_trial: whether the weights are untrained, so that a copy of them looks like a cache.
         """
         changed = self._snapshot.find_written(self._ignored, is_thorough)
-        replaced = [name for name in self._snapshot.find_replaced() if name not in self._ignored]
-        if replaced and compute_loss is not None:
-            changed += self._select_carried(replaced, compute_loss)
+        if compute_loss is not None and self._list_replaced():
+            # Again with the generators' lock: another node may be evaluating a layer that both use.
+            with seeded_rng(0):
+                replaced = self._list_replaced()
+            changed += self._select_carried(replaced, compute_loss) if replaced else []
             self._ignored.update(() if is_trial else replaced)
         self._ignored.update(changed)
         self._warn(_UNSHARED, changed)
         self._warn(_EVALUATED, sorted(self._model.changed_by_evaluation))
         self._warn(_BATCH_RESULT, sorted(self._model.summed_batch_results))
+
+    def _list_replaced(self) -> list[str]:
+        return [name for name in self._snapshot.find_replaced() if name not in self._ignored]
 
     def _select_carried(
         self, names: list[str], compute_loss: Callable[[], torch.Tensor]
