@@ -215,9 +215,8 @@ class FileRules:
     def _guess_kind(self, entry: FolderEntry, head: bytes, as_data: bool) -> Iterator[_Guess]:
         name = entry.path.name
         by_name = (f"/{name}/",)
-        by_suffix = (*by_name, f"*{entry.path.suffix or name}/")
         if entry.is_file and private_files.resembles_key(entry.real.name, head):
-            yield _Guess(FileReason.LIKE_KEY, by_suffix)
+            yield _Guess(FileReason.LIKE_KEY, by_name)
         if private_files.resembles_topology(entry.real, head):
             yield _Guess(FileReason.LIKE_TOPOLOGY, by_name)
         if entry.parent is None:
@@ -225,7 +224,7 @@ class FileRules:
         if private_files.is_backup(name, entry.parent.names) and not self._is_in_data(
             entry, as_data
         ):
-            yield _Guess(FileReason.BACKUP, by_suffix)
+            yield _Guess(FileReason.BACKUP, by_name)
         is_certs = entry.real == self._certs
         if entry.is_folder and (
             reason := private_files.recognize_folder(entry.path, entry.names, is_certs)

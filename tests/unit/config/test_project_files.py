@@ -154,7 +154,8 @@ def test_a_named_private_key_stays_and_its_public_key_travels(encoding, form) ->
         encoding, serialization.PublicFormat.SubjectPublicKeyInfo
     )
     Path("lab/b.key").write_bytes(public)
-    code = list_project_files(configure("include_files=[a.bin, '*.key']"))
+    Path("lab/c.key").write_text("token")  # a wildcard does not name it
+    code = list_project_files(configure("include_files=[a.bin, b.key, '*.key']"))
     assert code.other_paths == ["lab/b.key"]
     assert code.warnings == (
         "include_files names lab/a.bin, which stays behind: has a private key",
