@@ -26,7 +26,7 @@ from statistics import median
 from typing import NamedTuple
 
 from tests.system.harness import ENVIRONMENT
-from tests.system.test_accelerate import EXAMPLE, tool
+from tests.system.superlink import EXAMPLE, tool
 
 POLLING_FLOWER = Path(__file__).parents[1] / "tests" / "polling_flower"
 """With this folder on PYTHONPATH, `Strategy.start` pushes and polls."""

@@ -22,7 +22,7 @@ from statistics import median
 
 from benchmarks._memory import pss_of_commands
 from benchmarks.peers import APP, HERE, app_config, results_file, run_to_end
-from tests.system.test_accelerate import tool
+from tests.system.superlink import tool
 
 RELAYS = 6
 ROUNDS = 11

@@ -24,7 +24,7 @@ from statistics import median
 
 from tests.ports import reserve_ports
 from tests.system.harness import ENVIRONMENT
-from tests.system.test_accelerate import flower, tool, wait_for_port
+from tests.system.superlink import flower, tool, wait_for_port
 
 HERE = Path(__file__).parent
 APP = HERE / "round_trip_app"

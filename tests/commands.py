@@ -1,10 +1,14 @@
-"""The commands of hierfl, as click has them."""
+"""The commands of hierfl, as click has them and runs them in this process."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import click
+from typer.testing import CliRunner
+
+from hierfl.cli.main import app
 
 
 def leaves(
@@ -17,3 +21,9 @@ def leaves(
     for name, child in command.commands.items():
         if not child.hidden:
             yield from leaves(child, (*path, name))
+
+
+def call(*arguments: Any, **options: Any) -> str:
+    result = CliRunner().invoke(app, [*map(str, arguments)], catch_exceptions=False, **options)
+    assert result.exit_code == 0, result.output
+    return result.output

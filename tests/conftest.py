@@ -40,6 +40,21 @@ if sys.version_info < (3, 11, 8):
 
     ast.parse = _parse_alone
 
+# Without this, pytest shows the values of a failed assertion only in test files.
+pytest.register_assert_rewrite(
+    "tests.commands",
+    "tests.federation.memory_runs",
+    "tests.link.sample_frames",
+    "tests.otlp_collector",
+    "tests.system.board_site",
+    "tests.system.example_scripts",
+    "tests.system.lab_federation",
+    "tests.system.stock_apps",
+    "tests.system.superlink",
+    "tests.unit.process.child_scripts",
+    "tests.unit.scaffold.new_projects",
+)
+
 ROOT = Path(__file__).parents[1]
 
 settings.register_profile(
@@ -130,6 +145,14 @@ def users_modules_go(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             Path(file).is_relative_to(f) for f in folders if not ROOT.is_relative_to(f)
         ):
             del sys.modules[name]
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """An `InventoryHost` in the test's folder, with stand-ins for ssh and systemd."""
+    from tests.local_host import make_local_host
+
+    return make_local_host(tmp_path, monkeypatch)
 
 
 @pytest.fixture(params=["send_and_receive", "push_and_poll"])

@@ -21,10 +21,10 @@ from hierfl.numerics import sparse_signs
 from hierfl.numerics.rng import make_keyed_generator
 from hierfl.planning.forecast import forecast_traffic
 from hierfl.protocol.vectors import hash_model
+from tests.federation.crashing_nodes import run
+from tests.federation.opposed_clusters import distance
 from tests.federation.reference import signs
-from tests.federation.test_ef_lion import distance
-from tests.federation.test_recovery import run
-from tests.federation.toy import LAYOUT, Toy, toy
+from tests.federation.toy import LAYOUT, REGION, Toy, toy
 
 D = LAYOUT.d
 TARGETS = {f"{edge}-{i}": 0.3 * i - 0.2 for edge in ("east", "west") for i in range(3)}
@@ -48,8 +48,6 @@ def trained(*sets: str, **kwargs: Mapping[str, float]) -> Toy:
 # -- all -----------------------------------------------------------------------------------------
 
 UNEVEN = "edges=[{name: east, devices: 5}, {name: west, devices: 1}]"
-REGION = """edges=[{name: r, rounds: 2, edges: [{name: a, devices: 2}, {name: b, devices: 1}]},
-                   {name: c, devices: 2}]"""
 
 
 @pytest.mark.medium

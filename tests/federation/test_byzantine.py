@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import tracemalloc
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -12,8 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from flwr.app import Context, Message, RecordDict
-from flwr.clientapp import ClientApp
+from flwr.app import Message, RecordDict
 
 from hierfl.algorithms.schedule import encode_learning_rate
 from hierfl.checkpoint.store import CheckpointStore
@@ -23,68 +22,24 @@ from hierfl.link import flower_compat, frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.frames import WireFrame
 from hierfl.link.memory_grid import MemoryGrid, StreamlessGrid
-from hierfl.link.responder import RequestResponder
 from hierfl.link.roster import ChildRoster
 from hierfl.protocol.messages import (
     Base,
     BaseAck,
     OutOfSync,
-    from_record_dict,
-    make_reply,
-    parse_round,
 )
 from hierfl.protocol.vectors import hash_model
-from tests.federation.toy import LAYOUT, Toy, toy
+from tests.federation.byzantine_device import Twist, changed, of_acks, other_device
+from tests.federation.toy import LAYOUT, toy
 
 SETS = ["quorum.devices=0.6", "quorum.step_timeout=1"]
-
-Twist = Callable[[int, Any], Any]
-"""Makes what a device answers of the round and of the honest answer."""
-
-
-def other_device(federation: Toy, twist: Twist) -> list[Any]:
-    """Put another program in the place of east-1; return where what it was asked is noted."""
-    children = federation.grids["east"].children
-    honest = federation.devices["east-1"]
-    app = ClientApp()
-    asked: list[Base | pb.StepRequest] = []
-
-    @app.train("base")
-    def base(message: Message, context: Context) -> Message:
-        content = from_record_dict(Base, message.content)
-        asked.append(content)
-        return make_reply(
-            message, twist(parse_round(message), honest.apply_base(parse_round(message), content))
-        )
-
-    def vote(request: pb.StepRequest) -> Any:
-        asked.append(request)
-        return twist(request.round, honest.vote(request))
-
-    children["east-1"] = RequestResponder(app, Context(1, 0, {}, RecordDict(), {}), vote)
-    return asked
 
 
 BITS = np.packbits(np.arange(LAYOUT.d) % 3 == 0, bitorder="little").tobytes()
 
 
-def changed(said: Any, **fields: Any) -> Any:
-    """Return an answer with some fields changed; a ballot's or an acknowledgement's."""
-    if isinstance(said, pb.Ballot):
-        other = pb.Ballot()
-        other.CopyFrom(said)
-        for name, value in fields.items():
-            setattr(other, name, value)
-        return other
-    return replace(said, **fields)
-
-
 def of_ballots(twist: Twist) -> Twist:
     return lambda round_, said: twist(round_, said) if isinstance(said, pb.Ballot) else said
-
-
-def of_acks(twist: Twist) -> Twist:
-    return lambda round_, said: twist(round_, said) if isinstance(said, BaseAck) else said
 
 
 CHEATS: dict[str, tuple[Twist, str]] = {

@@ -16,7 +16,7 @@ from hierfl.errors import ConfigError
 from hierfl.planning.forecast import forecast_traffic
 from hierfl.planning.plan import resolve_config
 from hierfl.protocol.vectors import hash_model
-from tests.federation.test_recovery import run
+from tests.federation.crashing_nodes import run
 from tests.federation.toy import LAYOUT, toy
 
 FREE = ("hier-sgd", "hier-fedavg", "ef-signsgd")

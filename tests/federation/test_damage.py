@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from hierfl.checkpoint.store import RunCheckpoints
-from tests.federation.test_recovery import TREE, run
+from tests.federation.crashing_nodes import TREE, run
 
 AT_BASE_3 = 9
 """The number of a device's message that brings it to the last base from which it votes."""

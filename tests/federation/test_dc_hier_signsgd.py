@@ -20,7 +20,7 @@ from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve_config
 from hierfl.rounds.runner import ParentStateWriter
 from hierfl.rounds.state import ParentState, RoundResult
-from tests.federation.test_ef_lion import OPPOSED, distance
+from tests.federation.opposed_clusters import OPPOSED, distance
 from tests.federation.toy import LAYOUT, Toy, cloud_rounds, schedule, toy
 
 DC = "algorithm.name=dc-hier-signsgd"

@@ -9,15 +9,15 @@ import pytest
 from hierfl import load_model, run
 from hierfl.cli import results
 from hierfl.errors import ConfigError
-from tests.federation.test_device_state import topology  # noqa: F401 (a fixture)
+from tests.federation.offset_sensors import write_offset_sensors
 
 ROWS_OF_B = {"level": [29, 31]}
 
 
 @pytest.fixture
-def settings(request, tmp_path, monkeypatch):
+def settings(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    return request.getfixturevalue("topology") | {"name": "levels"}
+    return write_offset_sensors(tmp_path) | {"name": "levels"}
 
 
 @pytest.mark.medium

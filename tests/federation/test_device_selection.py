@@ -7,39 +7,13 @@ import pytest
 
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.numerics.rng import make_keyed_generator
+from tests.federation.own_selections import (
+    seen,
+)
 from tests.federation.toy import LAYOUT, ToyModel, toy
 
-SELECT = "algorithm.selection=tests.federation.test_device_selection:"
+SELECT = "algorithm.selection=tests.federation.own_selections:"
 ONE_EDGE = "edges=[{name: e, devices: [a, b, c]}]"
-
-seen = []
-
-
-def highest_loss(*, devices, count, **others):
-    seen.append(devices)
-    ranked = sorted(devices, key=lambda device: -np.inf if device.loss is None else -device.loss)
-    return [device.name for device in ranked[:count]]
-
-
-def draw_share(*, devices, count, rng, **others):
-    order = np.argsort(rng.bit_generator.random_raw(len(devices)))
-    return [devices[position].name for position in order[:count]]
-
-
-def choose_nobody(**arguments):
-    return []
-
-
-def choose_stranger(**arguments):
-    return ["z"]
-
-
-def choose_twice(**arguments):
-    return ["a", "a"]
-
-
-def choose_all(*, devices, **others):
-    return [device.name for device in devices]
 
 
 def run(*sets, **options):
@@ -97,7 +71,7 @@ def test_an_invalid_choice_is_named(function):
 
 @pytest.mark.parametrize(
     "other",
-    ["privacy.kind=secure-sum", SELECT + "missing"],
+    ["privacy.kind=secure-sum", f"algorithm.selection={__name__}:missing"],
 )
 def test_what_cannot_work_is_refused_by_name(other):
     with pytest.raises(ConfigError, match=r"algorithm\.selection"):

@@ -1,6 +1,5 @@
 """A device's scaling and the buffers of its personal layers stay with the device."""
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -9,8 +8,7 @@ from hierfl import load_model, run
 from hierfl.config import make_config
 from hierfl.config.formats import convert_for_nodes
 from hierfl.learning.inference.export import export_model
-
-OFFSETS = {"a": 0, "b": 30}
+from tests.federation.offset_sensors import OFFSETS, write_offset_sensors
 
 
 def build(facts):
@@ -19,25 +17,7 @@ def build(facts):
 
 @pytest.fixture
 def topology(tmp_path):
-    """Two sensors that are calibrated differently; the class is the sign of the true level."""
-    generator = np.random.default_rng(0)
-    for name, offset in OFFSETS.items():
-        rows = [f"{x + offset:.3f},{'up' if x > 0 else 'down'}" for x in generator.normal(size=300)]
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "log.csv").write_text("\n".join(["level,state", *rows]))
-    return {
-        "model": "linear",
-        "runtime": "memory",
-        "data": {
-            "root": f"{tmp_path}/{{name}}",
-            "dataset": {"csv": {"target": "state"}},
-            "partition": {"kind": "own"},
-            "validation": 0.1,
-            "standardize": "device",
-        },
-        "algorithm": {"name": "ef-lion", "lr": 0.05, "edge_steps": 10, "rounds": 5},
-        "edges": [{"name": "e", "devices": [*OFFSETS]}],
-    }
+    return write_offset_sensors(tmp_path)
 
 
 def check_predictions(folder):

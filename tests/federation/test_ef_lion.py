@@ -17,26 +17,8 @@ from hierfl.edge.cluster import EdgeCluster
 from hierfl.errors import RunFailed
 from hierfl.numerics import signs
 from hierfl.protocol.messages import Base, BaseAck, OutOfSync
+from tests.federation.opposed_clusters import OPPOSED, distance
 from tests.federation.toy import LAYOUT, toy
-
-OPPOSED = {f"east-{i}": 1.0 for i in range(3)} | {f"west-{i}": -1.0 for i in range(3)}
-
-
-def distance(algorithm: str, lr: float, rounds: int = 150, sets: Sequence[str] = ()) -> float:
-    """How far from the global optimum, 0, a federation of two opposed clusters ends."""
-    federation = toy(
-        [
-            f"algorithm.name={algorithm}",
-            f"algorithm.lr={lr}",
-            f"algorithm.rounds={rounds}",
-            "downlink.codec=float32",
-            *sets,
-        ],
-        targets=OPPOSED,
-    )
-    federation.run()
-    return float(np.abs(federation.strategy.base).mean())
-
 
 START = np.abs(np.linspace(-1, 1, LAYOUT.d)).mean()
 """How far from it they begin."""

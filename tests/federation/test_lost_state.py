@@ -31,7 +31,7 @@ from hierfl.protocol.vectors import hash_model
 from hierfl.rounds.runner import ParentStateWriter
 from hierfl.rounds.state import ParentState
 from hierfl.runs.resume import find_lost_states
-from tests.federation.test_recovery import RUN, SETS, TREE, _context
+from tests.federation.crashing_nodes import RUN, SETS, TREE, _context
 from tests.federation.toy import LAYOUT, ToyTrainer, cloud_rounds, schedule, toy_device
 
 CONFIG = resolve_config(load_config(None, [*SETS, "algorithm.name=ef-lion", "algorithm.rounds=3"]))

@@ -14,8 +14,7 @@ from hierfl.datastats.summed_facts import merge_as_secure_sum, strip_statistics
 from hierfl.errors import PayloadError
 from hierfl.protocol.messages import Base, SumRequest
 from hierfl.secure.array_sums import add_masked_arrays, choose_summed_shapes, mask_arrays
-from tests.federation.test_secure_sum import MASKED, TARGETS
-from tests.federation.toy import toy
+from tests.federation.toy import MASKED, TARGETS, toy
 
 
 def evaluate(*sets):

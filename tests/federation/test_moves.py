@@ -16,8 +16,6 @@ from hierfl.algorithms.ef_lion import EFLion
 from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.clients.device import TrainingDevice
 from hierfl.clients.edge_gate import EdgeGate
-from hierfl.cloud.views.base import View
-from hierfl.config import load_config
 from hierfl.config.digest import compute_config_digest
 from hierfl.config.reach import EdgeReach
 from hierfl.deploy.launcher import in_process
@@ -25,34 +23,18 @@ from hierfl.deploy.replay.main import replay_run
 from hierfl.edge.cluster import EdgeCluster
 from hierfl.errors import ConfigError, HierflError, PayloadError, RunFailed
 from hierfl.link import link_pb2 as pb
-from hierfl.planning.plan import resolve_config
 from hierfl.protocol.messages import Base, make_request_messages
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.rounds.placer import DevicePlacer
+from tests.federation.moving_devices import COMMUTERS, configure, run
 from tests.system.harness import metrics, summary
 
 HERE = "tests.federation.test_moves"
 
-EDGES = (
-    "edges=[{name: east, devices: [a, b]}, {name: west, devices: [c]}, {name: up, devices: [d]}]"
-)
 REGION = (
     "edges=[{name: town, edges: [{name: east, devices: [a, b]}, {name: west, devices: [c]}]},"
     " {name: up, devices: [d]}]"
 )
-COMMUTERS = "mobility=tests.truth.commuters:choose_edge"
-
-
-def configure(*sets):
-    plain = ["data.dataset=tests.system.tiny:load", "model=linear", "runtime=memory", EDGES]
-    short = ["algorithm.rounds=6", "algorithm.edge_steps=2"]
-    return resolve_config(load_config(None, [*plain, *short, *sets]))
-
-
-def run(out, *sets):
-    out.mkdir()
-    in_process.run_in_memory(configure(*sets), out, View())
-    return out
 
 
 def gather_at_east(*, round, edges, **others):

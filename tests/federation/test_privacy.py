@@ -19,7 +19,7 @@ from hierfl.learning.training.private_trainer import GaussianMechanism, PrivateT
 from hierfl.learning.training.tasks import make_task
 from hierfl.planning.plan import resolve_config
 from hierfl.planning.privacy import PrivacyAccountant
-from tests.federation.test_recovery import NAMES, SETS, run
+from tests.federation.crashing_nodes import NAMES, SETS, run
 from tests.federation.toy import ToyModel
 
 PRIVATE = ["privacy.epsilon=8", "privacy.delta=1e-5", "privacy.noise_multiplier=1.5"]

@@ -11,24 +11,8 @@ from hierfl.algorithms.rates import resolve_rate_factors
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
 from hierfl.protocol.vectors import hash_model
-from tests.federation.test_algorithms import REGION
-from tests.federation.toy import LAYOUT, Toy, ToyModel, toy
-
-START = ToyModel(LAYOUT).weights
-MATRIX, BIAS = LAYOUT.slices
-RATES = "algorithm.lr_factors={bi*: 3}"
-
-
-def trained(*sets: str) -> Toy:
-    federation = toy(sets)
-    federation.run()
-    return federation
-
-
-def moved(*sets: str) -> np.ndarray:
-    """Return what one step, sent exactly, changes."""
-    one = ["algorithm.rounds=1", "algorithm.edge_steps=1", "algorithm.lr=0.01"]
-    return trained(*one, "downlink.codec=float32", *sets).strategy.base - START
+from tests.federation.toy import REGION, toy
+from tests.federation.weight_changes import BIAS, MATRIX, RATES, START, moved, trained
 
 
 @pytest.mark.some(1)

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from hierfl.link import link_pb2 as pb
-from tests.federation.test_byzantine import other_device
+from tests.federation.byzantine_device import other_device
 from tests.federation.toy import toy
 
 

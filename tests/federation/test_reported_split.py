@@ -4,7 +4,7 @@ import numpy as np
 
 import hierfl
 from hierfl.config import load_config
-from tests.unit.learning.test_group_split import LOG, NOISE, TIMES, write_log
+from tests.unit.learning.split_tables import LOG, NOISE, TIMES, write_log
 
 
 def test_summary_and_report_name_each_kind_of_split(tmp_path):

@@ -22,7 +22,7 @@ from hierfl.numerics.tally import MajorityTally
 from hierfl.planning.plan import resolve_config
 from hierfl.rounds.runner import merge_reports
 from tests.federation import test_recovery as recovery
-from tests.federation.test_simulation import ROUNDS, STEPS, model, run
+from tests.federation.memory_runs import ROUNDS, STEPS, model, run
 from tests.federation.toy import toy
 
 PACED = ("speeds={east-*: 1s, west-*: 4s}", "algorithm.round_time=8.5s")

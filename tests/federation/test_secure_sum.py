@@ -30,11 +30,9 @@ from hierfl.secure.keys import bitmap_to_positions, generate_private_key, positi
 from hierfl.tls.authority import make_certificates
 from hierfl.tls.identity import NodeIdentity
 from tests.effort import cases
-from tests.federation.test_recovery import MOMENTS, run
-from tests.federation.toy import LAYOUT, Toy, ToyModel, toy, toy_device
+from tests.federation.crashing_nodes import MOMENTS, run
+from tests.federation.toy import LAYOUT, MASKED, TARGETS, Toy, ToyModel, toy, toy_device
 
-MASKED = "privacy.kind=secure-sum"
-TARGETS = {f"{edge}-{i}": 0.3 * i - 0.2 for edge in ("east", "west") for i in range(3)}
 FEEDBACK = {"ef-lion", "ef-signsgd", "ef-fedavg"}
 """Their ballots have another form; see tests/unit/algorithms/test_common_scales.py."""
 SUITABLE = [

@@ -7,7 +7,7 @@ import pytest
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.deploy.launcher import in_process
 from hierfl.learning.training.trainer import DeviceTrainer, DrawnMinibatch
-from tests.federation.test_simulation import model, run
+from tests.federation.memory_runs import model, run
 
 LATE = ["speeds={'*': 1s, east-0: 3x}", "quorum.devices=0.6"]
 CASES = {

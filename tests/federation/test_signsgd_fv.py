@@ -22,7 +22,7 @@ from hierfl.clients.device import TrainingDevice
 from hierfl.deploy.launcher import in_process
 from hierfl.numerics import signs
 from hierfl.numerics.layout import Layout
-from tests.federation.test_moves import COMMUTERS, run
+from tests.federation.moving_devices import COMMUTERS, run
 
 D, K = 4000, 5
 LAYOUT = Layout(("w",), ((D,),))

@@ -13,7 +13,7 @@ from hierfl.planning.simulation_notes import describe_plan_gaps
 from hierfl.preflight.cost import estimate_cost
 from hierfl.preflight.cost_command import read_scenario
 from hierfl.preflight.describe import build_configured_model
-from tests.federation.test_simulation import ROUNDS, STEPS, run
+from tests.federation.memory_runs import ROUNDS, STEPS, run
 
 SLOW = pytest.mark.slow
 TREE = ("model={mlp: {hidden: [256]}}", "edges=[{name: a, devices: 3}, {name: b, devices: 3}]")

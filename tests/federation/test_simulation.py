@@ -6,43 +6,22 @@ from pathlib import Path
 
 import pytest
 
-from hierfl.cloud.views.base import View
 from hierfl.cloud.views.page import content
 from hierfl.cloud.views.state import RunState
 from hierfl.config import load_config
-from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.planning.plan import collect_config_notes, resolve_config
-from hierfl.runs.results import RunResult, load_run_result
+from hierfl.runs.results import RunResult
 from hierfl.runs.step_record import read_step_record
+from tests.federation.memory_runs import ROUNDS, STEPS, TINY, model, run
 
-ROUNDS, STEPS = 3, 4
-TINY = (
-    "runtime=memory",
-    "data.dataset=tests.system.tiny:load",
-    "model={mlp: {hidden: [8]}}",
-    f"algorithm.rounds={ROUNDS}",
-    f"algorithm.edge_steps={STEPS}",
-    "edges=[{name: east, devices: 3}, {name: west, devices: 1}]",
-)
 SECOND = "speeds={'*': 1s}"
-
-
-def run(out: Path, *sets: str, view: View | None = None) -> RunResult:
-    out.mkdir(exist_ok=True)
-    run_in_memory(resolve_config(load_config(None, [*TINY, *sets])), out, view or View())
-    return load_run_result(out)
 
 
 def seconds(result: RunResult) -> float:
     return result.axis("time")[-1]
-
-
-def model(result: RunResult) -> str:
-    assert result.summary is not None
-    return str(result.summary["model_sha256"])
 
 
 @pytest.mark.medium

@@ -12,7 +12,7 @@ from hierfl.algorithms.base import LocalSteps
 from hierfl.config import load_config
 from hierfl.config.formats import convert_for_nodes, upgrade_config
 from hierfl.config.stored_reading import inherit_reader_settings
-from tests.federation.test_recipes import BIAS, RATES, START, moved
+from tests.federation.weight_changes import BIAS, RATES, START, moved
 
 LOCAL = [name for name, kind in BUILT_IN_ALGORITHMS.items() if issubclass(kind, LocalSteps)]
 

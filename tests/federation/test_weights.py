@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hierfl.protocol.sample_weights import MAX_MEDIAN_MULTIPLE
-from tests.federation.test_byzantine import changed, of_acks, other_device
+from tests.federation.byzantine_device import changed, of_acks, other_device
 from tests.federation.toy import Toy, toy
 
 HALF = {"east-0": 100, "east-1": 100, "east-2": 100, "west-0": 100, "west-1": 100, "west-2": 100}

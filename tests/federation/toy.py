@@ -33,6 +33,12 @@ from hierfl.telemetry.tier_traffic import TierTraffic
 
 LAYOUT = Layout(("matrix", "bias"), ((5, 7), (6,)))
 
+REGION = """edges=[{name: r, rounds: 2, edges: [{name: a, devices: 2}, {name: b, devices: 1}]},
+                   {name: c, devices: 2}]"""
+
+MASKED = "privacy.kind=secure-sum"
+TARGETS = {f"{edge}-{i}": 0.3 * i - 0.2 for edge in ("east", "west") for i in range(3)}
+
 
 class ToyModel:
     """What a device and the cloud need of a model."""

@@ -10,9 +10,8 @@ from pathlib import Path
 from types import ModuleType
 
 import flwr
-import numpy as np
 import pytest
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.common.serde import message_from_proto, message_to_proto
 from flwr.proto.message_pb2 import Message as MessageProto
 from hypothesis import given
@@ -21,6 +20,10 @@ from packaging.requirements import Requirement
 
 import hierfl
 from hierfl.errors import ConfigError
+from tests.link.random_records import (
+    CONTENTS,
+    typed,
+)
 
 ROOT = Path(hierfl.__file__).parents[1]
 
@@ -92,35 +95,7 @@ def test_flower_behaves_as_the_link_expects(flower: ModuleType) -> None:
     assert flower.Run.create_empty(5).run_id == 5
 
 
-TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
 INTS = st.integers(-(2**63), 2**64 - 1)
-FLOATS = st.floats(allow_nan=False)
-
-
-def values(*kinds: st.SearchStrategy) -> st.SearchStrategy:
-    return st.one_of(*kinds, *(st.lists(kind, max_size=4) for kind in kinds))
-
-
-CONFIGS = st.dictionaries(
-    TEXTS,
-    values(st.integers(-(2**63), 2**63 - 1), FLOATS, TEXTS, st.binary(max_size=9), st.booleans())
-    | st.integers(2**63, 2**64 - 1)
-    | FLOATS.map(np.float64),
-    max_size=5,
-).map(ConfigRecord)
-METRICS = st.dictionaries(TEXTS, values(st.integers(0, 99), FLOATS), max_size=4).map(MetricRecord)
-ARRAYS = st.lists(
-    st.lists(st.floats(width=32, allow_nan=False), max_size=5).map(
-        lambda items: np.array(items, np.float32)
-    ),
-    max_size=3,
-).map(ArrayRecord)
-
-
-CONTENTS = st.one_of(
-    st.dictionaries(TEXTS, CONFIGS, max_size=3),
-    st.dictionaries(TEXTS, st.one_of(CONFIGS, METRICS, ARRAYS), max_size=3),
-).map(RecordDict)
 
 
 @pytest.mark.medium
@@ -137,11 +112,3 @@ def test_the_bytes_are_those_of_flower(content: RecordDict) -> None:
     assert again.metadata == message.metadata
     ours = flower_compat.message_from_bytes(data)
     assert typed(again.content) == typed(ours.content) and ours.metadata == message.metadata
-
-
-def typed(content: RecordDict) -> list[object]:
-    """Return a content with the types that `==` does not tell apart."""
-    return [
-        (key, type(record), [(name, type(value), value) for name, value in record.items()])
-        for key, record in content.items()
-    ]

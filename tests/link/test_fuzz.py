@@ -28,7 +28,7 @@ from hierfl.protocol.messages import (
     from_record_dict,
     parse_round,
 )
-from tests.link.test_golden import BYTES
+from tests.link.sample_frames import BYTES
 from tests.link.trees import say, text
 
 KINDS = (Base, BaseAck, Round, Redo, Redone, Report, OutOfSync)

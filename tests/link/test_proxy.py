@@ -21,32 +21,13 @@ from hierfl.link.options import make_child_options
 from hierfl.link.proxy import parse_proxy_url, warn_of_unusable_proxy
 from hierfl.tls.authority import make_certificates
 from hierfl.tls.identity import NodeIdentity
-from tests.link.raw import Wire
+from tests.link.http_proxy import Proxy
 from tests.link.trees import (
     LIMIT_S,
     echoing,
     say,
     text,
 )
-
-
-class Proxy(Wire):
-    """An HTTP proxy that connects to one target, whatever it is asked for.
-
-    Attributes:
-        asked: the first line of the last request.
-        headers: its other lines.
-    """
-
-    asked = ""
-
-    def _connect(self, near: socket.socket) -> socket.socket:
-        head = b""
-        while not head.endswith(b"\r\n\r\n"):
-            head += near.recv(1)
-        self.asked, *self.headers = head.decode().splitlines()
-        near.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-        return super()._connect(near)
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 
-from tests.released.test_released import HERE, NOT_KEPT, is_kept
+from tests.released.kept_names import HERE, NOT_KEPT, is_kept
 
 
 def test_the_documented_names_of_the_first_releases_are_kept() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from tests.released.kept_names import is_kept
 from tests.released.names import list_exported_names, read_names, read_public_names
-from tests.released.test_released import is_kept
 
 DOCS = Path(__file__).parents[2] / "docs"
 

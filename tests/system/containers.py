@@ -16,6 +16,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 from tests.system.harness import ENVIRONMENT
 
 ROOT = Path(__file__).parents[2]
@@ -23,6 +25,12 @@ PAGES = ("README.md", "docs/tutorial-containers.md", "docs/containers.md")
 COMMAND_LIMIT_S = 2400  # building the image takes minutes
 WAIT_LIMIT_S = 900
 PODMAN_EXIT_LIMIT_S = 60
+
+BESIDE_DOCKER = "iptables -I DOCKER-USER -m physdev --physdev-is-bridged -j ACCEPT"
+COMPOSE_IN_IMAGE = (
+    'docker run --rm -u root -v "$PWD:$PWD" -w "$PWD" hierfl '
+    "compose topology.yaml --page 127.0.0.1:8080 --stay > compose.yaml"
+)
 
 
 def list_documented_commands() -> list[str]:
@@ -241,3 +249,12 @@ class Project:
         status = Path(f"/proc/{self.inspect(service, '.State.Pid')}/status").read_text()
         values = dict(line.split(":", 1) for line in status.splitlines())
         return int(values["Uid"].split()[0]), int(values["CapPrm"], 16)
+
+
+def with_engines(*engines):
+    return pytest.mark.parametrize("engine", engines, ids=lambda one: one.compose, indirect=True)
+
+
+def has_docker_firewall_rules():
+    """Docker's rules drop podman's packets even without Compose, and after its daemon has ended."""
+    return subprocess.run(["iptables", "-S", "DOCKER-USER"], capture_output=True).returncode == 0

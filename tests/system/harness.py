@@ -161,3 +161,7 @@ def summary(out: Path) -> dict[str, Any]:
 def metrics(out: Path) -> list[dict[str, Any]]:
     """Return a run's metrics."""
     return [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
+
+
+def address(run: subprocess.Popen[str]) -> str:
+    return line_with(run, "page: ").split()[1]

@@ -18,9 +18,9 @@ import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.system.example_scripts import check_compose_commands
+from tests.system.first_use import ROOT, first_commands, first_environment
 from tests.system.harness import summary
-from tests.system.test_installed import ROOT, first_commands, first_environment
-from tests.system.test_without_torch import check_compose_commands
 
 RUN = ["--set", "data.dataset=digits", "--set", "model=mlp", "--set", "algorithm.rounds=1"]
 """A run that costs next to nothing."""

@@ -10,8 +10,7 @@ from hierfl.runs.adaptation_record import format_adaptation_lines
 from tests.system.browser import chromium
 from tests.system.engine import TINY, engine, seen
 from tests.system.failover_site import WAIT_S, open_site
-from tests.system.harness import hierfl, started, summary, wait_until
-from tests.system.test_page import address
+from tests.system.harness import address, hierfl, started, summary, wait_until
 from tests.truth.sites import draw_rows, make_site_topology, read_description, write_rows
 
 TASK = """

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.system.browser import chromium
-from tests.system.harness import LIMIT_S, hierfl, metrics, started, summary
-from tests.system.test_edge_tier import APPS, write_topology
-from tests.system.test_page import address
+from tests.system.harness import LIMIT_S, address, hierfl, metrics, started, summary
+from tests.system.stock_apps import APPS, write_topology
 
 pytestmark = pytest.mark.system
 

@@ -16,8 +16,7 @@ from tests.released.history import unpack_release
 from tests.system.browser import chromium
 from tests.system.failover_site import WAIT_S, open_site
 from tests.system.flower_apps import OLDER, write_app
-from tests.system.harness import ENVIRONMENT, command, hierfl, metrics, started, summary
-from tests.system.test_page import address
+from tests.system.harness import ENVIRONMENT, address, command, hierfl, metrics, started, summary
 from tests.system.voting_app import APP, CLIENT_SCRIPT, SERVER_SCRIPT, STEPS, read_voters
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(2 * WAIT_S)]

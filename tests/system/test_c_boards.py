@@ -34,8 +34,8 @@ from tests.c_boards import (
     run_build,
     write_c_folder,
 )
+from tests.system.board_site import Site, find_gateway, make_keys
 from tests.system.harness import hierfl, metrics, summary
-from tests.system.test_boards import Site, find_gateway, make_keys
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

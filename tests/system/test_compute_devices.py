@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.system.device_tables import arguments
 from tests.system.harness import ENVIRONMENT, LIMIT_S, hierfl, summary
-from tests.system.test_own_data import arguments
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

@@ -26,14 +26,15 @@ from tests.system import voting_app
 from tests.system.browser import chromium
 from tests.system.containers import (
     COMMAND_LIMIT_S,
+    COMPOSE_IN_IMAGE,
     DOCKER,
     DOCKER_1,
     PODMAN,
     ROOT,
     Project,
-    clone_repository,
     list_documented_commands,
     wait_for,
+    with_engines,
 )
 from tests.system.edited_project import MISMATCH, write_network
 from tests.system.flower_apps import write_app
@@ -43,12 +44,7 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(3600)]
 
 DEMO_URL = "http://localhost:8080"
 AUDIENCE_URL = "http://localhost:8081"
-BESIDE_DOCKER = "iptables -I DOCKER-USER -m physdev --physdev-is-bridged -j ACCEPT"
 NODES = ["cloud", *(f"{edge}{i}" for edge in ("east", "west") for i in ("", "-0", "-1", "-2"))]
-COMPOSE_IN_IMAGE = (
-    'docker run --rm -u root -v "$PWD:$PWD" -w "$PWD" hierfl '
-    "compose topology.yaml --page 127.0.0.1:8080 --stay > compose.yaml"
-)
 TINY_TOPOLOGY = """
 model: linear
 data: {dataset: digits}
@@ -82,16 +78,6 @@ def load(root):
 """
 
 
-def with_engines(*engines):
-    return pytest.mark.parametrize("engine", engines, ids=lambda one: one.compose, indirect=True)
-
-
-@pytest.fixture(scope="module")
-def source(tmp_path_factory):
-    """One state of the repository for all tests."""
-    return clone_repository(tmp_path_factory.mktemp("source"))
-
-
 @pytest.fixture(scope="module", autouse=True)
 def untag_earlier_image():
     """podman-compose builds only a missing image, and would test the code of an earlier run."""
@@ -103,46 +89,6 @@ def untag_earlier_image():
 def clone(source, tmp_path):
     """A fresh clone. Compose names the project after its folder."""
     return shutil.copytree(source, tmp_path / f"hierfl-test-{os.getpid()}", symlinks=True)
-
-
-def has_docker_firewall_rules():
-    """Docker's rules drop podman's packets even without Compose, and after its daemon has ended."""
-    return subprocess.run(["iptables", "-S", "DOCKER-USER"], capture_output=True).returncode == 0
-
-
-@pytest.fixture
-def engine(request):
-    engine = request.param
-    assert DOCKER.is_there() or PODMAN.is_there(), "there is no container engine here"
-    if not engine.is_there():
-        pytest.skip(f"{engine.program} or {engine.compose} is not here")
-    is_beside_docker = engine is PODMAN and has_docker_firewall_rules()
-    if is_beside_docker:
-        engine.type(BESIDE_DOCKER, ROOT)
-    yield engine
-    if is_beside_docker:
-        engine.type(BESIDE_DOCKER, ROOT, lambda text: text.replace(" -I ", " -D "))
-
-
-@pytest.fixture(scope="module")
-def engines_with_image():
-    return set()
-
-
-@pytest.fixture
-def image(engine, source, engines_with_image):
-    """The image of this tree. It stays: its layers make the next build quick."""
-    if engine.program not in engines_with_image:
-        engine.type("docker build -t hierfl -f deploy/Dockerfile .", source)
-        engines_with_image.add(engine.program)
-
-
-@pytest.fixture
-def project(engine, image, tmp_path):
-    """An empty folder of a user."""
-    folder = tmp_path / f"hierfl-test-{os.getpid()}"
-    folder.mkdir()
-    return Project(engine, folder)
 
 
 def run_directly(topology, out, *overrides):

@@ -21,18 +21,9 @@ from hierfl.config.project_files import list_project_files
 from hierfl.deploy.resolver import format_pins
 from hierfl.deploy.ssh.package import prepare_install_package
 from tests.system import machines
-from tests.system.containers import DOCKER, ROOT
+from tests.system.containers import COMPOSE_IN_IMAGE, DOCKER, ROOT, with_engines
 from tests.system.harness import ENVIRONMENT, metrics, summary
-from tests.system.test_containers import (  # noqa: F401
-    COMPOSE_IN_IMAGE,
-    engine,
-    engines_with_image,
-    image,
-    project,
-    source,
-    with_engines,
-)
-from tests.system.test_machines import Federation
+from tests.system.lab_federation import Federation
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(3600)]
 
@@ -126,7 +117,7 @@ def test_as_services(tmp_path, monkeypatch):
 
 
 @with_engines(DOCKER)
-def test_in_containers(project):  # noqa: F811
+def test_in_containers(project):
     folder = project.folder
     copy_example(folder)
     project.type(COMPOSE_IN_IMAGE, lambda text: text.replace("--page 127.0.0.1:8080 --stay", ""))

@@ -22,7 +22,6 @@ from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.planning.plan import resolve_config
 from tests.system.failover_site import WAIT_S, open_site
 from tests.system.harness import ENVIRONMENT, metrics, summary
-from tests.unit.deploy.ssh.test_apply import host  # noqa: F401
 
 pytestmark = [
     pytest.mark.system,
@@ -58,7 +57,7 @@ def start_unit(unit_file, node, log):
         )
 
 
-def test_a_deployed_device_fails_over(host, tmp_path, monkeypatch):  # noqa: F811
+def test_a_deployed_device_fails_over(host, tmp_path, monkeypatch):
     """Each node has a machine of its own: a folder that gets its files through the mock of ssh."""
     workstation = tmp_path / "workstation"
     workstation.mkdir()

@@ -17,44 +17,9 @@ import pytest
 from tests.ports import reserve_ports
 from tests.system.flower_apps import write_app
 from tests.system.harness import hierfl, line_with, nodes, started
+from tests.system.stock_apps import APPS, assert_equal, run_app, write_topology
 
 pytestmark = pytest.mark.system
-
-APPS = Path(__file__).parent / "apps"
-
-
-def run_app(app: Path, folder: Path, *arguments: str, config: str = "") -> Any:
-    """Run an app with 5 nodes to its end; return its results."""
-    results = folder / "results.json"
-    done = hierfl(
-        "flower",
-        "run",
-        str(app),
-        "--nodes",
-        "5",
-        *arguments,
-        "--run-config",
-        f'results="{results}" {config}',
-        cwd=folder,
-    )
-    assert done.returncode == 0, done.stderr
-    return json.loads(results.read_text())
-
-
-def assert_equal(ours: Any, theirs: Any, rel: float = 1e-4) -> None:
-    """Compare nested results, up to the rounding of sums in another order."""
-    if isinstance(theirs, dict):
-        assert ours.keys() == theirs.keys()
-        for key, value in theirs.items():
-            assert_equal(ours[key], value, rel)
-    elif isinstance(theirs, list):
-        assert len(ours) == len(theirs)
-        for one, other in zip(ours, theirs, strict=True):
-            assert_equal(one, other, rel)
-    elif isinstance(theirs, str):
-        assert ours == theirs
-    else:
-        assert ours == pytest.approx(theirs, rel=rel, abs=1e-6)
 
 
 @pytest.mark.medium
@@ -119,20 +84,6 @@ def test_an_edge_runs_its_rounds_with_its_strategy(tmp_path: Path) -> None:
     assert_equal([*ours.values()], [m.tolist() for m in mean])
 
 
-TOPOLOGY = """
-name: stock
-restart: always
-app:
-  path: {app}
-  run_config: {{results: "{results}", num-server-rounds: {rounds}}}
-  edge_rounds: 2
-cloud: {{address: "127.0.0.1:0"}}
-edges:
-  - {{name: east, address: "127.0.0.1:0", devices: 2}}
-  - {{name: west, address: "127.0.0.1:0", devices: 2}}
-"""
-
-
 @pytest.mark.slow
 def test_fedavg_at_three_tiers_is_flat_fedavg(tmp_path: Path) -> None:
     """The cloud has a region with two edges, and an edge of its own."""
@@ -148,14 +99,6 @@ def test_fedavg_at_three_tiers_is_flat_fedavg(tmp_path: Path) -> None:
     assert last["quorum"] == {"north": 3, "south": 2}
     sent = last["bytes"]
     assert sent["device_up"] > sent["edge_up"] > sent["region_up"] > 0
-
-
-def write_topology(folder: Path, rounds: int) -> Path:
-    """Write a topology with the NumPy app."""
-    file = folder / "tree.yaml"
-    text = TOPOLOGY.format(app=APPS / "numpy", results=folder / "results.json", rounds=rounds)
-    file.write_text(text)
-    return file
 
 
 @pytest.mark.slow

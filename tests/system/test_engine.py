@@ -18,6 +18,7 @@ from hierfl.deploy.flower.commands import SuperLinkSpec
 from hierfl.deploy.flower.own_app import write_hierfl_app as write_own_app
 from hierfl.deploy.flower.up import add_connections
 from hierfl.process.ports import PortReservations
+from tests.otlp_collector import collector, points
 from tests.system.engine import (
     LIMIT_S,
     NODES,
@@ -30,7 +31,6 @@ from tests.system.engine import (
 )
 from tests.system.flower_apps import EMPTY, write_app
 from tests.system.harness import hierfl, line_with, metrics, started, summary, wait_until
-from tests.unit.cloud.test_exporters import collector, points
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

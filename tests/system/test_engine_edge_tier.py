@@ -11,21 +11,11 @@ import pytest
 from tests.system.engine import LIMIT_S, engine, seen
 from tests.system.flower_apps import write_app
 from tests.system.harness import wait_until
-from tests.system.test_edge_tier import APPS, assert_equal, run_app
+from tests.system.stock_apps import APPS, assert_equal, run_app, with_an_edge_tier
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 
 NODES = ["--set", "edges.0.devices=2", "--set", "edges.1.devices=3"]
-
-
-def with_an_edge_tier(app: Path, more: str = "") -> None:
-    """Write the two lines into an app's pyproject.toml, and what else belongs to them."""
-    file = app / "pyproject.toml"
-    lines = file.read_text().splitlines()
-    (index,) = [i for i, line in enumerate(lines) if line.startswith("clientapp = ")]
-    original = lines[index]
-    lines[index] = 'clientapp = "hierfl.deploy.flower.edge_tier:client"'
-    file.write_text("\n".join([*lines, "", "[tool.hierfl]", original, more, ""]))
 
 
 def test_flwr_run_with_two_lines_is_the_tree_of_accelerate(tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from itertools import product
-from pathlib import Path
 
 import pytest
 
@@ -15,9 +14,8 @@ from hierfl.errors import ConfigError
 from hierfl.flower.scripts.endpoints import make_server_tls
 from hierfl.process.ports import PortReservations, wait_until_listening
 from hierfl.runs.node_table import read_node_table
-from tests.system.harness import ENVIRONMENT, LIMIT_S
-
-EXAMPLE = Path(__file__).parents[2] / "examples" / "flower-scripts"
+from tests.system.example_scripts import EXAMPLE, finish
+from tests.system.harness import ENVIRONMENT
 
 
 class Scripts(ExitStack):
@@ -57,12 +55,6 @@ class Scripts(ExitStack):
         ]
         output, *_ = map(finish, [server, *clients, *others])
         return output, float(output.split()[-1])
-
-
-def finish(process, code=0):
-    output, _ = process.communicate(timeout=LIMIT_S)
-    assert process.returncode == code, output
-    return output
 
 
 @pytest.fixture

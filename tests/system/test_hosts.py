@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.device_tables import LABELS, arguments, sets, write
 from tests.system.harness import DIGITS, ENVIRONMENT, LIMIT_S, hierfl, metrics, nodes, summary
-from tests.system.test_own_data import LABELS, arguments, sets, write
 
 pytestmark = pytest.mark.system
 

@@ -7,9 +7,6 @@ its dependencies, and runs the same commands.
 from __future__ import annotations
 
 import io
-import os
-import re
-import shlex
 import subprocess
 import sys
 import sysconfig
@@ -20,21 +17,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.deploy.ssh.package import build_running_wheel
-from tests.manual.reader import SMALL
-from tests.system.flower_apps import EMPTY, write_app
-
-ROOT = Path(__file__).parents[2]
-
-COMMANDS = """
-hierfl run
-hierfl docs topology
-hierfl init garden --machines hosts --task reconstruction --edges 1 --devices 1
-hierfl certs garden/topology.yaml --out garden/certs
-hierfl deploy garden/topology.yaml --hosts garden/hosts.yaml --units
-hierfl compose garden/topology.yaml
-hierfl compare two-rooms.yaml --algorithms hier-signsgd --splits iid --seeds 1
-hierfl flower run app --nodes 1
-"""
+from tests.system.first_use import first_commands, first_environment
 
 DRIVER = """
 import shlex, sys
@@ -51,24 +34,6 @@ for line in sys.stdin.read().splitlines():
 open("again.whl", "wb").write(build_running_wheel()[1])
 """
 """Runs all commands in one process: most of their time is that of the imports."""
-
-
-def first_commands(folder: Path) -> list[str]:
-    """Return the arguments of the commands; write what they need."""
-    (folder / "two-rooms.yaml").write_text("edges: [{name: kitchen, devices: 2}]\n")
-    write_app(folder / "app", f"{EMPTY}\nserver.main()(print)\n")
-    small = shlex.join(word for key in SMALL for word in ("--set", key))
-    return [
-        f"{line.removeprefix('hierfl ')} {small if re.search('hierfl run|two-rooms', line) else ''}"
-        for line in COMMANDS.strip().splitlines()
-    ]
-
-
-def first_environment(home: Path) -> dict[str, str]:
-    """Return the variables of a shell whose home is empty."""
-    kept = {name: text for name, text in os.environ.items() if not name.startswith("PYTHON")}
-    places = ("HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "HIERFL_DATA")
-    return {**kept, **dict.fromkeys(places, str(home)), "FLWR_TELEMETRY_ENABLED": "0"}
 
 
 def install(environment: Path) -> bytes:

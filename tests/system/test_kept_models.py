@@ -9,8 +9,8 @@ import hierfl
 from hierfl import load_model
 from hierfl.config import load_config
 from hierfl.process.ports import PortReservations
+from tests.system.garden import TOPOLOGY, write
 from tests.system.harness import LIMIT_S, started, wait_until
-from tests.system.test_repeat import TOPOLOGY, write
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 

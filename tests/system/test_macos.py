@@ -25,7 +25,7 @@ from tests.system.harness import (
     started,
     summary,
 )
-from tests.system.test_accelerate import EXAMPLE
+from tests.system.superlink import EXAMPLE
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 

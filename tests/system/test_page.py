@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -20,16 +19,21 @@ from hierfl.cloud.views.page.server import LivePageServer, serve_page, serve_pag
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config, load_config, make_config
 from tests.system.browser import Tab, chromium
-from tests.system.harness import LIMIT_S, TINY, hierfl, line_with, metrics, nodes, started, summary
+from tests.system.harness import (
+    LIMIT_S,
+    TINY,
+    address,
+    hierfl,
+    metrics,
+    nodes,
+    started,
+    summary,
+)
 
 pytestmark = pytest.mark.system
 
 BYTES = dict.fromkeys(("device_up", "device_down", "edge_up", "edge_down"), 0)
 ROUNDS = ["--set", "algorithm.rounds=1000000", "--set", "restart=always"]
-
-
-def address(run: subprocess.Popen[str]) -> str:
-    return line_with(run, "page: ").split()[1]
 
 
 def pid_of(name: str, out: Path) -> int:

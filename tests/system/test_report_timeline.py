@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.browser import CLIPPED_TEXTS, chromium
-from tests.unit.report.test_timeline import FAST, make_rows, render
+from tests.timelines import FAST, make_rows, render
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None)]
 

@@ -13,9 +13,8 @@ import pytest
 
 from tests.system.engine import LIMIT_S, engine, seen
 from tests.system.harness import hierfl
-from tests.system.test_accelerate import flower, tool
-from tests.system.test_edge_tier import APPS, assert_equal
-from tests.system.test_engine_edge_tier import with_an_edge_tier
+from tests.system.stock_apps import APPS, assert_equal, with_an_edge_tier
+from tests.system.superlink import flower, tool
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
 

@@ -4,9 +4,8 @@ import re
 
 import pytest
 
+from tests.system.example_scripts import EXAMPLE, ROOT, compute_plain_loss
 from tests.system.harness import hierfl, metrics
-from tests.system.test_flower_scripts import EXAMPLE
-from tests.system.test_without_torch import ROOT, compute_plain_loss
 
 
 @pytest.mark.parametrize(("language", "file"), [("python", "app.py"), ("toml", "pyproject.toml")])

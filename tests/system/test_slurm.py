@@ -19,7 +19,7 @@ import pytest
 
 from tests.system.edited_project import MISMATCH, write_network
 from tests.system.harness import ENVIRONMENT, TINY, command, hierfl, summary, wait_until
-from tests.system.test_accelerate import EXAMPLE
+from tests.system.superlink import EXAMPLE
 
 LIMIT_S = 600
 

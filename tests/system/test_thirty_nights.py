@@ -20,7 +20,6 @@ from hierfl.runs.repeated import find_last_model, list_runs
 from tests.system.harness import LIMIT_S
 from tests.system.pump_site import HUB, PUMPS, PumpSite, measure_disk, measure_memory
 from tests.unit.conftest import hierfl  # noqa: F401
-from tests.unit.deploy.ssh.test_apply import host  # noqa: F401
 
 pytestmark = [
     pytest.mark.system,

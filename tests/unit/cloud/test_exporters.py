@@ -10,12 +10,10 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import urllib.request
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from dataclasses import replace
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from posixpath import normpath
 from types import SimpleNamespace
@@ -37,6 +35,7 @@ from hierfl.config import Config, load_config, make_config
 from hierfl.deploy.doctor import workload
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.planning.plan import resolve_config
+from tests.otlp_collector import collector, points
 from tests.system.harness import wait_until
 from tests.unit.cloud.views.events import FORECAST, costing, evaluated, finished, here, step
 from tests.unit.conftest import Run
@@ -432,17 +431,6 @@ def test_wandb_marks_a_run_that_does_not_finish_as_failed(
     assert codes == [0, 1]
 
 
-def points(request: Any) -> dict[tuple[str, ...], float]:
-    """Return what a collector was sent: a figure's name and the values of its labels -> value."""
-    return {
-        (metric.name, *(value.value.string_value for value in point.attributes)): point.as_double
-        for resource in request.resource_metrics
-        for scope in resource.scope_metrics
-        for metric in scope.metrics
-        for point in getattr(metric, metric.WhichOneof("data")).data_points
-    }
-
-
 @pytest.mark.medium
 def test_an_opentelemetry_collector_is_sent_what_prometheus_scrapes() -> None:
     pytest.importorskip("opentelemetry.exporter.otlp.proto.http")
@@ -509,34 +497,3 @@ def join(state: RunState) -> None:
     assert isinstance(view, BackgroundView)
     view._thread.join(60)
     assert not view._thread.is_alive()
-
-
-@contextmanager
-def collector() -> Iterator[tuple[str, list[Any]]]:
-    """A collector of OpenTelemetry's metrics: its URL, and the requests that it has taken."""
-    from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
-        ExportMetricsServiceRequest,
-    )
-
-    taken = list[Any]()
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            assert self.path == "/v1/metrics"
-            body = self.rfile.read(int(self.headers["Content-Length"]))
-            taken.append(ExportMetricsServiceRequest.FromString(body))
-            self.send_response(200)
-            self.end_headers()
-
-        def log_message(self, *words: object) -> None:
-            pass
-
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    try:
-        yield f"http://127.0.0.1:{server.server_port}", taken
-    finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()

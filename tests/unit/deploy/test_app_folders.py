@@ -16,7 +16,6 @@ from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.ssh import RemoteShell
-from tests.unit.deploy.ssh.test_apply import host  # noqa: F401
 
 APP = Path(__file__).parents[3] / "examples/deployed-app/app"
 TOPOLOGY = Path("tree.yaml")
@@ -76,7 +75,7 @@ def test_a_topology_in_the_app_s_folder_is_not_copied_with_it(capsys):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users")
-def test_a_unit_works_in_a_writable_folder_that_leads_to_its_data(host, tmp_path):  # noqa: F811
+def test_a_unit_works_in_a_writable_folder_that_leads_to_its_data(host, tmp_path):
     config = load_config(TOPOLOGY)
     keys = {"nodes": ("cloud", "east", "a"), "user": "root", "data": str(tmp_path / "data")}
     machine = host.model_copy(update=keys)

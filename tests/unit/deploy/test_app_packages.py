@@ -18,8 +18,8 @@ from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.package import prepare_install_package
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError, RunFailed
+from tests.local_host import CONFIG
 from tests.system import flower_apps
-from tests.unit.deploy.ssh.test_apply import CONFIG, host  # noqa: F401
 
 TESTED = 'files==2\nnet==2; platform_machine != "aarch64"\nnet==1; platform_machine == "aarch64"\n'
 
@@ -106,7 +106,7 @@ def test_what_this_machine_cannot_find_is_left_to_the_hosts():
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users")
 @pytest.mark.parametrize(("need", "expected"), [("files", "2"), ("files<2", "1")])
-def test_a_host_with_a_private_package_prefers_the_pins(host, need, expected):  # noqa: F811
+def test_a_host_with_a_private_package_prefers_the_pins(host, need, expected):
     private = prepare_install_package(None, None, ("private",))
     publish("private", "1", need)
     apply_desired_state(RemoteShell(host, None), DesiredHostState(CONFIG, host), print, private)

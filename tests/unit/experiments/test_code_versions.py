@@ -22,7 +22,7 @@ from hierfl.loader import import_object
 from hierfl.process.manager import ProcessManager
 from hierfl.runs.code_record import describe_code_change, hash_user_sources, record_code
 from hierfl.runs.folder import claim_run_folder
-from tests.unit.report.test_figures import write_run
+from tests.unit.run_folders import write_run
 
 NETWORK = """
 from torch import nn

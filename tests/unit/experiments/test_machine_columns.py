@@ -14,7 +14,7 @@ from hierfl.experiments.table import build_comparison_table, build_sweep_table
 from hierfl.experiments.trials import ExperimentTrial
 from hierfl.runs.host_record import HostRecord
 from hierfl.runs.node_table import NodeRow, format_node_rows
-from tests.unit.report.test_figures import write_run
+from tests.unit.run_folders import write_run
 
 
 def write_trial(

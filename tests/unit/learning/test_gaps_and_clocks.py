@@ -10,7 +10,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.inference.predict_tables import CsvScorer
 from hierfl.tables.elapsed_time import measure_elapsed_step
-from tests.unit.learning.test_missing_values import Last
+from tests.unit.learning.probe_predictors import Last
 
 START = datetime(2025, 1, 6)
 

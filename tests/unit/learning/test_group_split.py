@@ -7,19 +7,16 @@ from sklearn.neighbors import KNeighborsRegressor
 
 from hierfl.config import read_config
 from hierfl.learning.training.node_data import load_node_data
-from tests.unit.learning.test_validation_split import configure, load, write_csv
-
-RNG = np.random.default_rng(0)
-NOISE = RNG.normal(size=(4, 4000)).round(4)
-SLOW = np.array([np.convolve(column, np.hanning(30), "same") for column in NOISE]).round(4)
-TIMES = np.datetime64("2025-01-06T00:00:00") + 60 * np.arange(4000)
-CODES = RNG.permutation(4000)  # identify rows, and do not resemble their neighbours
-LOG = "data.dataset={csv: {target: y, features: [code, a, b, c]}}"
-
-
-def write_log(file, rows, values=SLOW, **others):
-    columns = dict(zip("abcy", values, strict=True)) | {"code": CODES} | others
-    write_csv(file, **{name: column[rows] for name, column in columns.items()})
+from tests.unit.learning.split_tables import (
+    CODES,
+    LOG,
+    NOISE,
+    SLOW,
+    TIMES,
+    configure,
+    load,
+    write_log,
+)
 
 
 def find_rows(node):

@@ -26,7 +26,8 @@ from hierfl.learning.training.setup import make_trainer
 from hierfl.tables import csv_file
 from hierfl.tables.columns import TableColumns
 from hierfl.tables.growing_csv import GrowingCsvReader
-from tests.unit.learning.test_window import First, follow, windows
+from tests.unit.learning.probe_predictors import First
+from tests.unit.learning.window_contents import follow, windows
 
 
 def day(number, form="%Y-%m-%dT%H:%M", names="time,load,wet", more=0, wet=None):

@@ -6,8 +6,8 @@ import pytest
 from hierfl.config.data_section import Csv
 from hierfl.datastats.facts import Facts
 from hierfl.learning.data.readers.csv_table import read_csv
-from hierfl.learning.inference.base_predictor import BasePredictor
 from hierfl.learning.inference.predict_tables import CsvScorer
+from tests.unit.learning.probe_predictors import Last
 
 TABLE = {
     "station": ["A", "B"] * 6,
@@ -15,16 +15,6 @@ TABLE = {
 }
 CARRIED = [np.nan, 10, 1, 10, 1, 10, 5, 40, 5, 50, 7, 50]
 INTERPOLATED = [1, 10, 1, 20, 3, 30, 5, 40, 6, 50, 7, 50]
-
-
-class Last(BasePredictor):
-    """Answers with the last value of its input."""
-
-    def score_array(self, inputs):
-        return {"prediction": inputs.reshape(len(inputs), -1)[:, -1]}
-
-    def score_unnamed_inputs(self, inputs):
-        raise NotImplementedError
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from hierfl.learning.models.encoder import load_encoder
 from hierfl.learning.models.network_files import fetch_network_folder
 from hierfl.learning.runtime.torch_settings import declare_torchvision_operators
 from tests.unit.conftest import Run
-from tests.unit.learning.test_encoder import CLASSES, TEXTS, config_of
+from tests.unit.learning.toy_encoders import CLASSES, TEXTS, config_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -6,34 +6,20 @@ import torch
 import yaml
 from PIL import Image
 
-from hierfl.config import load_config, read_config
+from hierfl.config import read_config
 from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.errors import DataError
 from hierfl.learning.data.types import Data
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.tasks import Task
+from tests.unit.learning.split_tables import configure, load, write_csv
 
 INPUTS = np.random.default_rng(0).normal(size=(900, 4)).round(4)
-
-
-def configure(root, *keys):
-    fixed = [f"data.root={root}", "data.partition.kind=own", "data.validation=0.2"]
-    return load_config(None, [*fixed, "task=regression", *keys])
-
-
-def load(root, *keys):
-    return load_node_data(configure(root, *keys), "east-0")
 
 
 def sides(node):
     """Return the targets of the training samples, and those of the held-out ones."""
     return [set(part.get_batch(slice(None))[1].tolist()) for part in (node.train, node.test)]
-
-
-def write_csv(file, **columns):
-    file.parent.mkdir(exist_ok=True, parents=True)
-    rows = zip(*columns.values(), strict=True)
-    file.write_text("".join(",".join(map(str, row)) + "\n" for row in (columns, *rows)))
 
 
 @pytest.fixture

@@ -16,9 +16,10 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.data.types import Node
-from hierfl.learning.inference.base_predictor import BasePredictor
 from hierfl.learning.inference.predict_tables import CsvScorer
 from hierfl.learning.splitting.former import split_off_validation
+from tests.unit.learning.probe_predictors import First
+from tests.unit.learning.window_contents import follow, windows
 
 WAVES = """
 runtime: memory
@@ -82,20 +83,6 @@ def test_a_series_that_begins_with_its_newest_row_is_refused(tmp_path, form):
 def hours(count, begin="2024-03-01", form="%d.%m.%Y %H:%M"):
     first = datetime.fromisoformat(begin)
     return [(first + timedelta(hours=i)).strftime(form) for i in range(count)]
-
-
-def windows(folder, target="load", window=3, **keys):
-    """Return the first feature of each window, followed by its target."""
-    data = read_csv(Csv(target=target, **keys), folder, "values", window)
-    inputs, targets = data.train.get_batch(slice(None))
-    return [
-        [int(row[0]) for row in rows] + [int(target)]
-        for rows, target in zip(inputs.tolist(), targets.tolist(), strict=True)
-    ]
-
-
-def follow(values):
-    return all(values[i] + 1 == values[i + 1] for i in range(len(values) - 1))
 
 
 def test_counters_are_no_times(tmp_path):
@@ -177,16 +164,6 @@ def test_each_station_has_its_own_missing_values_and_latest_samples(tmp_path):
     rest, latest = split_off_validation(config, Node("a", "e", "device", None), filled)
     assert latest.get_batch(slice(None))[:, -1, 0].tolist() == [21, 22, 121, 122, 221, 222]
     assert len(rest) == 57
-
-
-class First(BasePredictor):
-    """Says the oldest of three values."""
-
-    def score_array(self, inputs):
-        return {"prediction": inputs[:, 0, 0]}
-
-    def score_unnamed_inputs(self, inputs):
-        raise NotImplementedError
 
 
 @pytest.mark.parametrize("follow", [False, True])

@@ -12,7 +12,7 @@ from hierfl.errors import LinkError
 from hierfl.link import flower_compat
 from hierfl.link.flower_compat import MessageSerializer, frame_to_message
 from hierfl.link.frames import FrameReader, WireFrame
-from tests.link.test_flower_compat import CONTENTS, typed
+from tests.link.random_records import CONTENTS, typed
 
 flower_compat.ensure_task_identity(1)
 

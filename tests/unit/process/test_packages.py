@@ -8,7 +8,7 @@ import pytest
 
 from hierfl.process.manager import ProcessManager
 from hierfl.process.preimport import find_leading_imports
-from tests.unit.process.test_processes import end, script
+from tests.unit.process.child_scripts import end, script
 
 PACKAGE = "import os, random\nwho = {'pid': os.getpid()}\nown = random.Random()\n{more}"
 

@@ -13,12 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from hierfl.process.manager import ManagedProcess, ProcessManager, ProcessSpec
+from hierfl.process.manager import ProcessManager, ProcessSpec
 from tests.system.harness import wait_until
+from tests.unit.process.child_scripts import end, script
 
 pytestmark = pytest.mark.cold_start
-
-LIMIT_S = 60.0
 
 
 @pytest.fixture(params=["forked", "new"])
@@ -31,20 +30,6 @@ def processes(
     with ProcessManager(imports=()) as started:
         monkeypatch.undo()
         yield started
-
-
-def script(folder: Path, text: str, name: str = "program") -> ProcessSpec:
-    """Return how a program is started."""
-    file = folder / f"{name}.py"
-    file.write_text(text)
-    return ProcessSpec("program", name, [str(file)], folder / f"{name}.log")
-
-
-def end(processes: ProcessManager) -> ManagedProcess:
-    """Wait for the end of one process."""
-    process = processes.wait_for_next_exit(time.monotonic() + LIMIT_S)
-    assert process is not None
-    return process
 
 
 @pytest.mark.medium

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.manager import ProcessManager, ProcessSpec
-from tests.unit.process.test_processes import end, script
+from tests.unit.process.child_scripts import end, script
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks programs"),

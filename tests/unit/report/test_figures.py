@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import csv
-import json
-from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
@@ -20,31 +18,9 @@ from hierfl.experiments.trials import ExperimentTrial, make_folder_name
 from hierfl.report.plot import PlotCurve, PlotPanel, build_runs_panel, draw_panels, plot_runs
 from hierfl.report.run_groups import label_seed_groups
 from hierfl.runs.results import load_run_results
+from tests.unit.run_folders import write_run
 
 SIMULATED = ("runtime=memory", "speeds={'*': 10ms}")
-
-
-def write_run(
-    folder: Path, accuracies: Sequence[float | None], *sets: str, joules: float | None = None
-) -> Path:
-    """Write a run of two devices. With seed s, a round takes s seconds and s MB per device."""
-    config = load_config(None, ["edges=[{name: a, devices: 2}]", *sets])
-    rows = []
-    for number, accuracy in enumerate(accuracies, 1):
-        sent = number * config.seed * 10**6
-        row = {"round": number, "steps": 5 * number, "wall_s": float(number * config.seed)}
-        row["bytes"] = {"device_up": sent, "device_down": sent, "edge_up": 7, "edge_down": 7}
-        if accuracy is not None:
-            row |= {"accuracy": accuracy, "loss": 1 - accuracy}
-        if joules:
-            row["node_costs"] = {"joules": joules * number, "metered": 2, "estimate": True}
-        rows.append(row)
-    folder.mkdir(parents=True)
-    (folder / "config.yaml").write_text(config.to_yaml())
-    (folder / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    summary = rows[-1] | {"model": "mlp", "parameters": 8, "edges": 1, "devices": 2}
-    (folder / "summary.json").write_text(json.dumps(summary))
-    return folder
 
 
 @pytest.mark.medium

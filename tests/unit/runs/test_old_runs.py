@@ -12,7 +12,7 @@ from hierfl.runs.old_runs import delete_old_records, delete_old_runs
 from hierfl.runs.privacy_records import PrivacyRecord, collect_run_records, write_records
 from hierfl.runs.repeated import NextRun, format_run_history, list_runs
 from hierfl.runs.strict_json import REQUIRED_LINKS
-from tests.unit.runs.test_repeated import a_run
+from tests.unit.run_folders import a_run
 
 CONFIG = load_config(None, ["repeat={every: 1h, keep: 2}"])
 

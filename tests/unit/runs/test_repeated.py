@@ -7,7 +7,6 @@ import os
 import time
 from datetime import datetime
 from itertools import count
-from pathlib import Path
 
 import pytest
 import torch
@@ -27,6 +26,7 @@ from hierfl.runs.repeated import (
     format_run_history,
 )
 from hierfl.runs.strict_json import REQUIRED_LINKS
+from tests.unit.run_folders import a_run
 
 NOON = datetime(2026, 3, 1, 12).timestamp()
 HOUR = 3600.0
@@ -76,16 +76,6 @@ def test_wrong_times():
             load_config(None, [f"repeat={keys}"])
     with pytest.raises(ConfigError, match=r"repeat.when .* a partition other than own"):
         load_config(None, ["repeat={when: {rows: 5}}"])
-
-
-def a_run(
-    folder: Path, name: str, *, done: bool, age: float = 0.0, config: Config | None = None
-) -> None:
-    (folder / name).mkdir()
-    (folder / name / "config.yaml").write_text((config or load_config(None, [])).to_yaml())
-    os.utime(folder / name / "config.yaml", times=(0, time.time() - age))
-    for file in ("summary.json", "model.safetensors") if done else ():
-        (folder / name / file).write_text("{}")
 
 
 def test_a_run_is_continued_until_the_next_is_due(tmp_path):

@@ -17,12 +17,12 @@ import numpy as np
 import pytest
 import yaml
 
-from hierfl.cli import main
 from hierfl.cli.project import DATA_CHOICES, TASK_CHOICES
 from hierfl.learning.data.datasets import get_dataset_source
 from hierfl.learning.training.tasks import BUILTIN_TASKS
 from hierfl.scaffold.samples import generate_sample_files
 from hierfl.scaffold.write import TEMPLATE_FOLDER
+from tests.unit.scaffold.new_projects import made, run
 
 IMAGES = ("classification", "reconstruction")
 COMBINATIONS = [
@@ -46,20 +46,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setattr(sys, "path", [*sys.path])
     yield tmp_path
     sys.modules.pop("task", None)
-
-
-def run(*arguments: str) -> int:
-    with pytest.raises(SystemExit) as end:
-        main(arguments)
-    assert isinstance(end.value.code, int)
-    return end.value.code
-
-
-def made(monkeypatch: pytest.MonkeyPatch, *options: str) -> Path:
-    """Make a project and enter its folder."""
-    assert run("init", "garden", *options) == 0
-    monkeypatch.chdir("garden")
-    return Path.cwd()
 
 
 def flags(data: str, task: str, machines: str) -> list[str]:

@@ -17,7 +17,7 @@ from hierfl.config import load_config
 from hierfl.config.boards import BOARD_TASKS, list_boards
 from tests.boards import write_gestures
 from tests.manual.pages import ROOT
-from tests.unit.scaffold.test_init import made, run
+from tests.unit.scaffold.new_projects import made, run
 
 
 @pytest.fixture(autouse=True)

@@ -8,13 +8,11 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, get_args
+from typing import get_args
 
 import pytest
 import yaml
-from typer.testing import CliRunner
 
-from hierfl.cli.main import app
 from hierfl.clients.micro.client_modules import CLIENT_FOLDER
 from hierfl.config import Config, load_config, read_config
 from hierfl.config.conflicts import CONFLICTS
@@ -26,6 +24,7 @@ from hierfl.errors import ConfigError
 from hierfl.planning.boards import MIN_HEAP_BYTES, describe_boards, estimate_step_s
 from hierfl.planning.plan import resolve_config
 from tests.boards import HAS_MICROPYTHON, MICROPYTHON, make_topology, write_rows
+from tests.commands import call
 from tests.manual.pages import ROOT
 
 KEYS_WITH_BOARDS = """
@@ -58,12 +57,6 @@ def topology(tmp_path: Path) -> Path:
         write_rows(tmp_path / "data" / name, seed, 30)
     (tmp_path / "topology.yaml").write_text(yaml.safe_dump(keys))
     return tmp_path / "topology.yaml"
-
-
-def call(*arguments: Any, **options: Any) -> str:
-    result = CliRunner().invoke(app, [*map(str, arguments)], catch_exceptions=False, **options)
-    assert result.exit_code == 0, result.output
-    return result.output
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import yaml
 from hierfl.errors import ConfigError
 from tests.boards import make_topology, write_gestures
 from tests.c_boards import build_sketch
-from tests.unit.clients.micro.test_board_topology import call
+from tests.commands import call
 
 SENSORS = r"""
   static int count;

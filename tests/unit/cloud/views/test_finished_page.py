@@ -11,7 +11,7 @@ from hierfl.cloud.views.page.server import serve_finished_page
 from hierfl.config import load_config
 from hierfl.errors import ConfigError
 from tests.unit.cloud.views.events import evaluated, finished
-from tests.unit.cloud.views.test_page import events, get
+from tests.unit.cloud.views.page_client import events, get
 
 SUMMARY = replace(finished().summary, worst=Worst("accuracy", 0.5, "east"))
 

@@ -13,7 +13,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
-from typing import Any
 from xml.etree.ElementTree import fromstring
 
 import pytest
@@ -30,9 +29,8 @@ from hierfl.config.sections import Repeat
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.file_names import RunFiles
 from tests.unit.cloud.views.events import CONFIG, FORECAST, evaluated, finished, step
+from tests.unit.cloud.views.page_client import LIMIT_S, events, get
 from tests.unit.conftest import Run
-
-LIMIT_S = 20
 
 
 @contextmanager
@@ -47,27 +45,6 @@ def page(
         shown = LivePageServer(state, folder, open_page_endpoint(address), controls)
         state.add_views(shown)
         yield shown.url, state
-
-
-def get(url: str, **headers: str) -> tuple[int, str]:
-    request = urllib.request.Request(url, headers=headers)
-    try:
-        with urllib.request.urlopen(request, timeout=LIMIT_S) as answer:
-            return answer.status, answer.read().decode()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
-
-
-def events(url: str) -> Iterator[tuple[str, Any]]:
-    """What a browser is sent."""
-    with urllib.request.urlopen(url, timeout=LIMIT_S) as answer:
-        kind = ""
-        for line in answer:
-            word, _, data = line.decode().rstrip("\n").partition(": ")
-            if word == "event":
-                kind = data
-            elif word == "data":
-                yield kind, json.loads(data)
 
 
 def at(url: str, path: str) -> str:

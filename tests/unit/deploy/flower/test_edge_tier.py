@@ -19,21 +19,9 @@ from hierfl.deploy.flower.tier_settings import (
 )
 from hierfl.errors import ConfigError, format_error
 from hierfl.link.flower_compat import ensure_task_identity
-from tests.system.flower_apps import EMPTY, write_app
+from tests.unit.deploy.flower.tier_app import CLIENT, write
 
 ROOT = Path(__file__).parents[4]
-CLIENT = 'clientapp = "app_parts:client"'
-
-
-def write(folder: Path, table: str | None) -> Path:
-    """An app whose ClientApp is the edge tier's."""
-    app = write_app(folder / "app", EMPTY)
-    file = app / "pyproject.toml"
-    text = file.read_text()
-    if table is not None:
-        text += f"\n[tool.hierfl]\n{table}\n"
-    file.write_text(text)
-    return app
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,19 +11,9 @@ from hierfl.config import Algorithm, Data, Downlink, Quorum, Uplink, load_config
 from hierfl.config.sections import Evaluate, MetricExporters
 from hierfl.deploy.flower.settings import build_topology, check_run_config, read_discovery_settings
 from hierfl.errors import ConfigError
+from tests.unit.deploy.flower.run_config import PYPROJECT, RUN_CONFIG
 
-PYPROJECT = tomllib.loads((Path(hierfl.__file__).parents[1] / "pyproject.toml").read_text())
 EDGES = {"edges": [{"name": "east", "devices": 3}, {"name": "west", "devices": 3}]}
-
-
-def flat(tree: dict[str, Any], path: str = "") -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    for key, value in tree.items():
-        found |= flat(value, f"{path}{key}.") if isinstance(value, dict) else {path + key: value}
-    return found
-
-
-RUN_CONFIG = flat(PYPROJECT["tool"]["flwr"]["app"]["config"])
 
 
 def test_the_defaults_are_the_topologys() -> None:

@@ -9,7 +9,7 @@ import pytest
 from hierfl.deploy.flower.settings import build_topology, read_discovery_settings
 from hierfl.deploy.flower.subtree import build_edge_keys, build_subtree, collect_edge_subtrees
 from hierfl.errors import RunFailed
-from tests.unit.deploy.flower.test_settings import RUN_CONFIG
+from tests.unit.deploy.flower.run_config import RUN_CONFIG
 
 
 def own(**keys: Any) -> Any:

@@ -11,7 +11,7 @@ from hierfl.deploy.flower import edge_tier
 from hierfl.errors import ConfigError
 from hierfl.flower.strategy_checks import check_sources_for_per_node_dp
 from hierfl.link.flower_compat import ensure_task_identity, import_older_module, older_records
-from tests.unit.deploy.flower.test_edge_tier import CLIENT, write
+from tests.unit.deploy.flower.tier_app import CLIENT, write
 
 WRAPPER = "DifferentialPrivacyServerSideFixedClipping"
 IMPORT = f"from flwr.serverapp.strategy import {WRAPPER}"

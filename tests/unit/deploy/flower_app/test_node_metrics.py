@@ -32,8 +32,8 @@ from hierfl.flower.edges.node_metrics import NODE_METRICS_KEY
 from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY, check_sources_for_per_node_dp
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
-from tests.unit.deploy.flower_app.test_edge_app import SEEN, at_edge, context, flat, tree, vector
-from tests.unit.deploy.flower_app.test_edge_app import run as started
+from tests.unit.deploy.flower_app.memory_trees import SEEN, at_edge, context, flat, tree, vector
+from tests.unit.deploy.flower_app.memory_trees import run as started
 
 pytestmark = pytest.mark.usefixtures("calling_pattern")
 

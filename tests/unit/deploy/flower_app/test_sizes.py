@@ -16,7 +16,7 @@ from hierfl.flower import OneBit, onebit
 from hierfl.flower.compression.payloads import COMPRESSED_STYPE
 from hierfl.link.flower_compat import count_payload_bytes
 from hierfl.link.memory_grid import MemoryGrid
-from tests.unit.deploy.flower_app.test_edge_app import flat
+from tests.unit.deploy.flower_app.memory_trees import flat
 
 N = 1000
 

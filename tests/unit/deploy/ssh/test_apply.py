@@ -15,42 +15,18 @@ import yaml
 
 from hierfl.config import Cloud, Config, Edge, load_config
 from hierfl.config.sections import Algorithm, Repeat, Security
-from hierfl.deploy.ssh import fleet as fleet_module
 from hierfl.deploy.ssh import journal, units
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.fleet import HostFleet
-from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
+from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.systemctl import fetch_absent_nodes, report_unit_status
 from hierfl.errors import RunFailed
+from tests.local_host import CONFIG
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users")
-
-CONFIG = Config(cloud=Cloud(address="127.0.0.1:4700"), edges=(Edge(name="east", devices=("pi",)),))
-PROGRAMS = {
-    "ssh": 'for last; do :; done; exec sh -c "$last"',
-    "systemctl": 'echo "$*" >> "$(dirname "$0")/systemctl.log"; echo yes',
-    "journalctl": "",
-    "stat": 'echo "$*" >> "$(dirname "$0")/stat.log"; PATH=/usr/bin:/bin exec stat "$@"',
-}
-
-
-@pytest.fixture
-def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InventoryHost:
-    programs = tmp_path / "bin"
-    programs.mkdir()
-    for name, text in PROGRAMS.items():
-        (programs / name).write_text(f"#!/bin/sh\n{text}\n")
-        (programs / name).chmod(0o755)
-    monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
-    for module in (units, fleet_module):
-        monkeypatch.setattr(module, "SYSTEMD_UNIT_FOLDER", str(tmp_path))
-    monkeypatch.setattr(journal, "PI_VOLATILE_FILE", str(tmp_path / "volatile.conf"))
-    monkeypatch.setattr(journal, "SETTINGS_FILE", str(tmp_path / "journald" / "hierfl.conf"))
-    places = {name: str(tmp_path / name) for name in ("venv", "config", "state")}
-    return InventoryHost(name="here", nodes=("pi",), user="nobody", paths=HostPaths(**places))
 
 
 def told(host: InventoryHost, config: Config = CONFIG) -> list[str]:

@@ -13,7 +13,7 @@ from hierfl.deploy.ssh.trials import data_copies
 from hierfl.deploy.ssh.trials.data_sources import list_copied_paths, select_data_sources
 from hierfl.errors import ConfigError
 from hierfl.learning.runtime import dataset_sources
-from tests.unit.deploy.ssh.test_trial_runner import HOSTS, SWEEP, lab, needs_root  # noqa: F401
+from tests.unit.deploy.ssh.trial_host import HOSTS, SWEEP, needs_root
 
 pytestmark = pytest.mark.usefixtures("lab")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import os
 import shutil
 import tarfile
 from pathlib import Path
@@ -14,98 +13,14 @@ import yaml
 
 import hierfl as api
 from hierfl.config import load_config
-from hierfl.deploy.ssh import ssh, units
+from hierfl.deploy.ssh import units
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.ssh import HostUnreachable
-from hierfl.deploy.ssh.trials import layout, machine, runner
+from hierfl.deploy.ssh.trials import layout, runner
 from hierfl.deploy.ssh.trials.archives import unpack_trial_archive
 from tests.system.harness import ROOT
-from tests.unit.report.test_figures import write_run
-
-needs_root = pytest.mark.skipif(
-    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root can give files to users"
-)
-
-PROGRAMS = {
-    "ssh": """
-[ ! -e $LAB/off ] || { echo "No route to host" >&2; exit 255; }
-echo >> $LAB/logins
-for last; do :; done
-login=$(wc -l < $LAB/logins)
-[ ! -e $LAB/at-login ] || . $LAB/at-login
-SSH_CONNECTION="127.0.0.9 50000 127.0.0.2 22" exec sh -c "$last"
-""",
-    "systemctl": """
-case $1 in list-units) cat $LAB/active ;; --version) cat $LAB/version ;; esac 2>/dev/null
-""",
-    "runuser": 'shift 3; exec "$@"',  # other users cannot enter the test's folder
-    "systemd-run": """
-echo "$*" >> $LAB/systemd-run.log
-for word; do
-  case $word in
-    --property=StandardOutput=*) output=${word#*append:} ;;
-    --property=StandardError=*) errors=${word#*append:} ;;
-    --property=ExecStopPost=*) last=${word#*Post=} ;;
-    --*) ;;
-    *) break ;;
-  esac
-  shift
-done
-SERVICE_RESULT=success
-"$@" >> $output 2>> $errors < /dev/null
-EXIT_STATUS=$?
-[ $EXIT_STATUS = 0 ] || SERVICE_RESULT=exit-code
-export SERVICE_RESULT EXIT_STATUS
-eval "$last"
-""",
-    "python": f"""
-[ $1 != -c ] || {{ echo python {api.__version__}; exit; }}
-echo "$4 $7 was here" >&2
-if [ $4 = cloud ]; then
-  basename $7 >> $LAB/started
-  ls $7 >> $LAB/found
-  cp $5 $LAB/topology-of-host.yaml
-  cp $LAB/result/metrics.jsonl $7
-  if [ -e $LAB/fails-$(basename $7) ]; then echo "error: digits is missing" >&2; exit 1; fi
-  cp $LAB/result/* $7
-  echo "trained into $7"
-elif [ -e $LAB/fails-$7 ]; then exit 1; fi
-""",
-}
-
-TREE = "data: {dataset: digits}\nedges: [{name: a, devices: 2, min_devices: 1}]\n"
-SWEEP = ("sweep", "tree.yaml", "--grid", "seed=1,2", "--out", "out")
-HOSTS = ("--hosts", "hosts.yaml")
-
-
-@pytest.fixture
-def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The host's folder; the current one has tree.yaml and hosts.yaml."""
-    lab = tmp_path / "lab"
-    for name in ("bin", "run", "units"):
-        (lab / name).mkdir(parents=True)
-    for name, text in PROGRAMS.items():
-        (lab / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
-        (lab / "bin" / name).chmod(0o755)
-    monkeypatch.setenv("PATH", f"{lab / 'bin'}:{os.environ['PATH']}")
-    monkeypatch.setenv("LAB", str(lab))
-    monkeypatch.setattr(units, "SYSTEMD_UNIT_FOLDER", str(lab / "units"))
-    monkeypatch.setattr(machine, "RUNTIME_FOLDER", str(lab / "run"))
-    monkeypatch.setattr("hierfl.experiments.search.write_sweep_plot", lambda *_: "")
-    monkeypatch.setattr("hierfl.experiments.comparison.write_comparison_plot", lambda *_: "")
-    monkeypatch.setattr(ssh, "RETRY_DELAYS_S", (0.01, 0.01))
-    write_run(lab / "result", [0.5, 0.9])
-    host = {
-        "name": "hub",
-        "nodes": ["cloud", "a", "a-0", "a-1"],
-        "user": "nobody",
-        "python": str(lab / "bin" / "python"),
-        "paths": {name: str(lab / name) for name in ("venv", "config", "state")},
-    }
-    (tmp_path / "hosts.yaml").write_text(yaml.dump({"hosts": [host], "reconnect_timeout": 0.1}))
-    (tmp_path / "tree.yaml").write_text(TREE)
-    monkeypatch.chdir(tmp_path)
-    return lab
+from tests.unit.deploy.ssh.trial_host import HOSTS, SWEEP, needs_root
+from tests.unit.run_folders import write_run
 
 
 def list_started(lab: Path) -> list[str]:

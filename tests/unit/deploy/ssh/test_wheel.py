@@ -17,7 +17,7 @@ from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.package import build_running_wheel, list_package_files
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.package_paths import SOURCE_DIR
-from tests.unit.deploy.ssh.test_apply import CONFIG
+from tests.local_host import CONFIG
 
 
 def read_wheel(content):

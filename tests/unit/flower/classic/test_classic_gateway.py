@@ -1,7 +1,5 @@
 """Calls of `FlowerService.Join` at an `OpenGrid`, made with Flower's own protobuf classes."""
 
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from queue import SimpleQueue
 
 import grpc
@@ -13,50 +11,12 @@ from flwr.common import serde
 from flwr.compat.common import recorddict_compat as compat
 from flwr.proto.transport_pb2 import ClientMessage, ServerMessage
 
-from hierfl.flower.classic.records import JOIN_METHOD
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
-from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.link import frames
 from tests.unit.flower.classic.edge_tree import LIMIT_S, wait_until
-
-WEIGHTS = np.random.default_rng(0).normal(size=20_000).astype("f4")
-
-
-class Cluster(ExitStack):
-    """An open grid with room for two children, and the calls that a test makes to it."""
-
-    def __init__(self, **options):
-        super().__init__()
-        self.grid = OpenGrid("127.0.0.1:0", 2)
-        self.pool = self.enter_context(ThreadPoolExecutor())
-        self.address = self.enter_context(self.grid.link).open(**options)
-
-    def call(self):
-        """Return a new call, and the function that writes to it."""
-        results = SimpleQueue()
-        self.callback(results.put, None)
-        channel = grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)])
-        join = self.enter_context(channel).stream_stream(
-            JOIN_METHOD, response_deserializer=ServerMessage.FromString
-        )
-        call = join(iter(results.get, None), timeout=LIMIT_S)
-        self.callback(call.cancel)  # also keeps it from the garbage collector
-        return call, results.put
-
-    def join(self):
-        count = len(self.grid.get_node_ids())
-        call = self.call()
-        wait_until(lambda: len(self.grid.get_node_ids()) > count)
-        return call
-
-    def train(self, grid=None):
-        """Return the future replies of all clients."""
-        instruction = fl.FitIns(fl.ndarrays_to_parameters([WEIGHTS]), {})
-        content = compat.fitins_to_recorddict(instruction, True)
-        messages = [Message(content, node, "train") for node in self.grid.get_node_ids()]
-        return self.pool.submit((grid or self.grid).send_and_receive, messages, timeout=LIMIT_S)
+from tests.unit.flower.classic.gateway_cluster import WEIGHTS, Cluster
 
 
 @pytest.fixture

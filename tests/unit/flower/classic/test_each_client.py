@@ -18,7 +18,7 @@ from tests.unit.flower.classic.edge_tree import (
     make_result,
     wait_until,
 )
-from tests.unit.flower.classic.test_classic_gateway import WEIGHTS
+from tests.unit.flower.classic.gateway_cluster import WEIGHTS
 
 
 @pytest.fixture(autouse=True)

@@ -4,31 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from hierfl.flower import OneBit, onebit
+from hierfl.flower import OneBit
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
-from hierfl.link.memory_grid import MemoryGrid
-from hierfl.link.responder import RequestResponder
-from tests.unit.flower.flat.test_onebit import _quiet  # noqa: F401
+from tests.unit.flower.flat.federation import federate
 
 SPREADS = np.array([500, 30, 4, 1, 0.1, 0.02], np.float32)
 FIRST = [np.zeros(6, "f4"), np.ones(6, "f4"), np.ones((6, 400), "f4")]
-
-
-def federate(strategy, first, fit, mods=(), rounds=12) -> list[np.ndarray]:
-    app = ClientApp(mods=[*mods, onebit()])
-
-    @app.train()
-    def train(message, context):
-        arrays = ArrayRecord(fit(message.content["arrays"].to_numpy_ndarrays(), context.node_id))
-        content = RecordDict({"arrays": arrays, "m": MetricRecord({"num-examples": 1})})
-        return Message(content, reply_to=message)
-
-    nodes = {f"n{n}": RequestResponder(app, Context(1, n, {}, RecordDict(), {})) for n in (1, 2)}
-    return strategy.start(MemoryGrid(nodes), ArrayRecord(first), rounds).arrays.to_numpy_ndarrays()
 
 
 def move_statistics(arrays, node):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any
@@ -35,12 +34,6 @@ pytestmark = pytest.mark.usefixtures("calling_pattern")
 NODES = 3
 STEP = 0.1
 SHAPES = {"weight": (20, 30), "bias": (20,), "norm.running_var": (20,), "count": ()}
-
-
-@pytest.fixture(autouse=True)
-def _quiet(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Flower logs ten lines a round."""
-    monkeypatch.setattr(logging.getLogger("flwr"), "disabled", True)
 
 
 def model() -> ArrayRecord:

@@ -8,8 +8,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from hierfl.flower import OneBit
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
-from tests.unit.flower.flat.test_exact_vectors import federate
-from tests.unit.flower.flat.test_onebit import _quiet  # noqa: F401
+from tests.unit.flower.flat.federation import federate
 
 FIRST, DIRECTION = np.random.default_rng(0).standard_normal((2, 40, 100), np.float32)
 TARGET = FIRST + 0.2 * DIRECTION

@@ -12,7 +12,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.proxy import find_environment_proxy
 from hierfl.tls.authority import make_certificates
 from hierfl.tls.identity import NodeIdentity
-from tests.link.test_proxy import Proxy
+from tests.link.http_proxy import Proxy
 from tests.link.trees import LIMIT_S, echoing, say, text
 from tests.ports import reserve_address
 

@@ -19,7 +19,7 @@ from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.training.evaluation import evaluate_model
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.tasks import Reconstruction
-from tests.unit.learning.test_missing_values import Last
+from tests.unit.learning.probe_predictors import Last
 
 LONG = {"time": "time", "sensor": "sensor", "value": "value", "step": "1min"}
 ALL = np.arange(600)

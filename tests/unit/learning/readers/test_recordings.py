@@ -9,40 +9,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hierfl.config import make_config
 from hierfl.config.data_section import Csv
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.inference import predict_tables
-from hierfl.learning.inference.base_predictor import BasePredictor
-from hierfl.learning.training.node_data import load_node_data
 from hierfl.scaffold.detect import DataChoices, detect_data
+from tests.unit.learning.probe_predictors import FirstValuePredictor
+from tests.unit.learning.readers.recordings import (
+    list_windows,
+    load,
+    make_readings,
+    make_times,
+    write_table,
+)
 
 LONG = {"time": "at", "sensor": "name", "value": "value", "step": "1s"}
-
-
-def write_table(file, **columns):
-    file.parent.mkdir(parents=True, exist_ok=True)
-    rows = [columns, *zip(*columns.values(), strict=True)]
-    file.write_text("".join(",".join(map(str, row)) + "\r\n" for row in rows))
-
-
-def make_times(rows, start=0, step_ms=20):
-    return np.datetime64("2025-01-01T00:00:00.000") + (start + np.arange(rows)) * step_ms
-
-
-def load(root, csv, task="classification", **data):
-    keys = {"root": str(root), "dataset": {"csv": csv}, "partition": {"kind": "own"}, **data}
-    edges = [{"name": "edge", "devices": ["pi-1"]}]
-    config = make_config({"task": task, "model": "cnn-1d", "data": keys, "edges": edges})
-    return load_node_data(config, "pi-1")
-
-
-def list_windows(loaded, samples):
-    """Return the values of the only feature in each window, and the window's class."""
-    inputs, targets = samples.get_batch(slice(None))
-    classes = [loaded.data.labels[target] for target in targets]
-    return [*zip(inputs[:, :, 0].int().tolist(), classes, strict=True)]
 
 
 @pytest.mark.some(1)
@@ -117,10 +98,6 @@ def test_a_stride_thins_out_a_forecast(tmp_path):
 def test_keys_that_do_not_fit_are_refused(tmp_path, csv, data, key):
     with pytest.raises(ConfigError, match=key):
         load(tmp_path, csv, **data)
-
-
-def make_readings(rows, seed=0):
-    return np.random.default_rng(seed).normal(size=rows).round(3)
 
 
 LABELS = np.repeat(["walk", "sit", "walk"], 300)
@@ -236,16 +213,6 @@ def test_class_folders_go_through_init_run_evaluate_and_predict(hierfl):
     assert "no targets" in hierfl("evaluate", "run", "--data", "new.csv").out
     rows = hierfl("predict", "run", "new.csv").out.splitlines()[1:]
     assert [row.split(",")[1] for row in rows] == ["", "", "", "up", "up"]
-
-
-class FirstValuePredictor(BasePredictor):
-    """Shows where each window begins."""
-
-    def score_array(self, inputs):
-        return {"first": inputs[:, 0, 0]}
-
-    def score_unnamed_inputs(self, inputs):
-        raise NotImplementedError
 
 
 def test_followed_recordings_grow_side_by_side_and_can_be_replaced(tmp_path, monkeypatch):

@@ -13,8 +13,8 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
 from hierfl.learning.inference import predict_tables
 from hierfl.scaffold.detect import DataChoices, detect_data
-from tests.unit.learning.readers.test_recordings import (
-    FirstValuePredictor,
+from tests.unit.learning.probe_predictors import FirstValuePredictor
+from tests.unit.learning.readers.recordings import (
     list_windows,
     load,
     make_readings,

@@ -16,11 +16,11 @@ from hierfl.deploy.flower.polling import grid, run, run_monitor
 from hierfl.deploy.flower.settings import read_discovery_settings
 from hierfl.errors import RunFailed
 from tests.class_loaders import read_answers
+from tests.otlp_collector import collector, points
 from tests.system.harness import summary
-from tests.unit.cloud.test_exporters import collector, points
 from tests.unit.conftest import Run
 from tests.unit.deploy.flower.local_superlink import LocalSuperLink, NodeConfig
-from tests.unit.deploy.flower.test_settings import RUN_CONFIG
+from tests.unit.deploy.flower.run_config import RUN_CONFIG
 
 TREE = {
     "cloud": ["east", "west"],

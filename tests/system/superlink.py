@@ -1,0 +1,89 @@
+"""Flower's own deployment on this machine: one SuperLink, its SuperNodes and an example app."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from tests.ports import reserve_ports
+from tests.system.harness import ENVIRONMENT, LIMIT_S
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "flower-app"
+
+
+def tool(name: str) -> str:
+    """Return the path of one of Flower's commands."""
+    return str(Path(sys.executable).parent / name)
+
+
+@contextmanager
+def flower(tmp_path: Path, nodes: int) -> Iterator[dict[str, str]]:
+    """Start a SuperLink and SuperNodes; yield the environment in which `here` is their name.
+
+    Without nodes, the SuperLink runs Flower's simulation.
+    """
+    home = tmp_path / "flower"
+    home.mkdir()
+    port, *node_ports = reserve_ports(1 + nodes)
+    address = f"127.0.0.1:{port}"
+    (home / "config.toml").write_text(
+        f'[superlink]\ndefault = "here"\n[superlink.here]\naddress = "{address}"\ninsecure = true\n'
+    )
+    environment = ENVIRONMENT | {
+        "FLWR_HOME": str(home),
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
+    with ExitStack() as running, (home / "log").open("wb") as log:
+
+        def start(*command: str) -> None:
+            process = subprocess.Popen(
+                command, env=environment, stdout=log, stderr=log, start_new_session=True
+            )
+            running.callback(end, process)
+
+        start(
+            tool("flower-superlink"),
+            "--insecure",
+            "--port",
+            str(port),
+            "--disable-runtime-dependency-installation",
+            *([] if nodes else ["--simulation"]),
+        )
+        wait_for_port(port)
+        for index in range(nodes):
+            start(
+                tool("flower-supernode"),
+                "--insecure",
+                "--superlink",
+                address,
+                "--port",
+                str(node_ports[index]),
+                "--node-config",
+                f"partition-id={index} num-partitions={nodes}",
+            )
+        yield environment
+
+
+def end(process: subprocess.Popen[bytes]) -> None:
+    """End a process and what it has started."""
+    os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+def wait_for_port(port: int) -> None:
+    """Wait until somebody listens."""
+    deadline = time.monotonic() + LIMIT_S
+    while True:
+        try:
+            socket.create_connection(("127.0.0.1", port)).close()
+            return
+        except ConnectionRefusedError:
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
