@@ -21,8 +21,9 @@ from hierfl.clients.cluster_prefetch import MAX_PREFETCHED_VALUES, ClusterPrefet
 from hierfl.clients.device import TrainingDevice
 from hierfl.clients.device import make_device_app as device_app
 from hierfl.clients.edge_gate import EdgeGate
-from hierfl.clients.main import load_previous_model, save_device_model
 from hierfl.clients.masked import make_vote_handler
+from hierfl.clients.model_saving import save_device_model
+from hierfl.clients.previous_model import load_previous_model
 from hierfl.clients.shared_replica import SharedModel
 from hierfl.cloud.initial_state import CloudInitialState, FormerModel
 from hierfl.cloud.training import make_server_app

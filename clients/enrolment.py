@@ -1,0 +1,127 @@
+"""A device's calls to its edge before a run: it describes its data, or says why it sits out."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+
+from hierfl.clients.edge_search import EdgeSearch
+from hierfl.clients.masked import enrol_masked
+from hierfl.config import Config
+from hierfl.config.environment import EnvironmentFingerprint
+from hierfl.datastats.data_warnings import compute_data_marks
+from hierfl.datastats.facts import Facts
+from hierfl.errors import (
+    HierflError,
+    PeerRefused,
+    format_error,
+)
+from hierfl.learning.data.readers.files import TooManyDamagedFilesError
+from hierfl.learning.training.node_data import (
+    NodeData,
+    require_facts,
+)
+from hierfl.link.connector import ParentConnector
+from hierfl.link.enrolment_client import EnrolmentClient
+from hierfl.link.environment_query import query_environment
+from hierfl.link.options import ChildOptions, make_options_by_edge
+from hierfl.rounds.enrolment import enrol_with_facts
+from hierfl.tls.identity import NodeIdentity
+
+log = logging.getLogger("hierfl.clients.main")  # users filter a device's log by this name
+
+FAILURE_REPORT_TIMEOUT_S = 3.0
+"""Seconds for which a failing device tries to report the failure to its edge."""
+
+
+def enrol_or_skip_run(
+    config: Config, name: str, data: NodeData, upstream: ChildOptions, identity: NodeIdentity | None
+) -> Facts | None:
+    """Enrol a device, and return the facts of all nodes; with `repeat`, None if it is refused."""
+    try:
+        own_facts = require_facts(data)
+
+        def enrol_at_edge(edge: str, options: ChildOptions) -> Facts:
+            client = EnrolmentClient(**options)
+            if config.is_masked:
+                # A guest's statistics are not added, so it has no cluster there.
+                cluster = config.tree.clusters[edge] if edge == config.tree.parent_of(name) else ()
+                return enrol_masked(client, own_facts, name, edge, cluster, identity, data.remarks)
+            marks: list[bytes] = []
+            if config.privacy is None:
+                marks = compute_data_marks(client.query_parent().key, data.digest)
+            return enrol_with_facts(client, own_facts, data.remarks, marks)
+
+        if config.failover is None:
+            return enrol_at_edge(config.tree.parent_of(name), upstream)
+        return EdgeSearch(
+            make_options_by_edge(config, upstream, identity),
+            enrol_at_edge,
+            lambda options: EnrolmentClient(**options).is_parent_ready(),
+            config.failover.after,
+        ).run()
+    except PeerRefused as error:
+        if config.repeat is None:
+            raise
+        log_skipped_run(name, error)
+        return None
+
+
+def query_classes(config: Config, upstream: ChildOptions, identity: NodeIdentity | None) -> bytes:
+    """Return the cloud's order of a shared data set's classes; see `adopt_classes`."""
+    if config.failover is None:
+        common = query_environment(ParentConnector(**upstream))
+    else:
+        common = EdgeSearch(
+            make_options_by_edge(config, upstream, identity),
+            lambda edge, options: query_environment(ParentConnector(**options)),
+            lambda options: False,  # an edge that works answers at once
+            config.failover.after,
+        ).run()
+    return EnvironmentFingerprint.from_text(common).classes.encode()
+
+
+@contextmanager
+def announce_loading(config: Config, upstream: Mapping[str, ChildOptions]) -> Iterator[None]:
+    """Tell edges that would begin without these devices that they are loading their data."""
+    one_per_edge = {options["address"]: options for options in upstream.values()}
+    with ExitStack() as calls:
+        for options in one_per_edge.values() if config.failover or config.repeat else ():
+            calls.enter_context(EnrolmentClient(**options).report_progress(lambda: [b"loading"]))
+        yield
+
+
+def load_data_or_skip_run(
+    config: Config, name: str, upstream: ChildOptions, load: Callable[[str], NodeData]
+) -> NodeData | None:
+    """Load a device's own data. Report a failure to the edge; with `repeat`, return None then."""
+    try:
+        return load(name)
+    except HierflError as error:
+        # The error can quote cells of the device's files, which must not leave the device.
+        reason = "its data cannot be used; its log says why"
+        if isinstance(error.__cause__, TooManyDamagedFilesError) and config.privacy is None:
+            reason = error.__cause__.message
+        report_absence(config, upstream, reason)
+        if config.repeat is None:
+            raise
+        log_skipped_run(name, error)
+        return None
+
+
+def report_absence(config: Config, upstream: ChildOptions, reason: str) -> None:
+    """Tell a device's edge, during the enrolment, that the device takes no part in the run."""
+    if config.repeat is not None:
+        EnrolmentClient(**upstream).sit_out(reason)
+        return
+    # The process may be about to exit: an unreachable edge must not delay or hide the error.
+    options = upstream.copy()
+    options["patience"] = FAILURE_REPORT_TIMEOUT_S
+    with suppress(HierflError):
+        EnrolmentClient(**options).sit_out(reason)
+
+
+def log_skipped_run(name: str, error: HierflError) -> None:
+    """Log the error because of which a device takes no part in this run."""
+    log.error("%s sits out this run: %s", name, format_error(error))

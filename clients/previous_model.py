@@ -1,0 +1,60 @@
+"""Lets a device begin a run with the model that it has saved in an earlier one."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+
+from hierfl.config import Config
+from hierfl.errors import (
+    HierflError,
+)
+from hierfl.file_names import NodeFiles, RunFiles
+from hierfl.learning.training.setup import (
+    build_flat_model,
+)
+from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.learning.training.warm_start import WarmStart, use_former_scaling
+from hierfl.link.pause import read_model_hash
+from hierfl.runs.adapted_folder import find_common_model
+
+log = logging.getLogger("hierfl.clients.main")  # users filter a device's log by this name
+
+
+def load_previous_model(config: Config, trainer: DeviceTrainer, name: str, state: Path) -> None:
+    """Load the model that a device saved in the previous run, if it exists and still fits.
+
+    The device thus continues with its personal parameters, and need not be sent the shared ones.
+    Without `repeat`, this is the device's model of the run in `start_from`.
+    """
+    if config.repeat is None:
+        # Stored runs, which share the buffers, began with new personal parameters.
+        if config.start_from is not None and config.personal and not config.personal_buffers:
+            _load_personal_start(config, trainer, config.start_from, name, state)
+        return
+    state_folders = [state]
+    if config.start_from is not None:  # `hierfl run` has a state folder in each run folder
+        state_folders.append(config.start_from.parent / state.name)
+    for last in (find_common_model(NodeFiles(place, name).model) for place in state_folders):
+        if last.exists():
+            with suppress(HierflError):
+                WarmStart(config, trainer.task, build_flat_model).load_into(trainer.model, last)
+                use_former_scaling(config, trainer, last)
+            return
+
+
+def _load_personal_start(
+    config: Config, trainer: DeviceTrainer, start: Path, name: str, state: Path
+) -> None:
+    """Load the device's model of the run that `start` belongs to, or warn that there is none."""
+    run_folder = start.parent if start.is_file() else start
+    run_hashes = {read_model_hash(file) for file in run_folder.glob("*.json")} - {""}
+    for place in (run_folder / RunFiles.CHECKPOINTS, state):
+        folder = find_common_model(NodeFiles(place, name).model)
+        # The state folder has the model of the device's last run, which may be another one.
+        if read_model_hash(folder / RunFiles.DESCRIPTION) in run_hashes:
+            with suppress(HierflError):
+                WarmStart(config, trainer.task, build_flat_model).load_into(trainer.model, folder)
+                return
+    log.warning("%s has no model that fits %s: its personal parameters are reset", name, start)
