@@ -108,7 +108,7 @@ def run_cloud_node(
         fingerprint = compute_model_fingerprint(config, initial.model, initial.task.facts)
         nodes = observers.make_node_recorder(grid)
         with grid, observers.track_link(grid), observers.measure_cloud_costs():
-            address = grid.open(
+            address = grid.start_listening(
                 model=fingerprint,
                 run=initial.run_id,
                 max_frame=initial.plan.max_frame_bytes,

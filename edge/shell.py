@@ -133,7 +133,7 @@ class EdgeShell(ABC):
             return
         # Another process may have taken the address since `startup` checked it.
         wait_for_address(self._downstream["address"])
-        self._grid.open(
+        self._grid.start_listening(
             model=welcome.model, run=welcome.run, max_frame=max_frame, common=welcome.common
         )
         self._presence.force_next_report()  # the parent learns whom this node waits for

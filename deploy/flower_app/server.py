@@ -157,7 +157,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         observers.measure_cloud_costs(),
         _track_votes(config, grid, state, rounds),
     ):
-        address = grid.open(
+        address = grid.start_listening(
             model=fingerprint_app_code(flower_app.folder),
             run=journal.run,
             common=fingerprint_app(config, flower_app).to_text(),

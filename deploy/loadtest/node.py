@@ -151,7 +151,7 @@ def run_load_test_cloud(
         print(line, end=end, file=sys.stderr, flush=True)
 
     with LinkGrid(**make_parent_options(config, CLOUD)) as grid:
-        grid.open(run=run, max_frame=plan.max_frame_bytes)
+        grid.start_listening(run=run, max_frame=plan.max_frame_bytes)
         if missing := grid.wait_for_children(timeout):
             raise RunFailed(f"{missing[0]} did not connect")
         freeze_heap()

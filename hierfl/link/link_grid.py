@@ -104,11 +104,12 @@ class LinkGrid(BaseGrid, StreamHandler):
         max_frame: int = MAX_FRAME_BYTES,
         common: str = "",
     ) -> str:
-        """Listen, and return the address with the port that was bound.
+        """Prepare Flower's strategies for this grid, listen, and return the address with its port.
+
+        From now on, `Strategy.start` waits for replies on hierfl's grids instead of polling.
 
         Args:
-            model: fingerprint of the model; a child with another one is refused. Without one, the
-                grid serves Flower code, and `Strategy.start` is patched to wait instead of polling.
+            model: fingerprint of the model; a child with another one is refused.
             run: the run's identifier; by default a new one.
             max_frame: the longest frame that is accepted, in bytes.
             common: the cloud's `EnvironmentFingerprint.to_text`, with which children are compared.
@@ -116,8 +117,18 @@ class LinkGrid(BaseGrid, StreamHandler):
         Raises:
             LinkError: if the address cannot be bound now.
         """
-        if not model:
-            patch_strategy_start()
+        patch_strategy_start()
+        return self.start_listening(model=model, run=run, max_frame=max_frame, common=common)
+
+    def start_listening(
+        self,
+        *,
+        model: str = "",
+        run: str | None = None,
+        max_frame: int = MAX_FRAME_BYTES,
+        common: str = "",
+    ) -> str:
+        """Like `open`, but leave Flower unpatched; for hierfl's own cloud and edges."""
         run = run or uuid.uuid4().hex
         self._make_welcome = partial(
             frames.encode_welcome, run=run, model=model, max_frame=max_frame, common=common

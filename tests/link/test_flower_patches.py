@@ -16,16 +16,18 @@ def flower_start(monkeypatch):
     return Strategy.start
 
 
-def test_the_grids_of_a_federation_that_votes_leave_flower_alone(flower_start):
+@pytest.mark.parametrize("model", ["", "fingerprint"])
+def test_the_grids_of_a_federation_that_votes_leave_flower_alone(flower_start, model):
     MemoryGrid({})
     with LinkGrid("127.0.0.1:0", ["east"]) as grid:
-        grid.open(model="fingerprint")
+        grid.start_listening(model=model)
     assert Strategy.start is flower_start
 
 
-def test_a_users_grid_and_a_server_app_share_one_wrapper(flower_start):
+@pytest.mark.parametrize("model", ["", "fingerprint"])
+def test_a_users_grid_and_a_server_app_share_one_wrapper(flower_start, model):
     with LinkGrid("127.0.0.1:0", ["node"]) as grid:
-        grid.open()
+        grid.open(model=model)
     patched = Strategy.start
     assert patched is not flower_start
     strategy = FedAvg()

@@ -58,7 +58,7 @@ VICTIMS = {"device": "east-1", "edge": "east", "cloud": "cloud"}
 OWN = {
     ("device", "before hello"): ("east-1", "hierfl.link.frames:encode_hello@1:before"),
     ("edge", "before hello"): ("east", "hierfl.link.frames:encode_hello@1:before"),
-    ("cloud", "before hello"): ("cloud", "hierfl.link.link_grid:LinkGrid.open@1:after"),
+    ("cloud", "before hello"): ("cloud", "hierfl.link.link_grid:LinkGrid.start_listening@1:after"),
     ("device", "with its vote unsent"): (
         "west-0",
         "hierfl.clients.device:TrainingDevice._compute_ballot@7:after",
