@@ -174,7 +174,7 @@ class CloudInitialState:
         stores_facts = enrol is not None or bool(data.shared_classes)
         stored = load_global_facts(enrolment_store.join_run(run)) if stores_facts else None
         if stored is not None:
-            data = adopt_classes(data, stored.to_bytes(with_profile=True), CLOUD)
+            data = adopt_classes(data, stored.to_bytes(with_numbering=True), CLOUD)
         elif not resumed_run:
             data = keep_start_classes(config, data)
         facts = require_facts(data) if enrol is None else stored or enrol(data)

@@ -143,7 +143,7 @@ def _check_nodes(config: Config, stored: StoredRun) -> None:
     data = load_node_data(config)
     facts = load_global_facts(stored.open_checkpoints(f"{CLOUD}.enrolment"))
     if not config.data.is_own:
-        data = adopt_classes(data, facts.to_bytes(with_profile=True)) if facts else data
+        data = adopt_classes(data, facts.to_bytes(with_numbering=True)) if facts else data
         facts = require_facts(data)
     elif facts := facts or read_run_facts(stored.folder):
         stored.check_own_data(CLOUD, data, facts)

@@ -369,8 +369,13 @@ class Facts:
         unknown = [label for label in other.labels if normalize_class_name(str(label)) not in known]
         return sorted(unknown, key=str)
 
-    def to_bytes(self, with_profile: bool = False) -> bytes:
-        """Serialize this summary as JSON; releases up to 0.3.0 read it only without `profile`."""
+    def to_bytes(self, with_profile: bool = False, *, with_numbering: bool = False) -> bytes:
+        """Serialize this summary as JSON; releases up to 0.3.0 read it only without the options.
+
+        Args:
+            with_profile: whether to write the whole summary, with `profile` and `numbering`.
+            with_numbering: whether to write `numbering` even without `profile`.
+        """
         tree = {name: value for name, value in vars(self).items() if value is not None}
         for key in ("categories", "counts"):  # the first release does not know them
             if not tree[key]:
@@ -381,14 +386,11 @@ class Facts:
             tree[key] = dict(vars(tree[key]))
             if not tree[key]["missing"]:
                 del tree[key]["missing"]
-        if numbering := tree.pop("numbering", None):
-            # Releases up to 0.7.0 refuse unknown keys of a summary, but ignore those of a profile.
-            tree["profile"] = {
-                **(vars(self.profile) if self.profile else {}),
-                "numbering": numbering,
-            }
         if not with_profile:
             tree.pop("profile", None)
+        if not (with_profile or with_numbering):
+            tree.pop("numbering", None)
+        _nest_numbering(tree)
         return json.dumps(tree, separators=(",", ":"), allow_nan=False, default=vars).encode()
 
     @classmethod
@@ -402,12 +404,28 @@ class Facts:
             tree = json.loads(data)
             if not isinstance(tree, dict) or not tree.keys() <= cls.__dataclass_fields__.keys():
                 raise ValueError("unknown keys")
-            if isinstance(profile := tree.get("profile"), dict) and "numbering" in profile:
-                tree["numbering"] = profile.pop("numbering")
-                tree["profile"] = profile or None
+            _unnest_numbering(tree)
             return _check_consistency(validate_json_value(cls, tree))
         except (ValueError, RecursionError) as error:
             raise PayloadError(f"the data summary is malformed: {str(error)[:200]}") from None
+
+
+def _nest_numbering(tree: dict[str, Any]) -> None:
+    """Move `numbering` to its place in the released JSON format, below the key "profile".
+
+    The two are unrelated. But releases up to 0.7.0 refuse unknown keys of a summary and ignore
+    those of a profile, and later releases have stored the numbering there.
+    """
+    if numbering := tree.pop("numbering", None):
+        profile = vars(tree["profile"]) if "profile" in tree else {}
+        tree["profile"] = {**profile, "numbering": numbering}
+
+
+def _unnest_numbering(tree: dict[str, Any]) -> None:
+    """Undo `_nest_numbering` in a parsed summary."""
+    if isinstance(profile := tree.get("profile"), dict) and "numbering" in profile:
+        tree["numbering"] = profile.pop("numbering")
+        tree["profile"] = profile or None
 
 
 def _check_consistency(facts: Facts) -> Facts:

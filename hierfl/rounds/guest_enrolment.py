@@ -11,7 +11,6 @@ import json
 import logging
 import time
 from contextlib import suppress
-from dataclasses import replace
 
 from hierfl.config import Config
 from hierfl.config.reach import EdgeReach
@@ -45,13 +44,8 @@ def encode_guest_summaries(config: Config, enrolment: EnrolmentServer) -> bytes:
         merged = merge_facts(group)
         if config.is_masked:  # a device masks its statistics only for its own edge
             merged = merged.without_samples()
-        groups[edge] = ([*group], _encode_facts(merged).decode())
+        groups[edge] = ([*group], merged.to_bytes(with_numbering=True).decode())
     return _PREFIX + json.dumps(groups).encode()
-
-
-def _encode_facts(facts: Facts) -> bytes:
-    """Return a summary with the numbering of its classes, but without the long ranges."""
-    return replace(facts, profile=None).to_bytes(with_profile=True)
 
 
 class GuestSummaries:
@@ -93,7 +87,7 @@ class GuestSummaries:
             covered, facts = self._collect_groups(edge)
             if facts and (is_settled or covered >= {*devices} - self._tree.later):
                 group = find_largest_compatible_group(facts, None)
-                summaries[edge] = _encode_facts(merge_facts(group))
+                summaries[edge] = merge_facts(group).to_bytes(with_numbering=True)
         return summaries
 
     def _collect_groups(self, edge: str) -> tuple[set[str], dict[str, Facts]]:
