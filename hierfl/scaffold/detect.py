@@ -21,8 +21,9 @@ from hierfl.learning.data.readers.column_roles import ColumnRoles
 from hierfl.learning.data.readers.file_classes import list_classes
 from hierfl.learning.data.readers.files import filter_visible_paths, walk_files
 from hierfl.learning.data.readers.images import SPLIT_FOLDER_NAMES
-from hierfl.learning.data.readers.registry import BUILT_IN_READERS, load_reader_class
+from hierfl.learning.data.readers.registry import BUILT_IN_READERS
 from hierfl.learning.runtime.user_code import guard_user_code
+from hierfl.scaffold.proposals.readers import load_proposing_reader
 from hierfl.scaffold.proposals.table_proposal import has_table_text
 from hierfl.units import format_count
 
@@ -71,7 +72,7 @@ class DetectedData:
     @property
     def reader_class(self) -> type[Reader]:
         """The reader of the detected format."""
-        return load_reader_class(self.format)
+        return load_proposing_reader(self.format)
 
     @property
     def task(self) -> str:
@@ -109,7 +110,7 @@ def detect_data(
     format_name, files = _find_dominant_format(root, pattern, choices)
     if not files:
         return None
-    reader_class = load_reader_class(format_name)
+    reader_class = load_proposing_reader(format_name)
     selected_files = [*reader_class.select_files(files)]
     files = _skip_loose_files(root, selected_files, choices)
     relative_parts = [path.relative_to(root).parts for path in files]
@@ -160,12 +161,12 @@ def _find_dominant_format(root: Path, pattern: str, choices: DataChoices) -> tup
     If no file is recognized, tables can have any suffix.
     """
     readers = {
-        name: reader_class
+        name: load_proposing_reader(name)
         for name, reader_class in BUILT_IN_READERS.items()
         if not pattern or reader_class.is_detected_in_project_folder
     }
     if choices.format is not None:
-        readers = {choices.format: load_reader_class(choices.format)}
+        readers = {choices.format: load_proposing_reader(choices.format)}
     names = sorted(readers, key=lambda name: choices.task not in readers[name].tasks)
     if pattern:
         paths = filter_visible_paths(root.glob(pattern), root)

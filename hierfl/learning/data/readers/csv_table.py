@@ -17,10 +17,8 @@ from hierfl.datastats.recording import Recording
 from hierfl.errors import DataError
 from hierfl.learning.data.dataframes import make_table_samples
 from hierfl.learning.data.readers.base import (
-    FoundFiles,
     ModelInputFiles,
     Reader,
-    ReaderProposal,
     ReadRequest,
 )
 from hierfl.learning.data.readers.column_roles import UNNAMED_COLUMN_PATTERN
@@ -146,31 +144,6 @@ class CsvReader(Reader):
             # The stored decimal sign is that of a device's files, which have another dialect.
             changes["decimal"] = None
         return changes, has_targets
-
-    @classmethod
-    def propose_settings(cls, found: FoundFiles) -> ReaderProposal:
-        from hierfl.scaffold.proposals.table_proposal import propose_table_settings
-
-        return propose_table_settings(found)
-
-    @classmethod
-    def uses_class_folders(cls, found: FoundFiles) -> bool:
-        """Return whether the folders are classes, which depends on the tables' columns too."""
-        from hierfl.scaffold.proposals.table_proposal import are_class_folders
-
-        return are_class_folders(found)
-
-    @classmethod
-    def recognize_file(cls, file: Path) -> bool:
-        from hierfl.scaffold.proposals.table_proposal import is_table_file
-
-        return is_table_file(file)
-
-    @classmethod
-    def select_files(cls, files: Sequence[Path]) -> Sequence[Path]:
-        from hierfl.scaffold.proposals.table_proposal import select_table_files
-
-        return select_table_files(files)
 
 
 def _find_table_files(settings: Csv, root: Path) -> list[list[Path]]:

@@ -21,10 +21,8 @@ from hierfl.datastats.recording import Recording
 from hierfl.errors import DataError
 from hierfl.learning.data.log_mel import Features, compute_log_mel, count_piece_frames
 from hierfl.learning.data.readers.base import (
-    FoundFiles,
     ModelInputFiles,
     Reader,
-    ReaderProposal,
     ReadRequest,
 )
 from hierfl.learning.data.readers.file_classes import have_known_class, number_file_classes
@@ -127,18 +125,6 @@ class SoundReader(Reader):
         if not has_targets:
             changes["class_from"] = None
         return changes, has_targets
-
-    @classmethod
-    def uses_class_folders(cls, found: FoundFiles) -> bool:
-        from hierfl.scaffold.proposals.sound_proposal import are_class_folders
-
-        return are_class_folders(found)
-
-    @classmethod
-    def propose_settings(cls, found: FoundFiles) -> ReaderProposal:
-        from hierfl.scaffold.proposals.sound_proposal import propose_sound_settings
-
-        return propose_sound_settings(found)
 
 
 def locate_pieces(frames: int, piece_frames: int) -> npt.NDArray[np.int64]:
