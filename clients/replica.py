@@ -10,7 +10,15 @@ from dataclasses import replace
 import numpy as np
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
-from hierfl.algorithms.base import Abstention, Algorithm, LocalSteps, State, Step, count_local_steps
+from hierfl.algorithms.base import (
+    Abstention,
+    Algorithm,
+    LocalSteps,
+    State,
+    Step,
+    count_local_steps,
+    overrides_method,
+)
 from hierfl.algorithms.local_optimizers import add_missing_adam_state
 from hierfl.algorithms.opening import get_round_opening
 from hierfl.algorithms.schedule import decode_learning_rate, encode_learning_rate
@@ -99,7 +107,7 @@ class BaseReplica(ABC):
             change = self._downlink.decode(base.change)
             exact = view_finite_vector(base.model, weights.size) if base.model else None
             # Most algorithms learn nothing here, and a large base is read from its checkpoint.
-            if getattr(self._algorithm.learn, "__func__", None) is not Algorithm.learn:
+            if overrides_method(self._algorithm, "learn"):
                 for block, last in self.base.read_blocks():
                     # To save memory, `weights` holds the cluster's own change for `learn`.
                     weights[block] -= last

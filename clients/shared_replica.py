@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hierfl.algorithms.base import Algorithm, Step
+from hierfl.algorithms.base import Algorithm, Step, overrides_method
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.clients.replica import ModelReplica
 from hierfl.clients.trainer import GradientModel, GradientTrainer
@@ -72,7 +72,7 @@ class SharedReplica(ModelReplica):
     ) -> None:
         self._shared = shared
         self._weights = shared.initial_weights
-        self._learns_from_bases = type(algorithm).learn is not Algorithm.learn
+        self._learns_from_bases = overrides_method(algorithm, "learn")
         super().__init__(trainer, algorithm, downlink)
 
     @property

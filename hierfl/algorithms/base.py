@@ -565,3 +565,9 @@ class LocalSteps(ABC):
 def count_local_steps(algorithm: Algorithm) -> int:
     """Return how many gradients a device computes per ballot (message); usually 1."""
     return algorithm.local_steps if isinstance(algorithm, LocalSteps) else 1
+
+
+def overrides_method(algorithm: Algorithm | type[Algorithm], name: str) -> bool:
+    """Return whether an algorithm, given as object or class, replaces a method of `Algorithm`."""
+    method = getattr(algorithm, name)
+    return getattr(method, "__func__", method) is not getattr(Algorithm, name)

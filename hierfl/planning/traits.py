@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from hierfl.algorithms.base import Algorithm
+from functools import partial
+
+from hierfl.algorithms.base import Algorithm, overrides_method
 from hierfl.algorithms.common_scales import SECURE_SUM_VARIANTS
 from hierfl.algorithms.hier_signsgd import HierSignSGD, MajorityVote
 from hierfl.algorithms.opening import RoundOpening
@@ -12,10 +14,7 @@ from hierfl.planning.ballot_sums import needs_single_ballots
 
 def find_class_traits(kind: type[Algorithm]) -> frozenset[AlgorithmTrait]:
     """Return the traits that follow from an algorithm's class."""
-
-    def overrides(method: str) -> bool:
-        return getattr(kind, method) is not getattr(Algorithm, method)
-
+    overrides = partial(overrides_method, kind)
     renewals = (("learn", "renew_device_state"), ("receive", "renew_edge_state"))
     traits = {
         AlgorithmTrait.NO_PLAIN_SIGNS: not kind.sign_votes,
