@@ -111,6 +111,21 @@ def choose_ticks(low: float, high: float) -> list[float]:
     return [round(index * step, 12) for index in range(first, last + 1)]
 
 
+def choose_log_ticks(low: float, high: float) -> list[float]:
+    """Return a few round values in [low, high], which is positive; if possible, powers of ten.
+
+    >>> choose_log_ticks(7e5, 5e8), choose_log_ticks(15, 300)
+    ([1000000.0, 10000000.0, 100000000.0], [20.0, 50.0, 100.0, 200.0])
+    """
+    exponents = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+    for factors in ((1,), (1, 2, 5)):
+        values = (factor * 10.0**exponent for exponent in exponents for factor in factors)
+        ticks = [value for value in values if low <= value <= high]
+        if len(ticks) > 1:
+            return ticks[:: math.ceil(len(ticks) / MAX_TICK_INTERVALS)]
+    return choose_ticks(low, high)
+
+
 def render_line_chart(
     series: Sequence[ChartSeries],
     x: str,
@@ -243,9 +258,7 @@ def _build_x_axis(
     first = math.log10(min(xs))
     last = math.log10(max(xs))
     to_position = _make_linear_scale(first, last, left, right)
-    powers = range(math.ceil(first), math.floor(last) + 1)
-    ticks = [10.0**power for power in powers] or [min(xs), max(xs)]
-    return lambda x: to_position(math.log10(x)), ticks
+    return lambda x: to_position(math.log10(x)), choose_log_ticks(min(xs), max(xs))
 
 
 def _pad_interval(low: float, high: float) -> tuple[float, float]:

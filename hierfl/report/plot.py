@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.quoting import escape_unprintable
-from hierfl.report.chart import MAX_TICK_INTERVALS, choose_ticks
+from hierfl.report.chart import MAX_TICK_INTERVALS, choose_log_ticks
 from hierfl.runs.results import ENERGY_AXIS, RunResult
 
 X_AXIS_LABELS = {
@@ -203,12 +203,8 @@ def _configure_axes(axes: Any, panel: PlotPanel) -> None:
     if panel.log_y:
         axes.set_yscale("log")
     if panel.log_x:
-        # The labels of more ticks would overlap.
-        axes.set_xscale("log", subs=(2, 5), nonpositive="mask")
-        # A single power of ten would not show the scale, so label the ticks beside it too.
-        formatter = axes.xaxis.get_minor_formatter()
-        formatter.labelOnlyBase = False
-        formatter.minor_thresholds = (1, 2)
+        axes.set_xscale("log", nonpositive="mask")
+        _set_log_ticks(axes.xaxis)
     elif panel.x_label in (X_AXIS_LABELS["round"], X_AXIS_LABELS["steps"]):
         axes.locator_params("x", integer=True)
     if panel.x_in_bytes:
@@ -221,34 +217,28 @@ def _configure_axes(axes: Any, panel: PlotPanel) -> None:
 
 def label_byte_ticks(axis: Any) -> None:
     """Make the ticks of a matplotlib Axis read "500 kB" or "2 MB"; its scale must be set before."""
-    from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullLocator
-
-    class SparseLogLocator(LogLocator):
-        def tick_values(self, vmin: float, vmax: float) -> Any:
-            return _choose_log_ticks(min(vmin, vmax), max(vmin, vmax))
+    from matplotlib.ticker import EngFormatter, MaxNLocator, NullLocator
 
     # With their units, as many labels as matplotlib chooses would overlap.
     if axis.get_scale() == "log":
-        axis.set_major_locator(SparseLogLocator())
+        _set_log_ticks(axis)
     else:
         axis.set_major_locator(MaxNLocator(MAX_TICK_INTERVALS, steps=(1, 2, 5, 10)))
-    axis.set_minor_locator(NullLocator())
+        axis.set_minor_locator(NullLocator())
     axis.set_major_formatter(EngFormatter(unit="B"))
 
 
-def _choose_log_ticks(low: float, high: float) -> list[float]:
-    """Return a few round values in [low, high], which is positive; if possible, powers of ten.
+def _set_log_ticks(axis: Any) -> None:
+    """Give a logarithmic matplotlib Axis the ticks of `choose_log_ticks`, each with a label."""
+    from matplotlib.ticker import LogFormatterSciNotation, LogLocator, NullLocator
 
-    >>> _choose_log_ticks(7e5, 5e8), _choose_log_ticks(15, 300)
-    ([1000000.0, 10000000.0, 100000000.0], [20.0, 50.0, 100.0, 200.0])
-    """
-    exponents = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
-    for factors in ((1,), (1, 2, 5)):
-        values = (factor * 10.0**exponent for exponent in exponents for factor in factors)
-        ticks = [value for value in values if low <= value <= high]
-        if len(ticks) > 1:
-            return ticks[:: math.ceil(len(ticks) / MAX_TICK_INTERVALS)]
-    return choose_ticks(low, high)
+    class SparseLogLocator(LogLocator):
+        def tick_values(self, vmin: float, vmax: float) -> Any:
+            return choose_log_ticks(min(vmin, vmax), max(vmin, vmax))
+
+    axis.set_major_locator(SparseLogLocator())
+    axis.set_minor_locator(NullLocator())
+    axis.set_major_formatter(LogFormatterSciNotation(minor_thresholds=(math.inf, math.inf)))
 
 
 def write_panels(rows: Sequence[Sequence[PlotPanel]], *files: Path) -> str | None:
