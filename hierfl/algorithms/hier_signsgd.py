@@ -151,8 +151,7 @@ class MajorityVote(TallyRound):
     def decide(self, at: Step) -> bytes:
         """Close the step; return the majority's packed signs, with ties handled as `tie` says."""
         if self._should_break_ties(self._votes.voters):
-            # With an even number of ballots, one more vote changes nothing but the ties.
-            self._votes.add_sum([self._get_tie_breaking_signs(at)], 1)
+            self._votes.add_casting_vote(self._get_tie_breaking_signs(at))
         bits, held = self._votes.compute_majority()
         if self._tie_policy == "keep":
             self._state["majority"] = bits

@@ -1752,6 +1752,7 @@ hierfl.numerics.tally:decode hierfl.numerics.tally:decode_tally
 hierfl.numerics.tally:tally_size hierfl.numerics.tally:count_tally_bytes
 hierfl.numerics.tally:weighted_sum hierfl.numerics.tally:sum_weighted_tallies
 hierfl.numerics.vote:SignSum hierfl.numerics.vote:SignVectorSum
+hierfl.numerics.vote:break_ties hierfl.compat.adapters.vote:break_ties
 hierfl.numerics.vote:check_sum hierfl.numerics.vote:check_vote_counts
 hierfl.numerics.wireless:power_metric hierfl.numerics.wireless:compute_power_metric
 hierfl.numerics.zeros hierfl.numerics.zero_signs

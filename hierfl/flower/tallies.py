@@ -25,7 +25,7 @@ from hierfl.numerics.buffers import Vector
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.rng import draw_random_bytes, make_keyed_generator
 from hierfl.numerics.signs import check_packed_bits
-from hierfl.numerics.vote import VoteCounter, break_ties
+from hierfl.numerics.vote import VoteCounter
 
 TENSOR_OVERHEAD_BYTES = 2000
 """An upper estimate of the memory for a tensor's shape and codec."""
@@ -137,9 +137,9 @@ class SignTally(TensorTally):
             counter = VoteCounter(size)
             for payload in payloads:
                 counter.add(payload)
-            bits, ties = counter.compute_majority()
-            if ties is not None:
-                bits = break_ties(bits, ties, draw_random_bytes(generator, bits.size))
+            if counter.voters % 2 == 0:
+                counter.add_casting_vote(draw_random_bytes(generator, len(payloads[0])))
+            bits, _ = counter.compute_majority()
             yield bits.tobytes()
 
 

@@ -44,9 +44,7 @@ class VoteCounter(SignVectorSum):
     >>> bits, ties = votes.compute_majority()
     >>> bits, ties
     (array([1], dtype=uint8), array([2], dtype=uint8))
-    >>> break_ties(bits, ties, b"\x06")
-    array([3], dtype=uint8)
-    >>> votes.add(b"\x06")  # one more vote decides the ties, and nothing else
+    >>> votes.add_casting_vote(np.array([6], np.uint8))
     >>> votes.compute_majority()
     (array([3], dtype=uint8), None)
     """
@@ -74,6 +72,14 @@ class VoteCounter(SignVectorSum):
         for weight, plane in enumerate(planes):
             self._negatives.add(plane, weight)
         self.voters += voters
+
+    def add_casting_vote(self, signs: PackedBits) -> None:
+        """Break the ties of an even, positive number of voters: one more vote changes only those.
+
+        Args:
+            signs: uint8[ceil(d/8)], the outcome of each tie. The spare bits may have any value.
+        """
+        self.add_sum([signs], 1)
 
     def compute_majority(self) -> tuple[PackedBits, PackedBits | None]:
         """Return the packed sign of the sum of the sign vectors, and where that sum is 0.
@@ -113,16 +119,3 @@ def check_vote_counts(planes: bytes, d: int, voters: int) -> PackedBits:
     if mask_greater_than(checked, voters).any():
         raise PayloadError(f"a sum of more than {voters} ballots")
     return checked
-
-
-def break_ties(bits: BytesLike, ties: BytesLike | None, replacement: BytesLike) -> PackedBits:
-    """Return `bits`, with the bits where `ties` is 1 replaced by those of `replacement`.
-
-    All have the same length. The result is read-only. The spare bits of `replacement` are ignored.
-    """
-    chosen = np.frombuffer(bits, np.uint8).copy()
-    if ties is not None:
-        change = np.bitwise_xor(chosen, np.frombuffer(replacement, np.uint8))
-        change &= np.frombuffer(ties, np.uint8)
-        chosen ^= change
-    return make_read_only(chosen)

@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 
 from hierfl.algorithms.base import Step
 from hierfl.algorithms.hier_signsgd import MajorityVote
+from hierfl.compat.adapters.vote import break_ties
 from hierfl.errors import PayloadError
 from hierfl.numerics.rng import draw_random_bytes
 from hierfl.numerics.signs import count_packed_bytes, pack
-from hierfl.numerics.vote import SignVectorSum, VoteCounter, break_ties, check_vote_counts
+from hierfl.numerics.vote import SignVectorSum, VoteCounter, check_vote_counts
 
 
 def ballots(voters: int, d: int, seed: int = 0) -> np.ndarray:
@@ -177,3 +178,5 @@ def test_settled_ties_keep_spare_bits_clear() -> None:
     votes.add(b"\x04")
     bits, ties = votes.compute_majority()
     assert break_ties(bits, ties, b"\xff").tolist() == [0b101]
+    votes.add_casting_vote(np.array([0xFF], np.uint8))
+    assert votes.compute_majority()[0].tolist() == [0b101]
