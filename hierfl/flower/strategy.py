@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import wraps
 from inspect import ismethod, signature
-from typing import Any
+from typing import Any, Self, overload
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -205,6 +205,15 @@ class Compressed(CompressingStrategy):
     """
 
     _end_class = BoundedServerEnd
+
+    @overload
+    def __new__(cls, strategy: Strategy, *, exact_arrays: ExactArrays | None = None) -> Self: ...
+
+    # The counterpart stands in for the older strategy, but is no subclass of either class.
+    @overload
+    def __new__(
+        cls, strategy: OlderStrategy, *, exact_arrays: ExactArrays | None = None
+    ) -> Any: ...
 
     def __new__(cls, strategy: Any = None, *arguments: Any, **options: Any) -> Any:
         """Return an instance, or its counterpart for a strategy of the older interface."""
