@@ -87,8 +87,9 @@ class EdgeGate:
         with self._compute_lock:
             # Only a newer placement moves the device here, so that an edge that is still in an old
             # round cannot take the device back.
-            is_newer = placement.serial > device.placement.serial and not self._is_other_run
-            if device.find_edge(placement) != self._edge or not (self._is_followed or is_newer):
+            location = device.location
+            is_newer = placement.serial > location.placement.serial and not self._is_other_run
+            if location.find_edge(placement) != self._edge or not (self._is_followed or is_newer):
                 return self._decline(message)
             reply = device.apply_base(parse_round(message), base)
         self.on_placed(device.edge)

@@ -37,9 +37,12 @@ class SummedDevice(Protocol):
 
     config: Config
     start: Step
-    edge: str
     run_id: str
     replica: BaseReplica
+
+    @property
+    def edge(self) -> str:
+        """The name of the device's present edge."""
 
     @property
     def notes_path(self) -> Path | None:

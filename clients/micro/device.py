@@ -8,11 +8,12 @@ from contextlib import contextmanager
 from hierfl.algorithms.base import Step
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
-from hierfl.clients.device import DeviceRoundState, TrainingDevice
+from hierfl.clients.device import TrainingDevice
 from hierfl.clients.micro.connection import BoardLost
 from hierfl.clients.micro.frames import BaseSource
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.clients.replica import BaseReplica
+from hierfl.clients.round_state import DeviceRoundState
 from hierfl.config import Config
 from hierfl.errors import PayloadError
 from hierfl.link import link_pb2 as pb

@@ -1,0 +1,27 @@
+"""How far a device has come within a round."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass
+class DeviceRoundState:
+    """A device's progress within the current round.
+
+    Attributes:
+        rests: whether the device is not sampled for the round.
+        applied: the number of the round's decisions that the device has applied.
+        voted: the last step in which the device has voted; 0: none.
+        weighted: whether the device knows its weight in the cluster, from the round's first
+            request.
+        contribution: the device's contribution to the round's opening; None before it is computed.
+        evaluated: the device's evaluation of the base; None before it is computed.
+    """
+
+    rests: bool = False
+    applied: int = 0
+    voted: int = 0
+    weighted: bool = False
+    contribution: bytes | None = None
+    evaluated: bytes | None = None
