@@ -1,4 +1,15 @@
-"""The voting in one round of a cluster: each step has a request, ballots and a decision."""
+"""The votes of one round: in each step, ask the devices, count their signs, take the majority.
+
+This is the server of signSGD with majority vote, within the round of `cluster.py`. A step takes
+milliseconds, so the link's event loop calls these methods as messages arrive:
+
+    request(device)             has the decisions that the device lacks, usually the last majority
+    receive(device, ballot)     counts the device's signs, which stay packed
+    close()                     takes the majority for each weight, and adds it to the tally
+
+A step closes with the last ballot, or with a quorum after a deadline. After the last step,
+`make_report` returns the tally. The arithmetic is the algorithm's, by default `MajorityVote`.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +53,7 @@ _EMPTY_VECTOR = np.empty(0, np.float32)
 
 
 class VotingRound:
-    """Runs one round of voting at an edge.
-
-    In each step, the devices send ballots (such as gradient signs), and the edge combines them into
-    a decision: the update that all its devices apply.
-
-    This class implements `StepRound`. The link's event loop calls the methods, except for
-    `make_report`, which is called after the last step.
+    """Turns ballots into decisions, the updates that all devices apply; implements `StepRound`.
 
     Args:
         config: the federation's resolved configuration. With `round_time`, the round ends when one
