@@ -48,7 +48,7 @@ class MountedUserFiles:
         private = [topology, Path("/dev/stdout"), *outputs]
         self._rules = FileRules.from_config(config, private)
         self.code = list_code_files(self._rules)
-        self.exported_patterns = list_node_patterns(config, private)
+        self.exported_patterns = list_node_patterns(config, private, self.code)
         self._data_by_node = locate_node_data(config)
         self._data_below: dict[Path, set[Path]] = {}
         for path in self._select_data(self._data_by_node):

@@ -28,17 +28,22 @@ MAX_SINGLE_PATTERNS = 100
 """More files are named by their folders, since the patterns must fit into a command line."""
 
 
-def list_node_patterns(config: Config, private: Iterable[Path | None]) -> tuple[str, ...] | None:
+def list_node_patterns(
+    config: Config, private: Iterable[Path | None], code: UserCodeBundle | None = None
+) -> tuple[str, ...] | None:
     """Return `include_files` for nodes with other paths; None if they can keep the topology's.
+
+    `code`, the result of `list_project_files` for the other arguments, saves a second walk.
 
     Raises:
         ConfigError: see `list_project_files`.
     """
     if config.app is not None or has_only_public_data(config):
         return None
-    config = drop_cloud_secrets(config)
-    code = list_project_files(config, private)
-    patterns = _make_exact_patterns(config, code)
+    shared = drop_cloud_secrets(config)
+    if code is None or config.cloud.strategy:  # the files of a strategy are not exported
+        code = list_project_files(shared, private)
+    patterns = _make_exact_patterns(shared, code)
     return patterns if patterns or code.node_data else None
 
 

@@ -117,7 +117,8 @@ class FileRules:
 
         is_module = entry.is_file and not as_data and is_code(entry.path.name)
         head = private_files.read_head(entry.real) if entry.is_file and not is_module else b""
-        if reason := self._find_certain_reason(entry, head):
+        is_like_topology = private_files.resembles_topology(entry.real, head)
+        if reason := self._find_certain_reason(entry, head, is_like_topology):
             return FileRoute(reason)
 
         # All nodes need the same modules, so these are looked for in folders of data, too.
@@ -125,7 +126,7 @@ class FileRules:
         guesses = [
             *self._overridden.get(entry.parent, ()),
             *hidden,
-            *self._guess_kind(entry, head, as_data),
+            *self._guess_kind(entry, head, is_like_topology, as_data),
         ]
         if owners and not owners.nodes:
             top = next((up for up in entry.iter_parents() if up.real in self._owners), entry)
@@ -177,7 +178,9 @@ class FileRules:
             FileReason.NAMED if is_named or is_bundled else FileReason.AMONG_CODE, None
         )
 
-    def _find_certain_reason(self, entry: FolderEntry, head: bytes) -> FileReason | None:
+    def _find_certain_reason(
+        self, entry: FolderEntry, head: bytes, is_like_topology: bool
+    ) -> FileReason | None:
         if not (entry.is_file or entry.is_folder):
             return FileReason.BROKEN_LINK
         if entry.real in self._private and not self._project.is_relative_to(entry.real):
@@ -185,7 +188,7 @@ class FileRules:
         if private_files.has_private_key(head):
             return FileReason.PRIVATE_KEY
         # An export does not know the topology's file, so it goes by the content.
-        if not self._private and private_files.resembles_topology(entry.real, head):
+        if not self._private and is_like_topology:
             edges = self._config.tree.children[CLOUD] if self._config else None
             if edges is None or private_files.has_edge_or_secret(entry.real, edges):
                 return FileReason.COMMAND_FILE
@@ -212,12 +215,14 @@ class FileRules:
         ):
             yield _Guess(FileReason.HIDDEN, (f"/{name[:2]}", "/.*"))  # as in a shell
 
-    def _guess_kind(self, entry: FolderEntry, head: bytes, as_data: bool) -> Iterator[_Guess]:
+    def _guess_kind(
+        self, entry: FolderEntry, head: bytes, is_like_topology: bool, as_data: bool
+    ) -> Iterator[_Guess]:
         name = entry.path.name
         by_name = (f"/{name}/",)
         if entry.is_file and private_files.resembles_key(entry.real.name, head):
             yield _Guess(FileReason.LIKE_KEY, by_name)
-        if private_files.resembles_topology(entry.real, head):
+        if is_like_topology:
             yield _Guess(FileReason.LIKE_TOPOLOGY, by_name)
         if entry.parent is None:
             return
