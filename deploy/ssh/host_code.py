@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path, PurePosixPath
 
 from hierfl.config import CLOUD, Config
@@ -24,13 +27,14 @@ from hierfl.units import join_names
 _NOTE_PATTERN = re.compile(r"/(\.|readme)", re.IGNORECASE)
 """Matches what keeps a folder in Git whose data are only on the host."""
 
-_MISSING_DATA_REASONS = (
-    FileReason.LINKED_FOLDER,
-    FileReason.LOCAL_DATA,
-    FileReason.NOT_NAMED,
-    FileReason.UNREADABLE,
+_HARMLESS_REASONS = (
+    FileReason.CACHE,
+    FileReason.BROKEN_LINK,
+    FileReason.PRIVATE_KEY,
+    FileReason.COMMAND_FILE,
+    FileReason.UNOWNED_DATA,
 )
-"""If a file of a node's data stays for one of these, the node would train on a part of them."""
+"""If a file in a node's root stays for any other reason, the node would miss some of its data."""
 
 
 class HostCode:
@@ -40,6 +44,7 @@ class HostCode:
         config: the topology as the user wrote it.
         inventory: the hosts.
         private: further files and folders that must not leave this machine.
+        hosts_with_copies: the hosts whose `data.root` the caller leads to a separate copy.
 
     Attributes:
         bundle: the project's list of files, and its dependencies.
@@ -52,20 +57,31 @@ class HostCode:
     """
 
     def __init__(
-        self, config: Config, inventory: HostInventory, private: Iterable[Path | None]
+        self,
+        config: Config,
+        inventory: HostInventory,
+        private: Iterable[Path | None],
+        hosts_with_copies: Collection[str] = (),
     ) -> None:
         private = [*private, *inventory.login_files]
         self.bundle = list_project_files(config, private)
-        self._patterns = list_node_patterns(config, private)
+        self._patterns = list_node_patterns(config, private, self.bundle)
         self.files = self.bundle.read_files()
+        self._common_folders = dict.fromkeys(self.bundle.list_empty_folders())
+        self._routes_by_node = defaultdict[str, dict[str, FileRoute]](dict)
+        for path, route in self.bundle.routes.items():
+            for node in route.nodes or ():
+                self._routes_by_node[node][path] = route
         self._shared_paths = set[str]()
         self.data_by_host = {host.name: self._read_data(config, host) for host in inventory.hosts}
         self._cloud_keys = [*AppNodeConfigs(config).select_texts(CLOUD)]
         self._roots_by_host: dict[str, PurePosixPath] = {}
         self._hosts_with_other_root: list[str] = []
-        for host in inventory.hosts:
-            if config.app is None and config.data.root and _may_read_data_from_code(config, host):
-                self._choose_root(config, host)
+        if config.app is None and config.data.root:
+            needed = self._list_needed_paths(config)
+            for host in inventory.hosts:
+                if host.name not in hosts_with_copies and _may_read_data_from_code(config, host):
+                    self._choose_root(config, host, needed)
 
     def name_common_files(self, config: Config) -> Config:
         """Return the hosts' configuration, with the `include_files` of `list_node_patterns`."""
@@ -97,7 +113,7 @@ class HostCode:
             lines.append(
                 f"warning: on {join_names(self._hosts_with_other_root)}, data.root does not lead "
                 "to the data that are sent with the code, but to the host's own: it has `data` in "
-                "the hosts file, or not all of its devices' data are sent"
+                "the hosts file, or not all of its nodes' data are sent"
             )
         if self._shared_paths:
             lines.append(
@@ -113,24 +129,34 @@ class HostCode:
 
     def _read_data(self, config: Config, host: InventoryHost) -> dict[str, bytes | None]:
         if not _may_read_data_from_code(config, host):
-            return dict.fromkeys(self.bundle.list_empty_folders())
+            return {**self._common_folders}
         nodes = {*list_host_nodes(config, host)}
+        allowed = nodes | {CLOUD}
+        routes: dict[str, FileRoute] = {}
+        for node in nodes:
+            routes |= self._routes_by_node[node]
         own = {}
-        for path, owners in self.bundle.node_data.items():
-            if config.data.is_own and owners & nodes and owners - nodes - {CLOUD}:
+        for path, route in sorted(routes.items()):
+            if config.data.is_own and not allowed.issuperset(self.bundle.node_data.get(path, ())):
                 self._shared_paths.add(path)
             else:
-                own[path] = self.bundle.routes[path]
-        files = replace(self.bundle, routes=own).read_files(nodes)
-        return {**files, **dict.fromkeys(self.bundle.list_empty_folders(nodes))}
+                own[path] = route
+        data = replace(self.bundle, routes=own)
+        folders = dict.fromkeys(data.list_empty_folders(nodes))
+        return {**data.read_files(nodes), **self._common_folders, **folders}
 
-    def _choose_root(self, config: Config, host: InventoryHost) -> None:
-        """Note a host that is sent all of its devices' data, or data that its root misses."""
+    def _choose_root(
+        self, config: Config, host: InventoryHost, needed: Mapping[Path | None, set[str]]
+    ) -> None:
+        """Note a host that is sent all of its nodes' data, or data that its root misses."""
         nodes = list_host_nodes(config, host)
-        devices = [node for node in nodes if config.tree.roles[node] == "device"]
-        readers = devices or [node for node in nodes if node == CLOUD]
+        devices = {config.data_root(node) for node in nodes if config.tree.roles[node] == "device"}
+        readers = devices | {config.data_root(node) for node in nodes if node == CLOUD}
+        sent = {**self.files, **self.data_by_host[host.name]}
+        # An empty folder alone is no data. Beside devices, the cloud needs none.
+        served = {one for one in readers if any(sent.get(path) is not None for path in needed[one])}
+        has_all = served and devices <= served and all(needed[one] <= sent.keys() for one in served)
         root = self._locate_in_code(config.data.root)
-        has_all = readers and all(self._is_sent(config.data_root(one), host) for one in readers)
         if root and has_all and host.data is None:
             self._roots_by_host[host.name] = root
         elif any(self.data_by_host[host.name].values()) and not (
@@ -138,33 +164,38 @@ class HostCode:
         ):
             self._hosts_with_other_root.append(host.name)
 
-    def _is_sent(self, data: Path | None, host: InventoryHost) -> bool:
-        """Return whether a path has data, and a host gets them all."""
-        place = self._locate_in_code(data)
-        if data is None or place is None:
-            return False
-        prefix = f"{place}/"
-        found = {
-            path: route
-            for path, route in self.bundle.routes.items()
-            if f"{path}/".startswith(prefix) and not (is_code(path) or _NOTE_PATTERN.search(path))
-        }
-        sent = found.keys() & {*self.files, *self.data_by_host[host.name]}
+    def _list_needed_paths(self, config: Config) -> dict[Path | None, set[str]]:
+        """Return the data among the code, by the innermost of the nodes' roots that has them."""
+        needed = {config.data_root(node): set[str]() for node in (CLOUD, *config.tree.devices)}
+        roots = {place: root for root in needed if (place := self._locate_in_code(root))}
+        for text, route in self.bundle.routes.items():
+            path = PurePosixPath(text)
+            root = next(filter(None, map(roots.get, (path, *path.parents))), None)
+            if root and route.reason not in _HARMLESS_REASONS and _may_be_data(text):
+                needed[root].add(str(path))
         # Outside of the packages, only the files that include_files names have been looked at.
-        if sent and not any(map(Path(place).is_relative_to, self.bundle.sources)):
-            files = (file for file in data.rglob("[!.]*") if not file.is_dir())
-            if any(str(self._locate_in_code(file)) not in self.bundle.routes for file in files):
-                return False
-        return bool(sent) and not any(
-            route.reason in _MISSING_DATA_REASONS or (path in self._shared_paths)
-            for path, route in found.items()
-        )
+        for place, root in roots.items():
+            if needed[root] and not any(map(Path(place).is_relative_to, self.bundle.sources)):
+                needed[root].update(islice(self._iter_unlisted_data(place), 1))  # one is enough
+        return needed
+
+    def _iter_unlisted_data(self, place: PurePosixPath) -> Iterator[str]:
+        """Yield the data in a folder that have no route, also those behind links."""
+        folder = self.bundle.root / place
+        for name in glob.iglob("**", root_dir=folder, recursive=True):
+            path = Path(place, name).as_posix()
+            if path not in self.bundle.routes and _may_be_data(path) and (folder / name).is_file():
+                yield path
 
     def _locate_in_code(self, path: Path | None) -> PurePosixPath | None:
         """Return a path relative to the code's folder; None unless it lies below that folder."""
         if path is None or self.bundle.root not in (path := Path(os.path.abspath(path))).parents:
             return None
         return PurePosixPath(*path.relative_to(self.bundle.root).parts)
+
+
+def _may_be_data(path: str) -> bool:
+    return not (is_code(path) or _NOTE_PATTERN.search(path))
 
 
 def _may_read_data_from_code(config: Config, host: InventoryHost) -> bool:

@@ -204,7 +204,8 @@ class HostRunner:
             record = earlier.get(folder)
             # With --resume, the topology is the run's config.yaml; the record has the original.
             first = Path(record.topology) if record and record.topology else None
-            code = HostCode(config, hosts, [*self._private_paths, first])
+            with_copies = {host.name for host in hosts.hosts if host.copy_data}
+            code = HostCode(config, hosts, [*self._private_paths, first], with_copies)
             self._code_by_folder[folder] = code
             self._packages.add_needs(config, hosts, code)
             machines |= layout.map_nodes_to_machines(hosts, config)
