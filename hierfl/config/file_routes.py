@@ -14,6 +14,7 @@ class FileReason(StrEnum):
     NAMED = "named"
     AMONG_CODE = "lies among the code"
     DATA = "data"
+    LINK_TARGET = "sent through a link"
 
     # These hold whatever `include_files` says.
     PRIVATE_KEY = "has a private key"

@@ -37,10 +37,12 @@ def print_file_listing(config: Config, topology: Path) -> None:
     code = list_code_files(rules)
     routes = {code.root / path: route for path, route in code.routes.items()}
     _add_data_routes(config, rules, routes)
+    _add_link_targets(rules.folder, routes)
     entered = {folder for path in routes for folder in path.parents}
     routes |= dict(_iter_unused_files(rules, FolderEntry(rules.folder), routes, entered))
     export = list_project_files(drop_cloud_secrets(config), [topology])
     exported = {export.root / path for path, route in export.routes.items() if route.nodes is None}
+    exported |= {path.resolve() for path in exported}
 
     groups = defaultdict[tuple[int, str], dict[Path, FileReason]](dict)
     for path, route in sorted(routes.items()):
@@ -87,6 +89,17 @@ def _add_data_routes(config: Config, rules: FileRules, routes: dict[Path, FileRo
         for file, reason in listing.withheld.items():
             if file not in readers:  # or it is listed for its own nodes
                 routes.setdefault(file, FileRoute(reason))
+
+
+def _add_link_targets(folder: Path, routes: dict[Path, FileRoute]) -> None:
+    """Give a file in the project's folder the recipients of the links that lead to it."""
+    for path, route in [*routes.items()]:
+        if route.stays or not (target := path.resolve()).is_relative_to(folder):
+            continue
+        earlier = routes[target].nodes if target in routes else frozenset[str]()
+        nodes = None if earlier is None or route.nodes is None else earlier | route.nodes
+        if nodes != earlier:
+            routes[target] = FileRoute(FileReason.LINK_TARGET, nodes)
 
 
 def _iter_unused_files(
