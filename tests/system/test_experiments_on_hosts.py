@@ -271,6 +271,49 @@ def test_a_run_resumes_after_an_orderly_reboot_of_a_hub_behind_a_router(lab, tmp
     assert summary(tmp_path / "one")["steps"] == 16
 
 
+LOADER = """
+import numpy as np
+
+import hierfl
+
+
+def load(root):
+    rows = np.load(root / "rows.npz")
+    print("reading", root)
+    return hierfl.Data((rows["x"], rows["y"]))
+"""
+
+
+def test_a_loader_reads_the_data_that_were_sent_in_its_package(lab, tmp_path) -> None:
+    hub = lab.machines["hub"]
+    data = {"root": "sites/{name}", "dataset": "sites:load", "partition": {"kind": "own"}}
+    write_own_project(lab, data=data, algorithm={"rounds": 1, "edge_steps": 4})
+    (tmp_path / "sites/__init__.py").write_text(LOADER)
+    hosts = tmp_path / "hosts.yaml"  # only the last host keeps copy_data
+    hosts.write_text(hosts.read_text().replace("copy_data: true", "copy_data: false", 2))
+    done = hierfl("run", "tree.yaml", "--set", "runtime=memory", "--out", "here", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    expected = summary(tmp_path / "here")["model_sha256"]
+
+    done = lab.hierfl("run", "tree.yaml", *HOSTS, "--out", "one", cwd=tmp_path)
+    assert done.returncode == 0 and "On hub, far, data.root leads" in done.stderr, done.stderr
+    assert summary(tmp_path / "one")["model_sha256"] == expected
+    logs = tmp_path / "one/logs"
+    assert "reading /etc/hierfl-trials/code/" in (logs / "slow-link.log").read_text()
+    assert "reading /var/lib/hierfl-trials/copied-data/" in (logs / "slow-cpu.log").read_text()
+
+    sets = [f"cloud.address={hub.address}:4900", f"edges.0.address={hub.address}:4901"]
+    options = [f"--set={text}" for text in (*sets, "security.insecure=true")]
+    done = lab.hierfl("deploy", "tree.yaml", *HOSTS, *options, "--apply", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    hub.wait("sh", "-c", "ls /var/lib/hierfl/runs/*/summary.json")
+    (file,) = hub.root.glob("var/lib/hierfl/runs/*/summary.json")
+    assert summary(file.parent)["model_sha256"] == expected
+    for name, machine in lab.machines.items():
+        copies = machine.root.glob("etc/hierfl/code/**/rows.npz")
+        assert [copy.parent.name for copy in copies] == NODES[name][-1:]
+
+
 def test_a_full_disk_is_named(lab, tmp_path) -> None:
     hub = lab.machines["hub"]
     write_own_project(lab)
