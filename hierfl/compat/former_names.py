@@ -165,12 +165,15 @@ hierfl.clients.bench:run hierfl.clients.bench:run_benchmark
 hierfl.clients.bench:step_s hierfl.clients.bench:estimate_step_seconds
 hierfl.clients.device:ALONE hierfl.rounds.follower:NO_LOCK
 hierfl.clients.device:Device hierfl.clients.device:TrainingDevice
-hierfl.clients.device:Place hierfl.clients.device:DeviceRoundState
+hierfl.clients.device:Place hierfl.clients.round_state:DeviceRoundState
 hierfl.clients.device:client_app hierfl.clients.device:make_device_app
 hierfl.clients.joining:PATIENCE_S hierfl.clients.joining:JOIN_TIMEOUT_S
 hierfl.clients.joining:join hierfl.clients.joining:join_federation
+hierfl.clients.main:FAILURE_REPORT_TIMEOUT_S hierfl.clients.enrolment:FAILURE_REPORT_TIMEOUT_S
 hierfl.clients.main:TELL_S hierfl.clients.enrolment:FAILURE_REPORT_TIMEOUT_S
 hierfl.clients.main:keep_model hierfl.clients.model_saving:save_device_model
+hierfl.clients.main:load_previous_model hierfl.clients.previous_model:load_previous_model
+hierfl.clients.main:save_device_model hierfl.clients.model_saving:save_device_model
 hierfl.clients.main:start_from_last hierfl.clients.previous_model:load_previous_model
 hierfl.clients.masked:MaskedBallots hierfl.clients.masked:MaskingVoter
 hierfl.clients.masked:RoundKeys hierfl.clients.round_keys:MaskingKeys

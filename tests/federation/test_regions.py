@@ -158,7 +158,7 @@ def test_nodes_of_an_earlier_release_get_nothing_that_they_do_not_know() -> None
     federation.grids["town"].roster["a"].revision = REVISION_LINKS_REGIONS - 1
     federation.run()
     assert not any(one.control for one in federation.strategy.rounds.coordinator.reports.values())
-    assert not federation.inner["a"]._sends_model  # type: ignore[union-attr]
+    assert not federation.inner["a"]._model.sends_model  # type: ignore[union-attr]
     assert federation.devices["a-0"].replica.hash == hash_model(federation.strategy.base)
 
 

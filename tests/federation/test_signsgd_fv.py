@@ -126,7 +126,8 @@ def test_a_device_is_judged_by_the_votes_that_its_gradient_has_turned(keys, tmp_
 
     def note_ballot(device, step):
         sent = compute_ballot(device, step)
-        idle = device._make_step(step).signs(np.zeros(device.algorithm.layout.d, np.float32))
+        at = device.location.make_step(device.start, step)
+        idle = at.signs(np.zeros(device.algorithm.layout.d, np.float32))
         ballots[device.edge, device.start.round, step].append((unpack(sent.ballot), unpack(idle)))
         return sent
 
