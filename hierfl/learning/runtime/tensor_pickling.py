@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 
-def reduce_plain_tensor(value: object) -> tuple[Any, ...] | None:
+def reduce_plain_tensor(value: Any) -> tuple[Any, ...] | None:
     """Return a result for `__reduce__` if a NumPy array can stand for the value, else None."""
     if type(value) is torch.Tensor and not vars(value):
         with suppress(TypeError, RuntimeError):  # another dtype, device or layout
