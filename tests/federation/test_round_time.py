@@ -21,7 +21,7 @@ from hierfl.numerics.layout import Layout
 from hierfl.numerics.tally import MajorityTally
 from hierfl.planning.plan import resolve_config
 from hierfl.rounds.runner import merge_reports
-from tests.federation import test_recovery as recovery
+from tests.federation import crashing_nodes
 from tests.federation.memory_runs import ROUNDS, STEPS, model, run
 from tests.federation.toy import toy
 
@@ -123,10 +123,10 @@ CRASHES = [
 @pytest.mark.slow
 @pytest.mark.usefixtures("a_second_a_step")
 def test_a_node_that_crashes_learns_how_many_steps_its_round_had(tmp_path: Path) -> None:
-    expected, _ = recovery.run({}, False, ["algorithm.edge_steps=4"], tmp_path / "fixed")
+    expected, _ = crashing_nodes.run({}, False, ["algorithm.edge_steps=4"], tmp_path / "fixed")
     for i, (name, message, machine) in enumerate(CRASHES):
         crashes, sets = {name: {message: "after"}}, ["algorithm.round_time=4.5s"]
-        base, restarts = recovery.run(crashes, machine, sets, tmp_path / str(i))
+        base, restarts = crashing_nodes.run(crashes, machine, sets, tmp_path / str(i))
         assert base == expected and restarts, (name, message, machine)
 
 
@@ -138,7 +138,7 @@ def test_a_round_may_have_other_steps_when_it_is_repeated(
     monkeypatch.setattr(MemoryGrid, "now", lambda grid: next(ticks))
     for i, (name, message, machine) in enumerate(CRASHES):
         crashes, sets = {name: {message: "before"}}, ["algorithm.round_time=4.5s"]
-        recovery.run(crashes, machine, sets, tmp_path / str(i))  # it compares all bases
+        crashing_nodes.run(crashes, machine, sets, tmp_path / str(i))  # it compares all bases
         assert not [one for one in caplog.records if one.levelname != "INFO"], (name, message)
 
 

@@ -6,8 +6,6 @@ Each way is one federation, which plays each row of `behaviours.py` as a round.
 import hashlib
 import signal
 import subprocess
-import threading
-from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from copy import deepcopy
 from dataclasses import dataclass, is_dataclass
@@ -22,6 +20,7 @@ import hierfl.flower
 from hierfl.process.ports import wait_until_listening
 from tests.ports import reserve_address
 from tests.system.behaviours import BEHAVIOURS, CLIENTS, pack
+from tests.system.daemon_threads import call_in_thread
 from tests.system.harness import ENVIRONMENT, LIMIT_S, command, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=7)]
@@ -154,20 +153,6 @@ class TableStrategy(flwr.server.strategy.FedAvg):
         for kind, pairs in ((step, results), (f"{step} failure", statuses)):
             seen.update({(kind, self.indices[proxy]): result for proxy, result in pairs})
         return None, {}
-
-
-def call_in_thread(function, **arguments):
-    """Like an executor's `submit`, but a call that hangs does not hold up pytest's exit."""
-    future = Future()
-
-    def call():
-        try:
-            future.set_result(function(**arguments))
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=call, daemon=True).start()
-    return future
 
 
 def wait_for_address(address):

@@ -14,7 +14,7 @@ from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import ConfigError
 from hierfl.runs.step_record import RoundRecord, read_step_record
 from hierfl.runs.strict_json import REQUIRED_LINKS
-from tests.system import test_own_data as own
+from tests.system import device_tables as own
 from tests.system.harness import (
     TINY,
     hierfl,

@@ -16,7 +16,7 @@ import flwr, numpy as np
 import hierfl.flower as fl
 from hierfl.process.ports import wait_until_listening
 from tests.system.harness import command
-from tests.system.test_behaviours import call_in_thread
+from tests.system.daemon_threads import call_in_thread
 
 def set_link(state):
     subprocess.run(["ip", "link", "set", "lo", state], check=True)
