@@ -210,10 +210,14 @@ class FileRules:
         if name == "__pycache__" or name.endswith(".pyc"):
             if not (as_data and self._is_in_data(entry, as_data)):
                 yield _Guess(FileReason.CACHE, (f"/{name}/", ".pyc/"))
-        elif name.startswith(".") and (
-            _HIDDEN_SECRET_PATTERN.fullmatch(name) or not self._is_in_data(entry, as_data)
-        ):
-            yield _Guess(FileReason.HIDDEN, (f"/{name[:2]}", "/.*"))  # as in a shell
+        elif _HIDDEN_SECRET_PATTERN.fullmatch(name):
+            # With one letter, `.embeddings/` would also send the .env in it.
+            yield _Guess(FileReason.HIDDEN, (f"/{name[:4]}", "/.*"))
+        elif name.startswith(".") and not self._is_in_data(entry, as_data):
+            inherited = self._overridden.get(entry.parent, ())
+            # What names a hidden folder also names the hidden files in it.
+            if all(guess.reason is not FileReason.HIDDEN for guess in inherited):
+                yield _Guess(FileReason.HIDDEN, (f"/{name[:2]}", "/.*"))  # as in a shell
 
     def _guess_kind(
         self, entry: FolderEntry, head: bytes, is_like_topology: bool, as_data: bool

@@ -69,6 +69,20 @@ def test_the_key_chooses_the_other_files(patterns: str, expected: str) -> None:
     assert {*code.paths} == {"lab/__init__.py", *expected.split()}
 
 
+def test_a_hidden_folder_does_not_name_the_secrets_with_its_first_letter() -> None:
+    touch("lab/.embeddings/x lab/.embeddings/.env lab/.glove/.git/config lab/.site/.ssh/config")
+    code = list_project_files(configure("include_files=[.embeddings/, .glove/, .site/]"))
+    assert code.other_paths == ["lab/.embeddings/x"]
+    code = list_project_files(configure("include_files=['lab/.embeddings/.env*']"))
+    assert code.other_paths == ["lab/.embeddings/.env"]
+
+
+def test_a_named_hidden_folder_brings_its_hidden_files() -> None:
+    touch("lab/.store/table/.zarray lab/.store/table/0 lab/.secrets/.token")
+    code = list_project_files(configure("include_files=[lab/.store/]"))
+    assert code.other_paths == ["lab/.store/table/.zarray", "lab/.store/table/0"]
+
+
 def test_a_wrong_pattern_names_the_key() -> None:
     with pytest.raises(ConfigError, match="include_files"):
         list_project_files(configure("include_files=['!']"))
