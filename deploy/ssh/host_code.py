@@ -155,7 +155,8 @@ class HostCode:
         sent = {**self.files, **self.data_by_host[host.name]}
         # An empty folder alone is no data. Beside devices, the cloud needs none.
         served = {one for one in readers if any(sent.get(path) is not None for path in needed[one])}
-        has_all = served and devices <= served and all(needed[one] <= sent.keys() for one in served)
+        is_complete = all(needed[one] <= sent.keys() for one in readers)
+        has_all = served and devices <= served and is_complete
         root = self._locate_in_code(config.data.root)
         if root and has_all and host.data is None:
             self._roots_by_host[host.name] = root

@@ -55,6 +55,11 @@ def test_a_file_that_a_guess_withholds_is_missing_until_it_is_named(name, text):
     assert list_hosts_with_sent_root(f"include_files=[ward/data/{name}]") == ["near", "far"]
 
 
+def test_the_only_file_of_the_cloud_is_missing_too():
+    write_files(Path("ward/data"), {"cloud/labels.key": "0110"})
+    assert list_hosts_with_sent_root() == ["far"]
+
+
 def test_a_link_to_the_data_of_another_host_is_missing():
     Path("ward/data/a/more.csv").symlink_to("../b/rows.csv")
     assert list_hosts_with_sent_root() == ["far"]
