@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
+from collections import Counter
+from dataclasses import MISSING, fields
 from pathlib import Path
 
 import numpy as np
@@ -11,9 +12,20 @@ from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Settings
 from hierfl.checkpoint.store import RunCheckpoints
 from hierfl.link.traffic import FaultCounts
+from hierfl.protocol.placement import DevicePlacement
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.telemetry.tier_traffic import TierTraffic
 from tests.federation.toy import LAYOUT
+
+
+def list_fields_at_default(instance: ParentState | RoundResult) -> list[str]:
+    """Return the fields that would come back equal even if a checkpoint omitted them."""
+    names = []
+    for spec in fields(instance):
+        default = spec.default if spec.default_factory is MISSING else spec.default_factory()
+        if default is not MISSING and np.array_equal(getattr(instance, spec.name), default):
+            names.append(spec.name)
+    return names
 
 
 def test_a_state_comes_back_from_its_checkpoint(tmp_path: Path) -> None:
@@ -23,12 +35,35 @@ def test_a_state_comes_back_from_its_checkpoint(tmp_path: Path) -> None:
         return draw.standard_normal(size).astype(np.float32)
 
     traffic, faults = TierTraffic.from_list([1, 2, 3, 4, 5, 6]), FaultCounts(late=2)
-    result = RoundResult(4, 0.1, 0.5, {"east": 3}, {"east": 1.0}, 640, traffic)
+    result = RoundResult(
+        4,
+        0.1,
+        0.5,
+        {"east": 3},
+        {"east": 1.0},
+        640,
+        traffic,
+        steps={"east": 7},
+        away={"west-0": "east"},
+        absent=["west"],
+        quantities={"norm": 0.25},
+        strategy_metrics={"scores": [0.5, None]},
+    )
     state = ParentState.from_initial_model(algorithm, vector(), vector(3))
     for array in (state.residual, *state.algorithm.values()):
         array[:] = vector()
     state.change, state.edges, state.opening = b"change", b"edges", b"opening"
     state.last_result, state.round = result, 5
+    state.strategy_state = b"strategy"
+    state.sends_model = True
+    state.placement = DevicePlacement(serial=9, away={"west-0": "east"})
+    state.placement_serial = 9
+    state.missed_rounds = Counter(west=2)
+    state.traffic_below = {"east": TierTraffic.from_list([6, 5, 4, 3, 2, 1])}
+    state.faults_below = {"east": FaultCounts(late=1)}
+    # A new field needs a value above. These two are arguments of `to_checkpoint` instead.
+    assert list_fields_at_default(state) == ["traffic", "faults"]
+    assert list_fields_at_default(result) == []
     checkpoints = RunCheckpoints(tmp_path, "cloud")
     checkpoints.write(state.to_checkpoint("run", traffic, faults))
     kept = checkpoints.read_last()
