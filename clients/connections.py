@@ -12,9 +12,7 @@ from hierfl.clients.edge_access import EdgeAccess
 from hierfl.clients.edge_gate import EdgeGate
 from hierfl.clients.masked import make_vote_handler
 from hierfl.config import Config
-from hierfl.learning.training.setup import (
-    compute_model_fingerprint,
-)
+from hierfl.learning.training.setup import compute_model_fingerprint
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import LinkClient, serve_clients

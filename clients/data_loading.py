@@ -23,20 +23,14 @@ from hierfl.config import Config
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.kept_settings import list_unset_settings
 from hierfl.datastats.node_comparison import describe_own_mismatch
-from hierfl.errors import (
-    ConfigError,
-    NodeSkipsRun,
-)
+from hierfl.errors import ConfigError, NodeSkipsRun
 from hierfl.learning.training.node_data import (
     NodeData,
     load_node_data,
     require_facts,
     restrict_remarks,
 )
-from hierfl.learning.training.setup import (
-    build_environment_fingerprint,
-    make_trainer,
-)
+from hierfl.learning.training.setup import build_environment_fingerprint, make_trainer
 from hierfl.learning.training.shared_classes import adopt_classes
 from hierfl.learning.training.shared_data import make_shared_data_trainers
 from hierfl.learning.training.tasks import uses_token_targets

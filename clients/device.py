@@ -9,8 +9,10 @@ In each step of HierSignSGD (arXiv 2602.02355, Algorithm 1, here with momentum m
     m <- beta m + (1 - beta) g      g: the gradient of a minibatch at w
     send sign(m)                    the ballot
 
-After a round of T steps, the cloud averages the clusters' models, and w is set to the new global
-model, the base. Other algorithms put other bytes into ballots and decisions, in the same steps.
+After a round of T steps, the cloud averages the clusters' models and quantizes the change. The new
+global model, the base, then replaces w; it includes the round's last decision, which is never sent.
+The arithmetic is in `hierfl/algorithms/hier_signsgd.py`. Other algorithms take the same steps, with
+other bytes in their ballots and decisions.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ from hierfl.rounds.follower import NO_LOCK, RoundFollower, make_base_app
 from hierfl.rounds.outcome import Outcome, decide_outcome
 from hierfl.secure.array_sums import NamedArrays
 
-if TYPE_CHECKING:  # the gateway of boards uses this module without torch
+if TYPE_CHECKING:  # the gateway of microcontrollers uses this module without torch
     from hierfl.clients.privacy_ledger import PrivacyLedger
 
 log = logging.getLogger(__name__)
@@ -83,7 +85,8 @@ class TrainingDevice(RoundFollower):
             return out_of_sync
         progress = self.round_state
 
-        # 1. Apply the decisions that are new to this device: one, unless it has fallen behind.
+        # 1. Apply the decisions that are new: the previous step's, or more after falling behind.
+        # The request leaves out the round's first `after` decisions.
         for decision in request.decisions[progress.applied - request.after :]:
             step = progress.applied + 1
             if self._recovery.has_lost_ballot(progress):
@@ -94,7 +97,7 @@ class TrainingDevice(RoundFollower):
         # 2. Compute a minibatch's gradient at these weights, and pack the momentum's signs.
         ballot = self._compute_ballot(request.step)
 
-        # 3. Send the signs. The majority comes back with the next request.
+        # 3. Send the signs. The majority comes back with the next step's request.
         if not self.config.report_loss:
             ballot.ClearField("loss")
         return ballot
@@ -132,6 +135,7 @@ class TrainingDevice(RoundFollower):
 
         Attributes:
             config: the federation's resolved configuration.
+            start: the round's number, learning rate and seed.
             location: the edge at which the device is in the current round.
             algorithm: the training algorithm.
             replica: the device's copy of the model, with its algorithm state.
@@ -204,7 +208,7 @@ class TrainingDevice(RoundFollower):
         round_state = self.round_state
         if request.after > round_state.applied or not (request.examples or round_state.weighted):
             return self._make_out_of_sync_reply()
-        if request.examples:
+        if request.examples:  # the round's first request; a plain majority needs none of this
             self.replica.accept_opening_answer(request.opening, self.start)
             examples = min(self._examples, request.most_examples or self._examples)
             weight = request.devices * examples / request.examples
@@ -232,6 +236,7 @@ class TrainingDevice(RoundFollower):
         if is_discarded and self.start.round < round_ and self._has_begun:
             self._restart_round(self.start.round)
         reply = super().apply_base(round_, base)
+        # `references` are earlier rounds, whose evaluations the cloud compares with this one.
         if base.references and isinstance(reply, BaseAck) and reply.evaluated:
             return self._evaluation_history.add_round(base.references, self.edge, reply)
         return reply
@@ -270,6 +275,7 @@ class TrainingDevice(RoundFollower):
         self._begin_round(start, replace(self.round_state, rests=base.rests, contribution=None))
 
     def _update_placement(self, base: Base) -> None:
+        """Begin the round again if devices were moved between edges, or others were sampled."""
         if self._join_placed_cluster(base) or base.rests != self.round_state.rests:
             self._recovery.note_repeated_round()
             self._begin_round(self.start, DeviceRoundState(base.rests))
@@ -291,7 +297,7 @@ class TrainingDevice(RoundFollower):
     def _acknowledge_base(self, evaluate: bool) -> BaseAck:
         round_state = self.round_state
         replica = self.replica
-        if round_state.contribution is None:
+        if round_state.contribution is None:  # a gradient, for algorithms that correct drift
             idle = round_state.rests or self.start.round > self._total_rounds
             round_state.contribution = (
                 b"" if idle else replica.compute_opening_contribution(self.start)

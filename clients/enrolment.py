@@ -12,16 +12,9 @@ from hierfl.config import Config
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.datastats.data_warnings import compute_data_marks
 from hierfl.datastats.facts import Facts
-from hierfl.errors import (
-    HierflError,
-    PeerRefused,
-    format_error,
-)
+from hierfl.errors import HierflError, PeerRefused, format_error
 from hierfl.learning.data.readers.files import TooManyDamagedFilesError
-from hierfl.learning.training.node_data import (
-    NodeData,
-    require_facts,
-)
+from hierfl.learning.training.node_data import NodeData, require_facts
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.environment_query import query_environment

@@ -21,9 +21,7 @@ from hierfl.clients.edge_access import EdgeAccess
 from hierfl.clients.model_saving import DeviceModelSaver
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
-from hierfl.errors import (
-    RunAlreadyFinished,
-)
+from hierfl.errors import RunAlreadyFinished
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.planning.plan import RunPlan, make_plan
 from hierfl.process.heap import freeze_heap
@@ -84,7 +82,7 @@ class DeviceProcess:
         self._resources.enter_context(self._connections.cost_reporter)
 
     def serve(self) -> None:
-        """Answer the edges' requests, and finish each device as soon as its run is over."""
+        """Call `TrainingDevice.vote` for each step, and finish each device when its run is over."""
         self._connections.serve(on_end=self._saver.finish_device)
 
     def shutdown(self) -> None:
@@ -146,7 +144,7 @@ def run(
         state: the folder of the devices' checkpoints.
         token: the secret of the links to the edges; "": the links have none.
         patience: seconds without its edge after which a device exits; None: `round_timeout`.
-        own_name: the name in the certificate of a device that has taken a free name.
+        own_name: with `devices: any`, the name in the device's certificate.
         keep: whether each device saves the trained model, in the folder STATE/NAME.model.
 
     Raises:

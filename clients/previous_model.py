@@ -7,13 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.errors import (
-    HierflError,
-)
+from hierfl.errors import HierflError
 from hierfl.file_names import NodeFiles, RunFiles
-from hierfl.learning.training.setup import (
-    build_flat_model,
-)
+from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import WarmStart, use_former_scaling
 from hierfl.link.pause import read_model_hash

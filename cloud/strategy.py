@@ -5,6 +5,9 @@ the downlink's quantizer Q has not yet carried, so its unquantized model is b + 
 
     e <- e + aggregate(the edges' changes)      their weighted mean, or `cloud.strategy`
     b <- b + Q(e),   e <- e - Q(e)              only Q(e) is sent, by default one bit per weight
+
+With majority votes, an edge's change is -lr times its tally, the sum of its decisions, and its
+weight is its share of the samples. Q(e) reaches the edges and devices when the next round begins.
 """
 
 from __future__ import annotations

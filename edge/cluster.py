@@ -6,11 +6,12 @@ cloud is far, and hears from it once in T = `algorithm.edge_steps` steps. A roun
 (arXiv 2602.02355, Algorithm 1) starts from the global model b, the base. In each step, per weight:
 
     v = sign(sum of the devices' signs)     the decision; by default, a coin breaks a tie
-    tally <- tally + v                      and the devices apply w <- w - lr v
+    tally <- tally + v                      before their next step, devices apply w <- w - lr v
 
 The cluster's model is then b - lr tally. So the tally, of about log2(T + 1) bits per weight, tells
-the cloud all that it needs for its average. Ballots, decisions and reports are only bytes here,
-which the algorithm interprets. `voting.py` collects the ballots of each step.
+the cloud all that it needs for its average. Here, the devices' signs (ballots), decisions and
+reports are only bytes: `voting.py` collects them, and `hierfl/algorithms/hier_signsgd.py` has the
+arithmetic.
 """
 
 from __future__ import annotations
@@ -49,10 +50,7 @@ from hierfl.planning.plan import RunPlan
 from hierfl.protocol.messages import Base, BaseAck, OutOfSync, Redo, Report
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.sample_weights import SampleWeights
-from hierfl.protocol.vectors import (
-    hash_model,
-    vector_to_bytes,
-)
+from hierfl.protocol.vectors import hash_model, vector_to_bytes
 from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.follower import InnerNodeFollower
@@ -71,8 +69,8 @@ below 2^63."""
 class EdgeCluster(InnerNodeFollower):
     """An edge with its devices.
 
-    A round is two requests of the parent: `apply_base` brings the model and leads to
-    `_sync_children`, and `run_round` leads to `_train_round`.
+    A round is two requests of its parent, which is the cloud or a tier in between (a region).
+    `apply_base` brings the model and leads to `_sync_children`; `run_round` to `_train_round`.
     """
 
     _coordinator: RoundCoordinator  # the devices of this round, once they are sent its model
@@ -353,6 +351,7 @@ class EdgeCluster(InnerNodeFollower):
         self._save_round_start()
 
     def _update_placement(self, base: Base) -> None:
+        """Take a repeated base's placement, which says which device votes at which edge."""
         placement = self._placed.parse_placement(base)
         has_changed = placement != self._placed.placement
         if self._recovery.has_trained and (has_changed or self._report is None):

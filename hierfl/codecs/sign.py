@@ -1,4 +1,4 @@
-"""One bit per coordinate and one scale per tensor."""
+"""One bit per coordinate and one scale per tensor: the downlink's default quantizer Q."""
 
 from __future__ import annotations
 

@@ -423,7 +423,9 @@ def test_the_listed_traits_are_those_of_the_classes():
     for name, kind in BUILT_IN_ALGORITHMS.items():
         of_instance = find_instance_traits(kind(PLACEHOLDER_LAYOUT, Settings()))
         assert of_instance <= f.OPTION_TRAITS
-        assert find_class_traits(kind) | of_instance == f.get_built_in_traits(name), name
+        traits = find_class_traits(kind) | of_instance
+        remedy = f"in hierfl/config/features.py, {name} needs {sorted(one.name for one in traits)}"
+        assert traits == f.get_built_in_traits(name), remedy
     assert AlgorithmTrait.NO_RENEWAL in find_class_traits(UnusualAlgorithm)
 
 
