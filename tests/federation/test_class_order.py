@@ -107,6 +107,7 @@ def test_start_from_keeps_its_order_unless_told_otherwise(tmp_path, caplog, part
 
 
 @pytest.mark.parametrize(("before", "now"), [*permutations(["numbers", "classes"])])
+@pytest.mark.some(1)
 def test_start_from_matches_numbers_with_a_data_sets_names(tmp_path, before, now):
     train(make_topology("iid", form=before), tmp_path / "first")
     topology = make_topology("iid", form=now) | {"start_from": str(tmp_path / "first")}

@@ -90,6 +90,7 @@ def test_labels_that_are_noise_score_at_chance_and_show_no_gain(tmp_path):
 
 
 @pytest.mark.parametrize("with_onnx", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.medium
 def test_a_device_keeps_a_fault_that_only_others_have_had(with_onnx, tmp_path):
     def draw_machine(seed, sign, faults):
         inputs, labels = draw_rows(seed, 400, [sign, sign, 0])

@@ -183,6 +183,7 @@ def test_evaluate_agrees_with_scikit_learn_on_the_output_of_predict(settings, ca
         run_command("evaluate", "run", "--data=new.csv", "--name=pump-2", "--label=absent")
 
 
+@pytest.mark.medium
 def test_doubtful_thresholds_come_with_a_warning(caplog):
     plant = Plant()
     plant.init()

@@ -115,6 +115,7 @@ def test_another_flower_on_a_node_is_one_line_at_the_parent(
     assert "add_exit_handler" in said
 
 
+@pytest.mark.medium
 def test_an_edge_whose_superlink_has_no_connection_says_so(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -29,6 +29,7 @@ def _one_thread():
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
+@pytest.mark.some(4)
 def test_a_regression_is_within_a_percent_after_30_rounds(name):
     assert compare(REGRESSIONS[name])[0] < 0.01
 

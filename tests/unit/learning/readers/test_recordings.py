@@ -194,6 +194,7 @@ def test_the_largest_file_without_names_gives_the_number_of_columns(tmp_path):
     assert detect_data(tmp_path).reader_settings["names"] == ["column1", "column2", "column3"]
 
 
+@pytest.mark.medium
 def test_class_folders_go_through_init_run_evaluate_and_predict(hierfl):
     for seed, name in enumerate(["up/1", "up/2", "up/3", "down/1", "down/2", "down/3"]):
         readings = make_readings(8, seed) + (9 if "up" in name else -9)
