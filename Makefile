@@ -95,9 +95,11 @@ test-python: $(OTHER_ENV)/installed $(CONCURRENT_TESTS)
 test-python-readme:
 	$(OTHER_ENV)/bin/python -m pytest $(README_TEST)
 
+# The two ignored folders check numbers, and would take a fifth of the time.
 test-python-concurrent:
 	$(OTHER_ENV)/bin/python -m pytest -m "$(QUICK)" -n 2 $(BY_FILE) \
-	  -p tests.concurrency --only-concurrent=$(CONCURRENT_TESTS)
+	  -p tests.concurrency --only-concurrent=$(CONCURRENT_TESTS) \
+	  --ignore=tests/federation --ignore=tests/truth
 
 # Only that Python, which CI downloads while it installs .venv.
 other-python:
