@@ -57,6 +57,9 @@ pytest.register_assert_rewrite(
 
 ROOT = Path(__file__).parents[1]
 
+SLOW_TIMEOUT_S = 600
+"""When a slow test counts as hanging. Three of them share two cores, which may be slow too."""
+
 settings.register_profile(
     "hierfl", deadline=None, max_examples=cases(200), derandomize=not THOROUGH
 )
@@ -65,11 +68,13 @@ settings.load_profile("hierfl")
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Move the cases that a test's marks do not keep into the next tier; see pyproject.toml."""
+    """Give slow tests more time, and move the cases that marks do not keep into the next tier."""
     grids: dict[tuple[str, int, str], list[pytest.Item]] = {}
     for item in items:
         name = item.nodeid.partition("[")[0]
         if slow := item.get_closest_marker("slow"):
+            if not item.get_closest_marker("timeout"):
+                item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
             if kept := slow.kwargs.get("cases", 1 if item.get_closest_marker("system") else None):
                 # From the end, where the latest release and the hardest case usually are.
                 grids.setdefault((name, kept, "thorough"), []).insert(0, item)

@@ -18,11 +18,16 @@ RECORDED_DURATIONS = Path(__file__).with_name("durations.txt")
 SPREAD_TESTS = ("tests/released/test_released.py::test_a_program_",)
 """How the ids of the tests begin that share no fixture, and are too many for one worker."""
 
+ENGINE_TESTS = "tests/system/test_engine"
+"""These files share a worker. An engine polls on all cores, so that two starve each other."""
+
 
 class SpreadingScheduler(LoadFileScheduling):
     """Keeps the tests of a file on one worker, except `SPREAD_TESTS`."""
 
     def _split_scope(self, nodeid: str) -> str:
+        if nodeid.startswith(ENGINE_TESTS):
+            return ENGINE_TESTS
         return nodeid if nodeid.startswith(SPREAD_TESTS) else super()._split_scope(nodeid)
 
 
