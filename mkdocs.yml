@@ -53,7 +53,7 @@ nav:
       - Flower scripts: flower-scripts.md
       - Flower apps: flower-apps.md
       - Votes in your own training loop: flower-votes.md
-      - Flower's engine: flower.md
+      - Flower's engine: flower-engine.md
       - Errors and reliability: reliability.md
       - Security: security.md
       - Metered links: network.md
@@ -74,8 +74,8 @@ nav:
       - Rules for models: model-rules.md
       - Rules for machines: machine-rules.md
       - Files and metrics of a run: run-files.md
-      - Rules for Flower apps: flower-rules.md
-      - Other ways to add edges: flower-edges.md
+      - Rules for Flower apps: flower-app-rules.md
+      - Other ways to add edges: flower-script-rules.md
       - What works together: conflicts.md
       - Limits of inputs: limits.md
       - Protocol of boards: micro-protocol.md

@@ -33,7 +33,13 @@ PRIVACY_CHOICES = ("secure-sum", "sign-dp")
 NO_TARGET = "nothing"
 """The answer to the question for the target that chooses `reconstruction`."""
 
-FORMER_PAGES = {"accuracy": "results"}
+FORMER_PAGES = {
+    "accuracy": "results",
+    "flower": "flower-engine",
+    "flower-edges": "flower-script-rules",
+    "flower-rules": "flower-app-rules",
+}
+"""The names that pages had in earlier releases, and the pages that have their text now."""
 
 BuiltInKind = Literal["algorithms", "codecs", "datasets", "models", "tasks"]
 
