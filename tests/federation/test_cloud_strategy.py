@@ -123,7 +123,19 @@ REGION = "edges=[{name: r, rounds: 2, edges: [{name: a, devices: 3}]}, {name: e,
 @pytest.mark.parametrize(
     "sets",
     [
-        *([f"algorithm.name={name}", "algorithm.rounds=2"] for name in BUILT_IN_ALGORITHMS),
+        *(
+            [f"algorithm.name={name}", "algorithm.rounds=2"]
+            for name in BUILT_IN_ALGORITHMS
+            if name != "sparseloco"
+        ),
+        # The first models differ by rounding, which then decides ties among the largest values.
+        ["algorithm.name=sparseloco", "algorithm.rounds=1"],
+        [
+            "algorithm.options.fraction=1",
+            "algorithm.name=sparseloco",
+            "algorithm.rounds=2",
+            "uplink.codec=float32",
+        ],
         [
             "algorithm.round_time=0.1s",
             "speeds={a-*: 10ms, '[b-e]-*': 30ms}",

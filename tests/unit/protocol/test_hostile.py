@@ -423,8 +423,9 @@ def test_a_hostile_edge_is_named_or_done_without(
     """It is disconnected and gets the request again; the third violation ends the run."""
     failed = survived = 0
     sets = [*SETS, f"quorum.edges={quorum}", f"algorithm.name={algorithm}"]
-    for _ in range(cases(200)):
-        lies = Lies(mutator, often=0.5, contents=True)
+    # An edge that lies in every second message seldom stays below three violations.
+    for often in [0.5] * cases(200) + [0.2] * cases(100):
+        lies = Lies(mutator, often=often, contents=True)
         federation = toy(sets, buffers=mutator.pick([0, 2]))
         children = federation.grid.children
         children["east"] = Liar(children["east"], lies)
