@@ -1,0 +1,1 @@
+"""FedAvg with a ResNet on CIFAR-10."""

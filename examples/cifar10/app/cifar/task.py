@@ -1,0 +1,62 @@
+"""Loading, training and evaluation, in plain PyTorch."""
+
+import math
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+PIXEL_MEAN, PIXEL_STD = 120, 64
+
+
+@cache
+def load_samples(file):
+    """Return the standardized pictures [n, 3, 32, 32] and the classes [n] in a file."""
+    if not file.exists():
+        raise FileNotFoundError(f"{file} is missing: run make_data.py, with this run's --nodes")
+    with np.load(file) as arrays:
+        pictures, classes = torch.from_numpy(arrays["x"]), torch.from_numpy(arrays["y"])
+    return TensorDataset(pictures.float().sub_(PIXEL_MEAN).div_(PIXEL_STD), classes)
+
+
+def load_partition(root, partition_id, num_partitions):
+    """Return a node's training samples."""
+    return load_samples(Path(root, f"train-{partition_id}-of-{num_partitions}.npz"))
+
+
+def compute_rate(config, round_):
+    """Return the learning rate of a round, which counts from 1."""
+    progress = (round_ - 1) / config["num-server-rounds"]
+    return config["learning-rate"] * (1 + math.cos(math.pi * progress)) / 2
+
+
+def train_round(net, optimizer, samples, config, node, round_):
+    """Take a round's steps, and return the mean loss. An epoch goes on in the next round."""
+    pictures, classes = samples.tensors
+    steps, size, device = config["local-steps"], config["batch-size"], config["device"]
+    torch.manual_seed(np.random.default_rng([config["seed"], node, round_]).integers(2**63))
+    net.train()
+    total = 0.0
+    for step in range((round_ - 1) * steps, round_ * steps):
+        epoch, number = divmod(step, max(len(classes) // size, 1))
+        order = np.random.default_rng([config["seed"], node, epoch]).permutation(len(classes))
+        batch = order[number * size : (number + 1) * size]
+        optimizer.zero_grad()
+        logits = net(pictures[batch].to(device))
+        loss = nn.functional.cross_entropy(logits, classes[batch].to(device))
+        loss.backward()
+        optimizer.step()
+        total += loss.item()
+    return total / steps
+
+
+@torch.no_grad()
+def measure_accuracy(net, samples, device="cpu"):
+    """Return the share of samples whose class the network finds, 0 to 1."""
+    pictures, classes = samples.tensors
+    net.eval()
+    answers = torch.cat([net(part.to(device)).argmax(1).cpu() for part in pictures.split(100)])
+    return (answers == classes).sum().item() / len(classes)
