@@ -1,0 +1,116 @@
+"""The runs of `benchmarks.cifar10`: the ResNet of examples/cifar10, trained in three ways.
+
+Each way reads the same files and returns the final weights, which plain PyTorch then scores.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from safetensors.torch import load_file
+from torch.utils.data import TensorDataset
+
+from tests.system.harness import ROOT, hierfl, summary
+
+EXAMPLE = ROOT / "examples/cifar10"
+sys.path += [str(EXAMPLE), str(EXAMPLE / "app")]
+make_data, model, task = map(importlib.import_module, ("make_data", "cifar.model", "cifar.task"))
+
+EDGES, DEVICES = 2, 8
+STEPS, BATCH_SIZE = 15, 32
+"""A device's gradients in a round, and the pictures in each."""
+
+TIMEOUT_S = 24 * 3600
+
+
+class TrainingJob(NamedTuple):
+    """What a run needs: the folder of the devices' files, and its settings."""
+
+    data: Path
+    rounds: int
+    lr: float
+    seed: int
+    width: int
+
+    def make_run_config(self) -> dict[str, Any]:
+        """Return the settings as keys of the example's pyproject.toml."""
+        return {
+            "data": str(self.data),
+            "num-server-rounds": self.rounds,
+            "learning-rate": self.lr,
+            "seed": self.seed,
+            "width": self.width,
+            "local-steps": STEPS,
+            "batch-size": BATCH_SIZE,
+            "device": "cpu",
+        }
+
+
+class TrainedModel(NamedTuple):
+    """A run's final `state_dict`, and the payload of each tier and direction in bytes."""
+
+    weights: dict[str, torch.Tensor]
+    payloads: dict[str, int]
+
+
+def train_pooled(job: TrainingJob, folder: Path) -> TrainedModel:
+    """Train with AdamW on all devices' pictures, in batches as large as theirs together."""
+    parts = [task.load_partition(job.data, node, DEVICES).tensors for node in range(DEVICES)]
+    samples = TensorDataset(*(torch.cat(tensors) for tensors in zip(*parts, strict=True)))
+    config = job.make_run_config() | {"batch-size": DEVICES * BATCH_SIZE}
+    torch.manual_seed(job.seed)
+    net = model.build_resnet(job.width)
+    optimizer = torch.optim.AdamW(net.parameters())
+    for round_ in range(1, job.rounds + 1):
+        optimizer.param_groups[0]["lr"] = task.compute_rate(config, round_)
+        task.train_round(net, optimizer, samples, config, 0, round_)
+    return TrainedModel(net.state_dict(), {})
+
+
+def train_topology(algorithm: str, job: TrainingJob, folder: Path) -> TrainedModel:
+    """Train with `hierfl run`, whose nodes share one process."""
+    topology = {
+        "runtime": "memory",
+        "seed": job.seed,
+        "model": {"cifar.model:build_resnet": {"width": job.width}},
+        "data": {
+            "dataset": "cifar.task:load_partition",
+            "root": str(job.data),
+            "partition": {"kind": "own"},
+        },
+        "algorithm": {
+            "name": algorithm,
+            "lr": job.lr,
+            "rounds": job.rounds,
+            "edge_steps": STEPS,
+            "batch_size": BATCH_SIZE,
+        },
+        "edges": [{"name": f"edge-{n}", "devices": DEVICES // EDGES} for n in range(EDGES)],
+    }
+    (folder / "topology.yaml").write_text(json.dumps(topology))
+    (folder / "cifar").symlink_to(EXAMPLE / "app/cifar")
+    payloads = _run_command(["run", "topology.yaml"], folder)
+    return TrainedModel(load_file(folder / "run/model.safetensors"), payloads)
+
+
+def train_app(flags: Sequence[str], job: TrainingJob, folder: Path) -> TrainedModel:
+    """Train with `hierfl flower run`, which starts a process for each node."""
+    config = job.make_run_config() | {"evaluate-every": job.rounds, "model-file": "model.pt"}
+    command = ["flower", "run", str(EXAMPLE / "app"), *flags]
+    command += [f"--nodes={DEVICES}", f"--edges={EDGES}", "--edge-mode=relay"]
+    command += [f"--run-config={key}={json.dumps(value)}" for key, value in config.items()]
+    payloads = _run_command(command, folder)
+    return TrainedModel(torch.load(folder / "model.pt"), payloads)
+
+
+def _run_command(command: Sequence[str], folder: Path) -> dict[str, int]:
+    done = hierfl(*command, "--out=run", cwd=folder, timeout=TIMEOUT_S)
+    if done.returncode:
+        raise SystemExit(done.stderr)
+    return dict(summary(folder / "run")["bytes"])
