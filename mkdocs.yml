@@ -36,6 +36,8 @@ nav:
       - A comparison for a paper: tutorial-paper.md
       - The demo in containers: tutorial-containers.md
   - Guides:
+      - Flower apps: flower-apps.md
+      - Flower scripts: flower-scripts.md
       - Your data: data.md
       - Forecasts: forecasts.md
       - Alarms: alarms.md
@@ -47,13 +49,10 @@ nav:
       - Hooks: hooks.md
       - Your machines: deploy.md
       - Containers: containers.md
+      - Topologies on Flower's engine: flower-engine.md
       - Raspberry Pi: raspberry-pi.md
       - Microcontrollers: micro.md
       - The C library: micro-c.md
-      - Flower scripts: flower-scripts.md
-      - Flower apps: flower-apps.md
-      - Votes in your own training loop: flower-votes.md
-      - Flower's engine: flower-engine.md
       - Errors and reliability: reliability.md
       - Security: security.md
       - Metered links: network.md
@@ -75,7 +74,7 @@ nav:
       - Rules for machines: machine-rules.md
       - Files and metrics of a run: run-files.md
       - Rules for Flower apps: flower-app-rules.md
-      - Other ways to add edges: flower-script-rules.md
+      - Rules for Flower scripts: flower-script-rules.md
       - What works together: conflicts.md
       - Limits of inputs: limits.md
       - Protocol of boards: micro-protocol.md

@@ -219,11 +219,11 @@ def test_the_examples_are_valid(topology: Path) -> None:
 
 def test_the_topology_for_an_apps_votes_is_that_of_the_example() -> None:
     _, topology = (ROOT / "examples/flower-app/votes.yaml").read_text().split("\n", 1)
-    assert topology in (ROOT / "docs" / "flower-apps.md").read_text()
+    assert topology in (ROOT / "docs" / "tasks.md").read_text()
 
 
 def test_the_two_lines_of_one_bit_are_all_that_the_examples_differ_in() -> None:
-    page = (ROOT / "docs" / "flower-apps.md").read_text()
+    page = (ROOT / "docs" / "flower-app-rules.md").read_text()
     shown = re.findall(r"^(.*hierfl\.flower\..*)  # in (\S+)$", page, re.MULTILINE)
     assert len(shown) == 2
     for line, name in shown:

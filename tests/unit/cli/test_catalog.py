@@ -69,10 +69,22 @@ def test_the_pages_can_be_read_without_a_clone(hierfl: Run) -> None:
     assert sorted(names) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
     assert re.search(r"\ninstalling +Getting started: Installing\n", listed)
     assert hierfl("docs", "topology").out.startswith("# The topology file\n")
-    assert hierfl("docs", "accuracy").out.startswith("# Results\n")  # its former name
     assert "<!--" not in hierfl("docs", "data").out
     done = hierfl("docs", "topologies")
     assert done.code == 2 and "topology" in done.err
+
+
+@pytest.mark.parametrize(
+    ("name", "heading"),
+    [
+        ("accuracy", "# Results"),
+        ("flower", "## The run config"),
+        ("flower-edges", "## An edge as one client"),
+        ("flower-rules", "## What differs from Flower"),
+    ],
+)
+def test_the_former_name_of_a_page_leads_to_its_text(hierfl: Run, name, heading) -> None:
+    assert heading in hierfl("docs", name).out.splitlines()
 
 
 def test_the_reference_is_that_of_the_configuration() -> None:
