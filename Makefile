@@ -89,17 +89,16 @@ pytest $(CONCURRENT_TESTS): $(STAMP)
 
 # On another version of Python: the README's commands, and the quick tests that start a process or a
 # thread. The first ones are seldom busy on more than one core, so both run side by side.
+# FOLDERS limits the tests to some folders.
 test-python: $(OTHER_ENV)/installed $(CONCURRENT_TESTS)
 	@$(MAKE) --no-print-directory -j2 -O test-python-readme test-python-concurrent
 
 test-python-readme:
 	$(OTHER_ENV)/bin/python -m pytest $(README_TEST)
 
-# The two ignored folders check numbers, and would take a fifth of the time.
 test-python-concurrent:
 	$(OTHER_ENV)/bin/python -m pytest -m "$(QUICK)" -n 2 $(BY_FILE) \
-	  -p tests.concurrency --only-concurrent=$(CONCURRENT_TESTS) \
-	  --ignore=tests/federation --ignore=tests/truth
+	  -p tests.concurrency --only-concurrent=$(CONCURRENT_TESTS) $(FOLDERS)
 
 # Only that Python, which CI downloads while it installs .venv.
 other-python:
