@@ -162,7 +162,7 @@ def test_the_text_example_learns_python_code(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(3 * LIMIT_S)
 @pytest.mark.skipif(find_spec("peft") is None, reason="pip install transformers peft")
 def test_a_pretrained_model_is_fine_tuned(tmp_path: Path) -> None:
     here = made("finetune", tmp_path, data="text")
