@@ -48,6 +48,7 @@ class TrainingJob(NamedTuple):
             "width": self.width,
             "local-steps": STEPS,
             "batch-size": BATCH_SIZE,
+            "weight-decay": 0.0,
             "device": "cpu",
         }
 
@@ -66,7 +67,7 @@ def train_pooled(job: TrainingJob, folder: Path) -> TrainedModel:
     config = job.make_run_config() | {"batch-size": DEVICES * BATCH_SIZE}
     torch.manual_seed(job.seed)
     net = model.build_resnet(job.width)
-    optimizer = torch.optim.AdamW(net.parameters())
+    optimizer = torch.optim.AdamW(net.parameters(), weight_decay=config["weight-decay"])
     for round_ in range(1, job.rounds + 1):
         optimizer.param_groups[0]["lr"] = task.compute_rate(config, round_)
         task.train_round(net, optimizer, samples, config, 0, round_)

@@ -34,16 +34,14 @@ def compute_rate(config, round_):
 
 
 def train_round(net, optimizer, samples, config, node, round_):
-    """Take a round's steps, and return the mean loss. An epoch goes on in the next round."""
+    """Take a round's steps on random batches, and return the mean loss."""
     pictures, classes = samples.tensors
     steps, size, device = config["local-steps"], config["batch-size"], config["device"]
     torch.manual_seed(np.random.default_rng([config["seed"], node, round_]).integers(2**63))
     net.train()
     total = 0.0
-    for step in range((round_ - 1) * steps, round_ * steps):
-        epoch, number = divmod(step, max(len(classes) // size, 1))
-        order = np.random.default_rng([config["seed"], node, epoch]).permutation(len(classes))
-        batch = order[number * size : (number + 1) * size]
+    for _ in range(steps):
+        batch = torch.randperm(len(classes))[:size]
         optimizer.zero_grad()
         logits = net(pictures[batch].to(device))
         loss = nn.functional.cross_entropy(logits, classes[batch].to(device))
