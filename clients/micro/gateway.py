@@ -164,8 +164,11 @@ class BoardSession:
                 self._wakes_at = time.monotonic() + (1 + CLOCK_DRIFT) * pause_s + WAKING_S
             self._request(MessageKind.PAUSE, struct.pack("<I", pause_s))
 
-    def run(self) -> None:
+    def run(self, is_stopped: Callable[[], bool]) -> None:
         """Take part in the run on the board's behalf, and let the board store the trained model.
+
+        Args:
+            is_stopped: returns whether the gateway is ending; the board then votes no more.
 
         Raises:
             BoardLost: if the board is gone, or has broken the protocol.
@@ -195,10 +198,17 @@ class BoardSession:
             device.parent_revision = welcome.revision
             device.join_run(welcome.run)
 
+        def vote(request: pb.StepRequest) -> pb.Ballot | pb.OutOfSync:
+            # A killed edge's gateway outlives it by seconds. If it served the restarted edge, it
+            # could end just before the run, which would then not wait for the new gateway.
+            if is_stopped():
+                raise BoardLost("its gateway is ending")
+            return device.vote(request)
+
         link = LinkClient(
             **self._upstream,
             app=make_device_app(device),
-            vote=device.vote,
+            vote=vote,
             votes_in_thread=True,
             max_frame=device.plan.max_frame_bytes,
             loop=self._loop,
@@ -342,7 +352,7 @@ class BoardGateway:
                 if self._waits_for_runs and not session.wait_for_run(slot.has_board):
                     continue
                 with self._in_run[name]:
-                    session.run()
+                    session.run(lambda: self._is_stopped)
             except (BoardFailed, ConfigError, DataError, PeerRefused, RunAlreadyFinished) as error:
                 text = format_error(error) if isinstance(error, HierflError) else str(error)
                 log.error("%s takes no part: %s", name, text.removeprefix("error: "))

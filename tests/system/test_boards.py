@@ -112,6 +112,8 @@ def test_kills_of_board_gateway_and_edge_leave_the_same_model(site: Site, algori
         assert site.has_model("b-1") and site.has_model("b-2")
         models.append(summary(site.out)["model_sha256"])
     assert models[0] == models[1]
+    # The killed edge's gateway has left the boards to the new one.
+    assert "b-1 is connected" in site.read_log("shed").rpartition("the gateway of shed listens")[2]
 
 
 @pytest.mark.slow
