@@ -29,7 +29,10 @@ from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
 from hierfl.config.user_modules import find_module_source, locate_user_modules
 
-_HIDDEN_SECRET_PATTERN = re.compile(r"\.(env(\..*)?|git|ssh|netrc|hierfl)")
+_HIDDEN_SECRET_PATTERN = re.compile(
+    r"\.(env(\..*|rc)?|git(-credentials)?|ssh|gnupg|aws|azure|kube|docker|pgpass|(net|npm|pypi)rc"
+    r"|hierfl)"
+)
 
 
 class _Guess(NamedTuple):
@@ -211,8 +214,9 @@ class FileRules:
             if not (as_data and self._is_in_data(entry, as_data)):
                 yield _Guess(FileReason.CACHE, (f"/{name}/", ".pyc/"))
         elif _HIDDEN_SECRET_PATTERN.fullmatch(name):
-            # With one letter, `.embeddings/` would also send the .env in it.
-            yield _Guess(FileReason.HIDDEN, (f"/{name[:4]}", "/.*"))
+            # `.env` or `.en*`, but not `.envs/`, which would also send the .env in it.
+            starts = (f"/{name[:end]}*" for end in range(1, len(name) + 1))
+            yield _Guess(FileReason.HIDDEN, (f"/{name}/", *starts))
         elif name.startswith(".") and not self._is_in_data(entry, as_data):
             inherited = self._overridden.get(entry.parent, ())
             # What names a hidden folder also names the hidden files in it.

@@ -77,6 +77,20 @@ def test_a_hidden_folder_does_not_name_the_secrets_with_its_first_letter() -> No
     assert code.other_paths == ["lab/.embeddings/.env"]
 
 
+@pytest.mark.parametrize(
+    "secret",
+    [".envs/.env", ".networks/.netrc", ".github/.git/config", ".a/.aws/credentials", ".a/.envrc"],
+)
+def test_a_secret_in_a_named_hidden_folder_needs_its_own_name(secret: str) -> None:
+    folder = f"lab/{secret.partition('/')[0]}"
+    touch(f"{folder}/x lab/{secret}")
+    assert list_project_files(configure(f"include_files=[{folder}/]")).other_paths == [
+        f"{folder}/x"
+    ]
+    named = list_project_files(configure(f"include_files=[lab/{secret}]"))
+    assert named.other_paths == [f"lab/{secret}"]
+
+
 def test_a_named_hidden_folder_brings_its_hidden_files() -> None:
     touch("lab/.store/table/.zarray lab/.store/table/0 lab/.secrets/.token")
     code = list_project_files(configure("include_files=[lab/.store/]"))
