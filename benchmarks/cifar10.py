@@ -5,8 +5,8 @@
 All methods have the same network, partitions, augmentation, schedule and number of gradients. Each
 cell gets the search of `benchmarks.baselines` for its learning rate: with the first seed, in runs
 of a tenth of the rounds, scored on a tenth of the training set on which nothing trains. Only the
-final models see the test set. Finished runs in --out are not repeated, so delete that folder after a
-change of the code.
+final models see the test set. Finished runs in --out are not repeated, so delete that folder after
+a change of the code.
 """
 
 from __future__ import annotations
