@@ -15,7 +15,10 @@ from xdist.scheduler import LoadFileScheduling
 RECORDED_DURATIONS = Path(__file__).with_name("durations.txt")
 """A copy of the file `.durations` that a whole `make test-slow` leaves beside its progress file."""
 
-SPREAD_TESTS = ("tests/released/test_released.py::test_a_program_",)
+SPREAD_TESTS = (
+    "tests/manual/test_pages.py::test_the_commands_",
+    "tests/released/test_released.py::test_a_program_",
+)
 """How the ids of the tests begin that share no fixture, and are too many for one worker."""
 
 ENGINE_TESTS = "tests/system/test_engine"
