@@ -214,8 +214,8 @@ class FileRules:
             if not (as_data and self._is_in_data(entry, as_data)):
                 yield _Guess(FileReason.CACHE, (f"/{name}/", ".pyc/"))
         elif _HIDDEN_SECRET_PATTERN.fullmatch(name):
-            # `.env` or `.en*`, but not `.envs/`, which would also send the .env in it.
-            starts = (f"/{name[:end]}*" for end in range(1, len(name) + 1))
+            # `.env`, `.env*` or `.*`, but not `.envs/` or `.e*s/`, which mean the folder around it.
+            starts = (f"/{name[:end]}*/" for end in (1, *range(len(".env"), len(name) + 1)))
             yield _Guess(FileReason.HIDDEN, (f"/{name}/", *starts))
         elif name.startswith(".") and not self._is_in_data(entry, as_data):
             inherited = self._overridden.get(entry.parent, ())

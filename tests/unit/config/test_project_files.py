@@ -69,9 +69,10 @@ def test_the_key_chooses_the_other_files(patterns: str, expected: str) -> None:
     assert {*code.paths} == {"lab/__init__.py", *expected.split()}
 
 
-def test_a_hidden_folder_does_not_name_the_secrets_with_its_first_letter() -> None:
+@pytest.mark.parametrize("folders", [".embeddings/, .glove/, .site/", ".e*s/, .g*/, .*te/"])
+def test_a_hidden_folder_does_not_name_the_secrets_with_its_first_letter(folders: str) -> None:
     touch("lab/.embeddings/x lab/.embeddings/.env lab/.glove/.git/config lab/.site/.ssh/config")
-    code = list_project_files(configure("include_files=[.embeddings/, .glove/, .site/]"))
+    code = list_project_files(configure(f"include_files=[{folders}]"))
     assert code.other_paths == ["lab/.embeddings/x"]
     code = list_project_files(configure("include_files=['lab/.embeddings/.env*']"))
     assert code.other_paths == ["lab/.embeddings/.env"]
