@@ -60,7 +60,6 @@ METHODS = {
     "ef-lion": TrainingMethod(partial(train_topology, "ef-lion"), 0.003),
     "app": TrainingMethod(partial(train_app, []), 0.1),
     "app-vote": TrainingMethod(partial(train_app, ["--vote"]), 0.1),
-    "app-vote-compress": TrainingMethod(partial(train_app, ["--vote", "--compress"]), 0.1),
 }
 
 ALPHAS = {"iid": None, "dirichlet": 0.3}
