@@ -5,7 +5,6 @@ rate has a worse one on each side. It uses the first seed, and the accuracy on a
 training set, on which no method trains. The table has the test accuracy at the rate so chosen.
 
     python -m benchmarks.baselines fashion-mnist --out runs/baselines
-    python -m benchmarks.baselines cifar10 --splits dir --out runs/baselines
     python -m benchmarks.baselines text --splits iid --set data.root=FOLDER --out runs/baselines
 
 A text's folder has train.txt and test.txt. Finished runs in --out are not repeated.
@@ -44,12 +43,6 @@ from hierfl.runs.results import JsonRow, read_metrics
 
 TASKS = {
     "fashion-mnist": [*SETS, "model=mlp", "data.dataset=fashion-mnist", "algorithm.rounds=40"],
-    "cifar10": [
-        "model=cnn",
-        "data.dataset=cifar10",
-        "algorithm={batch_size: 16, rounds: 20}",
-        "edges=[{name: a, devices: 4}, {name: b, devices: 4}]",
-    ],
     "text": [
         "task=next-token",
         "model={transformer: {width: 32, heads: 2, layers: 1}}",
