@@ -3,10 +3,10 @@
     python -m benchmarks.cifar10 [--pictures FOLDER] [--seeds 1 2 3]
 
 All methods have the same network, partitions, augmentation, schedule and number of gradients. Each
-cell gets the search of `benchmarks.baselines` for its learning rate: with the first seed, in runs
-of a tenth of the rounds, scored on a tenth of the training set on which nothing trains. Only the
-final models see the test set. Finished runs in --out are not repeated, so delete that folder after
-a change of the code.
+gets the search of `benchmarks.baselines` for its learning rate: on IID data with the first seed, in
+runs of a tenth of the rounds, scored on a tenth of the training set on which nothing trains. Only
+the final models see the test set. Finished runs in --out are not repeated, so delete that folder
+after a change of the code.
 """
 
 from __future__ import annotations
@@ -114,22 +114,41 @@ def measure_run(
     return {"lr": lr, "payloads": trained.payloads, **accuracies}
 
 
-def measure_cell(chosen: argparse.Namespace, cell: tuple[str, str]) -> list[Result]:
-    """Search the rate of a method on a split, and return each seed's run at that rate."""
-    torch.set_num_threads(1)
-    keep_freed_memory()
-    method, split = cell
+def load_or_measure_run(
+    chosen: argparse.Namespace, method: str, split: str, rounds: int, lr: float, seed: int
+) -> Result:
+    """Return the result of `measure_run`, from its file if there is one."""
+    folder = chosen.out / f"width-{chosen.width}-rounds-{chosen.rounds}"
+    run = partial(measure_run, chosen, method, split, rounds, lr, seed)
+    return load_or_measure(folder / f"{method}-{split}-{rounds}-{lr:g}-{seed}.json", run)
 
-    def measure(rounds: int, lr: float, seed: int) -> Result:
-        folder = chosen.out / f"width-{chosen.width}-rounds-{chosen.rounds}"
-        run = partial(measure_run, chosen, method, split, rounds, lr, seed)
-        return load_or_measure(folder / f"{method}-{split}-{rounds}-{lr:g}-{seed}.json", run)
+
+def search_method_rate(chosen: argparse.Namespace, method: str) -> float:
+    """Return the learning rate of a method for all splits."""
+    rounds = max(chosen.rounds // 10, 1)
 
     def score_rate(lr: float) -> float:
-        return float(measure(max(chosen.rounds // 10, 1), lr, chosen.seeds[0])["held-out"])
+        run = load_or_measure_run(chosen, method, "iid", rounds, lr, chosen.seeds[0])
+        return float(run["held-out"])
 
-    lr = search_rate(METHODS[method].first_lr, score_rate)
-    return [measure(chosen.rounds, lr, seed) for seed in chosen.seeds]
+    return search_rate(METHODS[method].first_lr, score_rate)
+
+
+def measure_cell(
+    chosen: argparse.Namespace, rates: Mapping[str, float], cell: tuple[str, str]
+) -> list[Result]:
+    """Return each seed's run of a method on a split."""
+    method, split = cell
+    return [
+        load_or_measure_run(chosen, method, split, chosen.rounds, rates[method], seed)
+        for seed in chosen.seeds
+    ]
+
+
+def prepare_worker() -> None:
+    """Give a process of the pool the threads and the allocator of a node."""
+    torch.set_num_threads(1)
+    keep_freed_memory()
 
 
 def name_cell(method: str, split: str) -> tuple[str, str]:
@@ -140,12 +159,11 @@ def name_cell(method: str, split: str) -> tuple[str, str]:
 def format_row(
     method: str, splits: Sequence[str], runs: Mapping[tuple[str, str], Sequence[Result]]
 ) -> list[str]:
-    """Return the test accuracy and the rate for each split, and one link's mean payloads."""
+    """Return the rate, the test accuracy for each split, and one link's mean payloads."""
     cells = [runs[name_cell(method, split)] for split in splits]
-    row = [method]
+    row = [method, f"{cells[0][0]['lr']:g}"]
     for seeds in cells:
-        accuracy = format_mean_and_std(compute_mean_and_std([run["test"] for run in seeds]))
-        row.append(f"{accuracy} ({seeds[0]['lr']:g})")
+        row.append(format_mean_and_std(compute_mean_and_std([run["test"] for run in seeds])))
     for link, count in LINKS.items():
         payload = np.mean([run["payloads"].get(link, 0) for run in itertools.chain(*cells)])
         row.append(format_bytes(round(payload / count)) if payload else "")
@@ -168,9 +186,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     cells = dict.fromkeys(
         name_cell(one, split) for split in chosen.splits for one in chosen.methods
     )
-    with ProcessPoolExecutor(chosen.jobs, get_context("spawn")) as pool:
-        runs = dict(zip(cells, pool.map(partial(measure_cell, chosen), cells), strict=True))
-    header = ["method", *chosen.splits, *(link.replace("_", " ") for link in LINKS)]
+    with ProcessPoolExecutor(chosen.jobs, get_context("spawn"), prepare_worker) as pool:
+        found = pool.map(partial(search_method_rate, chosen), chosen.methods)
+        rates = dict(zip(chosen.methods, found, strict=True))
+        runs = dict(zip(cells, pool.map(partial(measure_cell, chosen, rates), cells), strict=True))
+    header = ["method", "lr", *chosen.splits, *(link.replace("_", " ") for link in LINKS)]
     rows = [format_row(method, chosen.splits, runs) for method in chosen.methods]
     print(format_markdown_table(header, rows))
 

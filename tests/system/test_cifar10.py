@@ -133,6 +133,6 @@ def test_the_search_never_sees_the_test_set(tmp_path, capsys):
     (final,) = (run for run in runs if "test" in run)
     scores = {run["lr"]: run["held-out"] for run in runs if run is not final}
     assert len(scores) >= 3 and scores[final["lr"]] == max(scores.values())
-    assert f"{100 * final['test']:.1f} ({final['lr']:g})" in capsys.readouterr().out
+    assert f"| {final['lr']:g} | {100 * final['test']:.1f} |" in capsys.readouterr().out
     with pytest.raises(SystemExit, match="another --out"):
         cifar10.main(arguments)
