@@ -15,8 +15,11 @@ PIXEL_MEAN, PIXEL_STD = 120, 64
 @cache
 def load_samples(file):
     """Return the standardized pictures [n, 3, 32, 32] and the classes [n] in a file."""
-    if not file.exists():
-        raise FileNotFoundError(f"{file} is missing: run make_data.py, with this run's --nodes")
+    if not Path(file).exists():
+        raise FileNotFoundError(
+            f"{file} is missing: run make_data.py with this run's --nodes. "
+            "If it has written that folder for other nodes, delete the folder first."
+        )
     with np.load(file) as arrays:
         pictures, classes = torch.from_numpy(arrays["x"]), torch.from_numpy(arrays["y"])
     return TensorDataset(pictures.float().sub_(PIXEL_MEAN).div_(PIXEL_STD), classes)
