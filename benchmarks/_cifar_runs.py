@@ -1,10 +1,11 @@
-"""The runs of `benchmarks.cifar10`: the ResNet of examples/cifar10, trained in three ways.
+"""The runs of `benchmarks.cifar10`: the ResNet of examples/cifar10, trained in several ways.
 
 Each way reads the same files and returns the final weights, which plain PyTorch then scores.
 """
 
 from __future__ import annotations
 
+import copy
 import importlib
 import json
 import sys
@@ -72,6 +73,38 @@ def train_pooled(job: TrainingJob, folder: Path) -> TrainedModel:
         optimizer.param_groups[0]["lr"] = task.compute_rate(config, round_)
         task.train_round(net, optimizer, samples, config, 0, round_)
     return TrainedModel(net.state_dict(), {})
+
+
+def train_with_exact_means(job: TrainingJob, folder: Path) -> TrainedModel:
+    """Train as the app does with `--vote`, but in plain PyTorch, with each edge's exact mean."""
+    parts = [task.load_partition(job.data, node, DEVICES) for node in range(DEVICES)]
+    size = DEVICES // EDGES
+    clusters = [parts[first : first + size] for first in range(0, DEVICES, size)]
+    shares = [sum(map(len, cluster)) / sum(map(len, parts)) for cluster in clusters]
+    torch.manual_seed(job.seed)
+    net = model.build_resnet(job.width)
+    for round_ in range(1, job.rounds + 1):
+        lr = task.compute_rate(job.make_run_config(), round_)
+        states = [_train_cluster(copy.deepcopy(net), cluster, lr) for cluster in clusters]
+        pairs = [*zip(shares, states, strict=True)]
+        net.load_state_dict(
+            {key: sum(share * state[key] for share, state in pairs) for key in states[0]}
+        )
+    return TrainedModel(net.state_dict(), {})
+
+
+def _train_cluster(
+    net: torch.nn.Module, cluster: Sequence[TensorDataset], lr: float
+) -> dict[str, torch.Tensor]:
+    optimizer = torch.optim.SGD(net.parameters(), lr, momentum=0.9)
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        for samples in cluster:
+            pictures, classes = samples[torch.randperm(len(samples))[:BATCH_SIZE]]
+            loss = torch.nn.functional.cross_entropy(net(pictures), classes)
+            torch.autograd.backward(loss / len(cluster))
+        optimizer.step()
+    return net.state_dict()
 
 
 def train_topology(algorithm: str, job: TrainingJob, folder: Path) -> TrainedModel:

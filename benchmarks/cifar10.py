@@ -35,6 +35,7 @@ from benchmarks._cifar_runs import (
     train_app,
     train_pooled,
     train_topology,
+    train_with_exact_means,
 )
 from benchmarks._stored_results import Result, load_or_measure
 from benchmarks.baselines import search_rate
@@ -60,6 +61,7 @@ METHODS = {
     "ef-lion": TrainingMethod(partial(train_topology, "ef-lion"), 0.003),
     "app": TrainingMethod(partial(train_app, []), 0.1),
     "app-vote": TrainingMethod(partial(train_app, ["--vote"]), 0.1),
+    "app-exact-means": TrainingMethod(train_with_exact_means, 0.025),
 }
 
 ALPHAS = {"iid": None, "dirichlet": 0.3}

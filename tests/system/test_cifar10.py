@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 from sklearn.metrics import accuracy_score
 
-from benchmarks import cifar10
+from benchmarks import _cifar_runs, cifar10
 from benchmarks._cifar_runs import STEPS, TrainingJob, make_data, model, task
 from hierfl.learning.runtime.torch_settings import import_torchvision
 from tests.system.harness import summary
@@ -120,6 +120,28 @@ def test_a_method_learns_and_its_figures_are_true(tmp_path, name):
     else:
         assert summary(tmp_path / "run")["optimizer_votes"]["steps"] == gradients
         assert summary(tmp_path / "run")["metrics"]["server_accuracy"] == accuracy
+
+
+def test_exact_means_of_equal_nodes_are_the_apps_own_steps(tmp_path, monkeypatch):
+    # In float32, the order of a batch decides some ties of pooling and of ReLU.
+    build_resnet = model.build_resnet
+    monkeypatch.setattr(model, "build_resnet", lambda width: build_resnet(width).double())
+    monkeypatch.setattr(model.RandomCropAndFlip, "forward", lambda _, pictures: pictures.double())
+    monkeypatch.setattr(_cifar_runs, "STEPS", 3)
+    pictures, classes = draw_samples(10)  # fewer than a batch, so each step takes them all
+    for node in range(8):
+        np.savez(tmp_path / f"train-{node}-of-8.npz", x=pictures, y=classes)
+    job = TrainingJob(tmp_path, rounds=2, lr=0.01, seed=1, width=WIDTH)
+    weights = _cifar_runs.train_with_exact_means(job, tmp_path).weights
+
+    config = job.make_run_config()
+    torch.manual_seed(job.seed)
+    net = model.build_resnet(WIDTH)
+    for round_ in (1, 2):
+        optimizer = torch.optim.SGD(net.parameters(), task.compute_rate(config, round_), 0.9)
+        task.train_round(net, optimizer, task.load_partition(tmp_path, 0, 8), config, 0, round_)
+    for name, parameter in net.named_parameters():
+        torch.testing.assert_close(weights[name], parameter, atol=1e-10, rtol=0)
 
 
 @pytest.mark.slow
