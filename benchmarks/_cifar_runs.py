@@ -20,8 +20,10 @@ from torch.utils.data import TensorDataset
 from tests.system.harness import ROOT, hierfl, summary
 
 EXAMPLE = ROOT / "examples/cifar10"
-sys.path += [str(EXAMPLE), str(EXAMPLE / "app")]
-make_data, model, task = map(importlib.import_module, ("make_data", "cifar.model", "cifar.task"))
+sys.path.append(str(EXAMPLE / "app"))
+model, task = map(importlib.import_module, ("cifar.model", "cifar.task"))
+# Other examples import their own make_data.py, and the tests load them in the same process.
+make_data = importlib.import_module("examples.cifar10.make_data")
 
 EDGES, DEVICES = 2, 8
 STEPS, BATCH_SIZE = 15, 32
