@@ -133,7 +133,7 @@ def search_method_rate(chosen: argparse.Namespace, method: str) -> float:
         run = load_or_measure_run(chosen, method, "iid", rounds, lr, chosen.seeds[0])
         return float(run["held-out"])
 
-    return search_rate(METHODS[method].first_lr, score_rate)
+    return chosen.lr or search_rate(METHODS[method].first_lr, score_rate)
 
 
 def measure_cell(
@@ -180,6 +180,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--splits", nargs="+", choices=ALPHAS, default=[*ALPHAS])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1])
     parser.add_argument("--rounds", type=int, default=120, help="12 are about one epoch")
+    parser.add_argument("--lr", type=float, help="this rate instead of the search")
     parser.add_argument("--width", type=int, default=16, help="the first layer's channels")
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time")
     parser.add_argument("--out", type=Path, default=Path("runs/cifar10"))
