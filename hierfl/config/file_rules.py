@@ -214,9 +214,7 @@ class FileRules:
             if not (as_data and self._is_in_data(entry, as_data)):
                 yield _Guess(FileReason.CACHE, (f"/{name}/", ".pyc/"))
         elif _HIDDEN_SECRET_PATTERN.fullmatch(name):
-            # `.env`, `.env*` or `.*`, but not `.envs/` or `.e*s/`, which mean the folder around it.
-            starts = (f"/{name[:end]}*/" for end in (1, *range(len(".env"), len(name) + 1)))
-            yield _Guess(FileReason.HIDDEN, (f"/{name}/", *starts))
+            yield _Guess(FileReason.HIDDEN, (f"/{name}/", *_spell_secret_wildcards(entry)))
         elif name.startswith(".") and not self._is_in_data(entry, as_data):
             inherited = self._overridden.get(entry.parent, ())
             # What names a hidden folder also names the hidden files in it.
@@ -287,6 +285,16 @@ class FileRules:
         sources = filter(None, (find_module_source(self.folder, one) for one in self.modules))
         code = [(self.folder / source).resolve() for source in sources]
         return compute_once(self._data_key, lambda: find_data_owners(config, code))
+
+
+def _spell_secret_wildcards(entry: FolderEntry) -> Iterator[str]:
+    """Yield the texts of the wildcards that name a secret: `.*` and `.env*`, but not `.e*`."""
+    name = entry.path.name
+    folders = [folder.path.name for folder in entry.iter_parents() if folder.parent]
+    for end in (1, *range(len(".env"), len(name) + 1)):
+        # `.env*` may mean the folder `.envs` around the secret; `.envs/.env*` cannot.
+        may_mean_folder = any(folder.startswith(name[:end]) for folder in folders)
+        yield f"/{folders[0]}/{name[:end]}*/" if may_mean_folder else f"/{name[:end]}*/"
 
 
 def _guess_linked_data(entry: FolderEntry) -> Iterator[_Guess]:

@@ -78,6 +78,20 @@ def test_a_hidden_folder_does_not_name_the_secrets_with_its_first_letter(folders
     assert code.other_paths == ["lab/.embeddings/.env"]
 
 
+@pytest.mark.parametrize("pattern", [".*/", ".env*/", "lab/.env*", ".*/**", ".env*/*", ".*"])
+def test_a_wildcard_for_a_hidden_folder_does_not_name_the_secrets_in_it(pattern: str) -> None:
+    touch("lab/.envs/x lab/.envs/.env lab/.envs/old/.env.local lab/.envs/.aws/credentials")
+    code = list_project_files(configure(f"include_files=['**/{pattern}']"))
+    assert code.other_paths == ["lab/.envs/x"]
+
+
+@pytest.mark.parametrize("pattern", [".*", ".env*"])
+def test_a_wildcard_after_the_name_of_a_hidden_folder_names_its_secrets(pattern: str) -> None:
+    touch("lab/.envs/x lab/.envs/.env")
+    code = list_project_files(configure(f"include_files=['lab/.envs/{pattern}']"))
+    assert code.other_paths == ["lab/.envs/.env"]
+
+
 @pytest.mark.parametrize(
     "secret",
     [".envs/.env", ".networks/.netrc", ".github/.git/config", ".a/.aws/credentials", ".a/.envrc"],
