@@ -67,6 +67,17 @@ def site(tmp_path: Path) -> Iterator[Site]:
         print(f"--- {log}\n{log.read_text()[-3000:]}")
 
 
+def check_node_table(site: Site) -> None:
+    """Assert that the board's rows are estimates, and that those of the Pi are measured."""
+    rows = read_node_table(site.out / "nodes.csv")
+    board = [row for row in rows if row.node == "b-1"][-1]
+    assert board.estimated == ("compute_s",) and board.bytes_up is None
+    pi = [row for row in rows if row.node == "pi"]
+    assert pi[-1].transfer_s is not None and pi[-1].bytes_up
+    # One phase can have 0: preparing a minibatch during a transfer counts as computing.
+    assert sum(row.transfer_s or 0 for row in pi) > 0
+
+
 @pytest.mark.medium
 def test_boards_vote_beside_pytorch_over_tls(site: Site) -> None:
     keys = make_keys(site)
@@ -80,9 +91,7 @@ def test_boards_vote_beside_pytorch_over_tls(site: Site) -> None:
     site.finish(site.start_board("b-1"), site.start_board("b-2", CPYTHON_COMMAND), *nodes)
     assert site.has_model("b-1") and site.has_model("b-2")
     assert metrics(site.out)[-1]["accuracy"] > 0.6  # the most frequent class has 0.38
-    rows = {row.node: row for row in read_node_table(site.out / "nodes.csv")}
-    assert rows["b-1"].estimated == ("compute_s",) and rows["b-1"].bytes_up is None
-    assert rows["pi"].transfer_s and rows["pi"].bytes_up
+    check_node_table(site)
 
 
 @pytest.mark.slow
@@ -247,9 +256,7 @@ def test_devices_beside_a_board_fail_over_with_balanced_classes_and_gaps(site: S
     site.finish(board, *nodes)
     assert site.has_model("b-1") and "pi" in site.read_log("shed").split()
     assert metrics(site.out)[-1]["accuracy"] > 0.7  # the most frequent class has 0.38
-    rows = {row.node: row for row in read_node_table(site.out / "nodes.csv")}
-    assert rows["b-1"].estimated == ("compute_s",) and rows["b-1"].bytes_up is None
-    assert rows["pi"].transfer_s and rows["pi"].bytes_up
+    check_node_table(site)
 
 
 @pytest.mark.slow
