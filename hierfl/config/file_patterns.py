@@ -47,10 +47,11 @@ class FilePatterns:
         """Return whether the patterns choose a path."""
         return bool(self) and self._match(self._all, path)
 
-    def has_text(self, text: str, file: Path | None = None) -> bool:
+    def has_text(self, text: str, file: Path | None = None, but_not: Path | None = None) -> bool:
         """Return whether a pattern spells out a text, in which `/` is the start or end of a name.
 
-        `//` is the start of a pattern. With `file`, only patterns that choose it count.
+        `//` is the start of a pattern. With `file`, only patterns that choose it count, and of
+        these only those that do not choose `but_not`.
 
         >>> patterns = FilePatterns("", ["lab/*.key"], Path.cwd())
         >>> [patterns.has_text(text, Path("lab/a.key")) for text in ("/lab/", ".key/", "/a.key/")]
@@ -59,6 +60,8 @@ class FilePatterns:
         found = [self._each[one] for one, spelling in self._spellings.items() if text in spelling]
         if file is None:
             return bool(found)
+        if but_not is not None:
+            found = [spec for spec in found if not self._match(spec, but_not)]
         return any(self._match(spec, file) for spec in found) and self.match_path(file)
 
     def spell_path(self, path: Path) -> str:

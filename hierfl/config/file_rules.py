@@ -40,6 +40,17 @@ class _Guess(NamedTuple):
 
     reason: FileReason
     texts: tuple[str, ...]
+    secret: Path | None = None  # the hidden file or folder that the guess is about
+
+    def make_plain_path(self, file: Path | None) -> Path | None:
+        """Return the path that a file would have if the secret's name had no leading dot.
+
+        A pattern that also chooses this path means a folder around the secret: `.env*/` chooses
+        both `.envs/.env` and `.envs/env`.
+        """
+        if self.secret is None or file is None:
+            return None
+        return self.secret.with_name(self.secret.name[1:]) / file.relative_to(self.secret)
 
 
 class FileRules:
@@ -200,10 +211,11 @@ class FileRules:
     def _find_standing_guess(self, entry: FolderEntry, guesses: list[_Guess]) -> FileReason | None:
         """Return the reason of the first guess that no pattern overrides."""
         file = None if entry.is_folder else entry.path
-        for reason, texts in guesses:
-            keys = (self.included, self._bundled)
-            if not any(patterns.has_text(text, file) for patterns in keys for text in texts):
-                return reason
+        keys = (self.included, self._bundled)
+        for guess in guesses:
+            plain = guess.make_plain_path(file)
+            if not any(key.has_text(text, file, plain) for key in keys for text in guess.texts):
+                return guess.reason
         return None
 
     def _guess_hidden(self, entry: FolderEntry, as_data: bool) -> Iterator[_Guess]:
@@ -214,7 +226,9 @@ class FileRules:
             if not (as_data and self._is_in_data(entry, as_data)):
                 yield _Guess(FileReason.CACHE, (f"/{name}/", ".pyc/"))
         elif _HIDDEN_SECRET_PATTERN.fullmatch(name):
-            yield _Guess(FileReason.HIDDEN, (f"/{name}/", *_spell_secret_wildcards(entry)))
+            # `.env`, `.env*` or `.*`, but not `.e*`.
+            starts = (f"/{name[:end]}*/" for end in (1, *range(len(".env"), len(name) + 1)))
+            yield _Guess(FileReason.HIDDEN, (f"/{name}/", *starts), entry.path)
         elif name.startswith(".") and not self._is_in_data(entry, as_data):
             inherited = self._overridden.get(entry.parent, ())
             # What names a hidden folder also names the hidden files in it.
@@ -285,16 +299,6 @@ class FileRules:
         sources = filter(None, (find_module_source(self.folder, one) for one in self.modules))
         code = [(self.folder / source).resolve() for source in sources]
         return compute_once(self._data_key, lambda: find_data_owners(config, code))
-
-
-def _spell_secret_wildcards(entry: FolderEntry) -> Iterator[str]:
-    """Yield the texts of the wildcards that name a secret: `.*` and `.env*`, but not `.e*`."""
-    name = entry.path.name
-    folders = [folder.path.name for folder in entry.iter_parents() if folder.parent]
-    for end in (1, *range(len(".env"), len(name) + 1)):
-        # `.env*` may mean the folder `.envs` around the secret; `.envs/.env*` cannot.
-        may_mean_folder = any(folder.startswith(name[:end]) for folder in folders)
-        yield f"/{folders[0]}/{name[:end]}*/" if may_mean_folder else f"/{name[:end]}*/"
 
 
 def _guess_linked_data(entry: FolderEntry) -> Iterator[_Guess]:

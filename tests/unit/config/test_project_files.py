@@ -85,11 +85,24 @@ def test_a_wildcard_for_a_hidden_folder_does_not_name_the_secrets_in_it(pattern:
     assert code.other_paths == ["lab/.envs/x"]
 
 
-@pytest.mark.parametrize("pattern", [".*", ".env*"])
-def test_a_wildcard_after_the_name_of_a_hidden_folder_names_its_secrets(pattern: str) -> None:
-    touch("lab/.envs/x lab/.envs/.env")
-    code = list_project_files(configure(f"include_files=['lab/.envs/{pattern}']"))
-    assert code.other_paths == ["lab/.envs/.env"]
+@pytest.mark.parametrize(
+    ("pattern", "secret", "is_sent"),
+    [
+        ("lab/.envs/.*", "lab/.envs/.env", True),
+        ("lab/.env*/.env*", "lab/.envs/.env", True),
+        ("lab/.envs/*/.env*", "lab/.envs/prod/.env", True),
+        ("lab/.cfg/**/.*", "lab/.cfg/.env", True),
+        ("lab/.*/.aws/", "lab/.cfg/.aws/config", True),
+        ("lab/.*/", "lab/.backup/lab/.env", False),
+        ("lab/.env/", "lab/.env/.env", False),
+        ("lab/.*/*.json", "lab/.cfg/.env.json", False),
+        ("lab/.*/*/config", "lab/.cfg/.git/config", False),
+    ],
+)
+def test_a_secret_is_sent_only_if_the_pattern_means_it(pattern, secret, is_sent) -> None:
+    touch(secret)
+    code = list_project_files(configure(f"include_files=['{pattern}']"))
+    assert code.other_paths == [secret] * is_sent
 
 
 @pytest.mark.parametrize(
