@@ -107,7 +107,7 @@ def test_each_feature_is_in_a_quick_case():
 
 
 @pytest.mark.slow(cases=8)
-@pytest.mark.timeout(1200)  # pictures with shared noise took 711 s on two busy cores
+@pytest.mark.timeout(1200)  # pictures with shared noise need twelve minutes on busy cores
 @pytest.mark.parametrize("case", CASES, ids=describe_case)
 def test_each_case_has_all_properties(case, tmp_path, launchers, caplog):
     if parse_choices("reader=images standardize=none encoder=off") <= case.items():
