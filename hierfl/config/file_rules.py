@@ -43,14 +43,14 @@ class _Guess(NamedTuple):
     secret: Path | None = None  # the hidden file or folder that the guess is about
 
     def make_plain_path(self, file: Path | None) -> Path | None:
-        """Return the path that a file would have if the secret's name had no leading dot.
+        """Return the path that a file would have if the secret's name began with a letter.
 
         A pattern that also chooses this path means a folder around the secret: `.env*/` chooses
-        both `.envs/.env` and `.envs/env`.
+        both `.envs/.env` and `.envs/x.env`.
         """
         if self.secret is None or file is None:
             return None
-        return self.secret.with_name(self.secret.name[1:]) / file.relative_to(self.secret)
+        return self.secret.with_name(f"x{self.secret.name}") / file.relative_to(self.secret)
 
 
 class FileRules:

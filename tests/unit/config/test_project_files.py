@@ -96,6 +96,8 @@ def test_a_wildcard_for_a_hidden_folder_does_not_name_the_secrets_in_it(pattern:
         ("lab/.*/", "lab/.backup/lab/.env", False),
         ("lab/.env/", "lab/.env/.env", False),
         ("lab/.*/*.json", "lab/.cfg/.env.json", False),
+        ("lab/.*/*.*", "lab/.cfg/.env", False),
+        ("lab/.*/**/*.*", "lab/.cfg/.aws/config", False),
         ("lab/.*/*/config", "lab/.cfg/.git/config", False),
     ],
 )
