@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,13 +22,8 @@ from hierfl.cloud.network_account import NetworkAccount
 from hierfl.cloud.observers import LinkEventAdapter
 from hierfl.cloud.views.base import (
     EdgeProgress,
-    Event,
     Listening,
-    Problem,
-    RoundEvaluated,
     RunFinished,
-    View,
-    Waiting,
 )
 from hierfl.cloud.views.state import RunState
 from hierfl.cloud.views.summary import format_traffic_lines
@@ -48,13 +42,18 @@ from hierfl.deploy.flower_app.app import (
 from hierfl.deploy.flower_app.decoded_replies import DecodedReplyRecorder
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.members import make_exchange_members
+from hierfl.deploy.flower_app.problem_printer import (
+    NodeProblemPrinter,
+    is_stderr_same_as_stdout,
+    print_and_log,
+)
 from hierfl.deploy.flower_app.resume_notice import ResumeNotice
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.server_grid import NodesChanged, ServerAppGrid
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.stored_compression import keep_stored_compression
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
-from hierfl.deploy.flower_app.votes import NO_VOTES_WARNING, VoteReporter, set_vote_timeouts
+from hierfl.deploy.flower_app.votes import VoteReporter, set_vote_timeouts
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.batching import BatchingGrid, enable_batching
@@ -89,10 +88,7 @@ from hierfl.runs.participation import (
     describe_missed_rounds,
 )
 from hierfl.telemetry.connected_devices import note_connected_nodes
-from hierfl.telemetry.progress import DeviceStates, VotesCounted
 from hierfl.units import format_bytes, format_count
-
-log = logging.getLogger(__name__)
 
 FLOWER_PACKAGE_FOLDER = Path(flwr.__file__).parent
 MAX_TRACEBACK_FRAMES = 4
@@ -111,14 +107,14 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     Raises:
         HierflError: for a failure that the user can correct.
     """
-    _route_flower_log_to_stdout(keep_copy=launched and not _is_stderr_same_as_stdout())
+    _route_flower_log_to_stdout(keep_copy=launched and not is_stderr_same_as_stdout())
     keep_freed_memory()
     flower_app = read_topology_app(config)
     journal = _open_journal(out)
     compressors: list[Compressor] = []
     with _adopt_compressors(config, journal, compressors):  # `OneBit` may be made on import
         app = _load_server_app(flower_app, journal)
-    wait_for_address(config.cloud.address, report=_print_and_log)
+    wait_for_address(config.cloud.address, report=print_and_log)
     tree = config.tree
     observers = LinkEventAdapter(state, out)
 
@@ -142,11 +138,11 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     rounds = _track_rounds(config, grid, state, out, observers.make_node_recorder(grid))
     has_edges = "edge" in tree.roles.values()
     edge_grid: ServerAppGrid | None = (
-        ServerAppGrid(config, grid, _print_and_log) if has_edges else None
+        ServerAppGrid(config, grid, print_and_log) if has_edges else None
     )
     interceptor = _make_interceptor(config, grid, rounds, edge_grid)
     grid.strategy_interceptor = interceptor
-    notice = ResumeNotice(journal, rounds, _print_and_log)
+    notice = ResumeNotice(journal, rounds, print_and_log)
     grid.before_sending = notice.announce
     state.add_views(rounds, NodeProblemPrinter(expects_votes=bool(config.app and config.app.vote)))
     with (
@@ -228,7 +224,7 @@ def _open_journal(out: Path) -> ReplyJournal:
 
 def _load_server_app(flower_app: FlowerApp, journal: ReplyJournal) -> ServerApp:
     for line in flower_app.warnings:
-        _print_and_log(f"warning: {line}")
+        print_and_log(f"warning: {line}")
     if "torch" in flower_app.dependency_names:
         import_module("torch")  # to be seeded before the app, which may build its model on import
     journal.seed_global_rngs()
@@ -287,7 +283,7 @@ def _make_interceptor(
     interceptor = StrategyInterceptor(
         {node: tree.devices_below(name) or 1 for node, name in grid.names.items()},
         rounds,
-        _print_and_log,
+        print_and_log,
         hold_nodes=grid.hold_nodes if members.minimum else None,
         count_placed_devices=lambda node: members.count_devices(grid.names[node]),
         on_strategy=grid.note_strategy,
@@ -388,56 +384,6 @@ def _route_flower_log_to_stdout(*, keep_copy: bool) -> None:
             handler.setStream(sys.stdout)
     if keep_copy:
         logger.handlers += logging.getLogger("hierfl").handlers
-
-
-def _is_stderr_same_as_stdout() -> bool:
-    """Return whether standard output and standard error are the same terminal, pipe or file."""
-    try:
-        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
-    except (OSError, ValueError):  # a stream without a descriptor
-        return False
-
-
-def _print_and_log(line: str) -> None:
-    """Print a line, which the launcher shows, and log it if the log is elsewhere."""
-    print(line, flush=True)
-    if not _is_stderr_same_as_stdout():
-        log.info("%s", line)
-
-
-class NodeProblemPrinter(View):
-    """A view that prints which nodes are missing and which devices have problems.
-
-    Args:
-        expects_votes: whether a first round without any vote is a problem.
-    """
-
-    def __init__(self, expects_votes: bool = False) -> None:
-        self._expects_votes = expects_votes
-        self._printed_problems: dict[str, set[tuple[str, str]]] = {}
-
-    def handle(self, event: Event) -> None:
-        """Print why the cloud waits, which optional part failed, and each new device problem."""
-        match event:
-            case Waiting(line) | Problem(line):
-                _print_and_log(line)
-            case RoundEvaluated(metrics) if metrics.round == 1 and not metrics.optimizer_votes:
-                if self._expects_votes and metrics.quorum:  # else all nodes have failed
-                    _print_and_log("warning: no optimizer has voted in round 1")
-            case RunFinished(summary) if self._expects_votes and not summary.optimizer_votes:
-                _print_and_log(NO_VOTES_WARNING)
-            case EdgeProgress(parent, VotesCounted(warnings=lines)):
-                # The cloud has logged those of its own votes already.
-                for line in lines:
-                    if parent != CLOUD:
-                        _print_and_log(f"warning: {parent}: {line}")
-                    elif not _is_stderr_same_as_stdout():
-                        print(f"warning: {line}", flush=True)
-            case EdgeProgress(edge, DeviceStates(states)):
-                troubles = {(name, why or state) for name, state, _, why in states}
-                for name, why in sorted(troubles - self._printed_problems.get(edge, set())):
-                    _print_and_log(f"{edge}: {name}: {why}")
-                self._printed_problems[edge] = troubles
 
 
 def _build_summary(

@@ -890,7 +890,7 @@ hierfl.deploy.stock_app.rounds:Rounds hierfl.deploy.flower_app.rounds:AppRoundTr
 hierfl.deploy.stock_app.rounds:Sums hierfl.deploy.flower_app.rounds:WeightedMetricSums
 hierfl.deploy.stock_app.server:FLOWER hierfl.deploy.flower_app.server:FLOWER_PACKAGE_FOLDER
 hierfl.deploy.stock_app.server:LAST_FRAMES hierfl.deploy.flower_app.server:MAX_TRACEBACK_FRAMES
-hierfl.deploy.stock_app.server:Lines hierfl.deploy.flower_app.server:NodeProblemPrinter
+hierfl.deploy.stock_app.server:Lines hierfl.deploy.flower_app.problem_printer:NodeProblemPrinter
 hierfl.deploy.stock_app.server:run_cloud hierfl.deploy.flower_app.server:run_app_cloud
 hierfl.deploy.stock_app.shared_grid:SAID hierfl.deploy.flower_app.shared_grid:MAX_SHOWN_ERRORS
 hierfl.deploy.stock_app.shared_grid:SharedGrid hierfl.deploy.flower_app.shared_grid:FlowerAppGrid
