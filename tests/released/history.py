@@ -26,6 +26,7 @@ COMMITS = (
     "73caa65e",
     "d4f9bb24",
     "ce81d056",
+    "d77c58e0",
 )
 """The releases from 0.1.0 on, in their order; the second and third are both 0.2.0."""
 
