@@ -6,7 +6,7 @@ import math
 from typing import Any
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+from flwr.app import Array, ConfigRecord, RecordDict
 
 from hierfl.flower import wire
 from hierfl.flower.compression.arrays import read_shape_and_dtype
@@ -31,16 +31,18 @@ def compute_float32_payload(content: RecordDict) -> int:
     Integers, strings and an app's own bytes count with their actual size. A compressed model
     counts as the uncompressed float32 model.
     """
+    arrays = (array for record in content.array_records.values() for array in record.values())
+    return sum(map(_compute_array_float32_bytes, arrays)) + count_config_bytes(content)
+
+
+def count_config_bytes(content: RecordDict) -> int:
+    """Return the payload in a message's ConfigRecords; a compressed model counts as float32."""
     total = 0
-    for name, record in content.items():
-        if isinstance(record, ArrayRecord):
-            total += sum(map(_compute_array_float32_bytes, record.values()))
-        elif isinstance(record, ConfigRecord):
-            total += (
-                count_float32_bytes(record)
-                if name.endswith(wire.ONEBIT_RECORD_KEY)  # a bundle puts a number before it
-                else _count_raw_bytes(record)
-            )
+    for name, record in content.config_records.items():
+        if name.endswith(wire.ONEBIT_RECORD_KEY):  # a bundle puts a number before it
+            total += count_float32_bytes(record)
+        else:
+            total += _count_raw_bytes(record)
     return total
 
 

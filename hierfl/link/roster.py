@@ -164,7 +164,10 @@ class ChildRecord:
     @property
     def first_message_id(self) -> str:
         """The id of the Flower message that the child answers next; "" if there is none."""
-        return self._messages[0][0] if self._messages else ""
+        try:
+            return self._messages[0][0]
+        except IndexError:  # a test before would race with the event loop
+            return ""
 
     @property
     def has_acknowledged_base(self) -> bool:

@@ -34,7 +34,7 @@ SUMMARY_KEYS = frozenset(
 
 SHARED_LINE_KEYS = frozenset(
     {"float32", "node_costs", "edge_steps", "away", "evaluated_on", "absent", "quantities"}
-    | {"split", "network_bytes", "strategy_metrics", "optimizer_votes"}
+    | {"split", "network_bytes", "strategy_metrics", "optimizer_votes", "plain_bytes"}
 )
 """The keys of a line that hierfl uses, but that may also be the name of a user's metric.
 
@@ -47,7 +47,7 @@ SHARED_SUMMARY_KEYS = frozenset(
     {"unchanged", "worse_than_former", "failures", "messages_up", "messages_down", "simulated"}
     | {"missed_rounds", "absences", "adaptation", "no_metric", "network_bytes", "network_estimated"}
     | {"evaluated_on", "split", "node_costs", "connected_devices", "conversions", "idle_cores"}
-    | {"optimizer_votes", "usable_by"}
+    | {"plain_bytes", "optimizer_votes", "usable_by"}
 )
 """The keys of a summary that may also be the name of a user's metric; see `SHARED_LINE_KEYS`."""
 
