@@ -50,6 +50,7 @@ class TrainingJob(NamedTuple):
             "seed": self.seed,
             "width": self.width,
             "local-steps": STEPS,
+            "local-epochs": 0,
             "batch-size": BATCH_SIZE,
             "weight-decay": 0.0,
             "device": "cpu",
@@ -135,9 +136,12 @@ def train_topology(algorithm: str, job: TrainingJob, folder: Path) -> TrainedMod
     return TrainedModel(load_file(folder / "run/model.safetensors"), payloads)
 
 
-def train_app(flags: Sequence[str], job: TrainingJob, folder: Path) -> TrainedModel:
-    """Train with `hierfl flower run`, which starts a process for each node."""
+def train_app(
+    flags: Sequence[str], job: TrainingJob, folder: Path, keys: dict[str, Any] | None = None
+) -> TrainedModel:
+    """Train with `hierfl flower run`, a process for each node; `keys` change the run config."""
     config = job.make_run_config() | {"evaluate-every": job.rounds, "model-file": "model.pt"}
+    config |= keys or {}
     command = ["flower", "run", str(EXAMPLE / "app"), *flags]
     command += [f"--nodes={DEVICES}", f"--edges={EDGES}", "--edge-mode=relay"]
     command += [f"--run-config={key}={json.dumps(value)}" for key, value in config.items()]

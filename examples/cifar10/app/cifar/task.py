@@ -36,22 +36,33 @@ def compute_rate(config, round_):
     return config["learning-rate"] * (1 + math.cos(math.pi * progress)) / 2
 
 
+def draw_batches(count, config):
+    """Yield the rows of each batch in a round, for a node with `count` pictures."""
+    size = config["batch-size"]
+    if config["local-epochs"]:
+        epochs = [torch.randperm(count) for _ in range(config["local-epochs"])]
+        rows = torch.cat(epochs)
+        yield from rows.tensor_split(math.ceil(len(rows) / size))  # so that no batch is tiny
+    else:
+        for _ in range(config["local-steps"]):
+            yield torch.randperm(count)[:size]
+
+
 def train_round(net, optimizer, samples, config, node, round_):
     """Take a round's steps on random batches, and return the mean loss."""
     pictures, classes = samples.tensors
-    steps, size, device = config["local-steps"], config["batch-size"], config["device"]
+    device = config["device"]
     torch.manual_seed(np.random.default_rng([config["seed"], node, round_]).integers(2**63))
     net.train()
-    total = 0.0
-    for _ in range(steps):
-        batch = torch.randperm(len(classes))[:size]
+    losses = []
+    for batch in draw_batches(len(classes), config):
         optimizer.zero_grad()
         logits = net(pictures[batch].to(device))
         loss = nn.functional.cross_entropy(logits, classes[batch].to(device))
         loss.backward()
         optimizer.step()
-        total += loss.item()
-    return total / steps
+        losses.append(loss.item())
+    return sum(losses) / len(losses)
 
 
 @torch.no_grad()
