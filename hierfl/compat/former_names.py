@@ -232,9 +232,9 @@ hierfl.cloud.status:GONE hierfl.runs.status:ABSENT_STATES
 hierfl.cloud.status:LONGEST_S hierfl.cloud.notify:SEND_TIMEOUT_S
 hierfl.cloud.status:MOST_WAITING hierfl.cloud.notify:MAX_QUEUED_MESSAGES
 hierfl.cloud.status:NOTIFIED hierfl.compat.adapters.file_names:NOTIFIED_STATES_FILE
-hierfl.cloud.status:SETTLED_S hierfl.cloud.status:NOTIFY_DELAY_S
+hierfl.cloud.status:SETTLED_S hierfl.cloud.awaited_nodes:NOTIFY_DELAY_S
 hierfl.cloud.status:StatusKeeper hierfl.cloud.status:StatusFileWriter
-hierfl.cloud.status:awaited_lines hierfl.cloud.status:describe_awaited_nodes
+hierfl.cloud.status:awaited_lines hierfl.cloud.awaited_nodes:describe_awaited_nodes
 hierfl.cloud.status:notifying hierfl.cloud.notify:open_notifier
 hierfl.cloud.strategy:HierStrategy hierfl.cloud.strategy:HierarchicalStrategy
 hierfl.cloud.training:Record hierfl.cloud.run_writer:RunWriter

@@ -77,7 +77,7 @@ def test_connecting_devices_are_reported_to_the_cloud(tmp_path: Path) -> None:
 def test_a_device_that_was_not_started_is_named_everywhere(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hierfl.cloud.status.NOTIFY_DELAY_S", 0.0)
+    monkeypatch.setattr("hierfl.cloud.awaited_nodes.NOTIFY_DELAY_S", 0.0)
     monkeypatch.setattr("hierfl.process.log_throttle.MIN_REPEAT_INTERVAL_S", 0.2)
     for name in ("pi-1", "pi-2"):
         (tmp_path / name).mkdir()

@@ -14,8 +14,10 @@ from typing import Any
 
 import pytest
 
+from hierfl.cloud.awaited_nodes import NOTIFY_DELAY_S, describe_awaited_nodes
+from hierfl.cloud.node_notifier import NodeNotifier
 from hierfl.cloud.notify import open_notifier
-from hierfl.cloud.status import NOTIFY_DELAY_S, StatusFileWriter, describe_awaited_nodes
+from hierfl.cloud.status import StatusFileWriter
 from hierfl.cloud.views.base import EdgePresence, EdgeProgress, Listening
 from hierfl.cloud.views.state import RunPhase, RunState
 from hierfl.config import load_config
@@ -96,14 +98,14 @@ def test_a_folder_without_a_run(tmp_path: Path) -> None:
 def test_a_lasting_state_is_notified_once(tmp_path: Path) -> None:
     now = [0.0]
     state = RunState(CONFIG, date=lambda: now[0])
-    keeper = StatusFileWriter(state, tmp_path)
+    notifier = NodeNotifier(state, tmp_path)
     state.handle(EdgePresence("east", True))
 
     def changes(at: float, event: NodeProgress | None = None) -> list[str]:
         now[0] = at
         if event is not None:
             state.handle(EdgeProgress("east", event))
-        told = keeper._iter_state_changes(state.nodes["cloud"], at)
+        told = notifier._iter_state_changes(state.nodes["cloud"], at)
         return [line.split(" since")[0] for line in told]
 
     gone, there = (DevicesAttached(3 - len(names), 3, names) for names in (("east-0",), ()))
@@ -130,7 +132,8 @@ def test_an_absent_node_is_notified_once_over_all_runs(tmp_path: Path) -> None:
         state.update(EdgeProgress("east", DevicesAttached(3 - len(gone), 3, gone)))
         state.phase = phase
         said.clear()
-        StatusFileWriter(state, run, said.append)._write_and_notify()
+        StatusFileWriter(state, run)._write_file()
+        NodeNotifier(state, run, said.append).report_changes()
         return [line.split(" since")[0] for text in said for line in text.splitlines()[1:]]
 
     assert watch("waiting", "east-0", lasted=100) == [], "it may be starting"
@@ -154,10 +157,10 @@ os.execv(sys.executable, [sys.executable, "-Suc", "print(); input()"])
 def test_the_status_of_repeated_runs_says_when_the_cloud_is_gone(tmp_path: Path) -> None:
     (run := tmp_path / "1").mkdir()
     state = RunState(load_config(None, ["repeat={every: 1h}"]))
-    StatusFileWriter(state, run)._write_and_notify()
+    StatusFileWriter(state, run)._write_file()
     (run / "summary.json").write_text("{}")
     state.pause("run 2")
-    StatusFileWriter(state, run)._write_and_notify()
+    StatusFileWriter(state, run)._write_file()
     assert "cloud_running" not in read_status(run), "a cloud of an earlier release has no lock"
     command = [sys.executable, "-c", HOLD_REPEAT_LOCK, str(tmp_path / ".repeat.lock")]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as cloud:
