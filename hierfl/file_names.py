@@ -46,6 +46,7 @@ class RunFiles:
     APP_TRAFFIC = f"{APP_JOURNAL}/traffic.json"
     STEPS = "steps"  # the step and thread records of a run in one process
     LOGS = "logs"
+    FAILURE = f"{LOGS}/failure.txt"  # why the last attempt at the run has failed
     HOSTS = "hosts.json"  # this and the next two are of runs with `--hosts`
     APP_FILES = "app-files"
     HOSTS_OWNER = ".hosts.owner"  # in `--out`: the name by which the hosts know its commands

@@ -175,6 +175,24 @@ class VoteExchange:
                     self._advance(batch)
         return counts
 
+    def get_ticket(self, child: ChildRecord) -> int | None:
+        """Return a number that changes with each answer to a child; None while its ballot waits.
+
+        Any thread may call this method, and `is_waiting_for`.
+        """
+        seat = self._find_seat(child)
+        return 0 if seat is None else seat.ticket
+
+    def is_waiting_for(self, child: ChildRecord) -> bool:
+        """Return whether the ballots of other children wait for one of this child."""
+        seat = self._find_seat(child)
+        if seat is None or (batch := seat.batch) is None:
+            return False
+        return bool(batch.vote.ballots) and seat.name not in batch.vote.ballots
+
+    def _find_seat(self, child: ChildRecord) -> _Seat | None:
+        return self._seats.get(child, {}).get(child.first_message_id)
+
     def remove_child(self, child: ChildRecord) -> None:
         """Take a child out of all votes, since it is banned or cannot vote."""
         self.close_messages(child, [*self._seats[child]])
@@ -196,7 +214,9 @@ class VoteExchange:
         round_ = batch.vote.round
         self.ledger.warn_once(f"{seat.name} has disconnected during the vote of round {round_}")
         notice = f"{seat.name} trains round {round_} again, without the nodes that went on"
-        self._add_seat(child, message_id, batch.retry).notice = notice
+        retry = self._add_seat(child, message_id, batch.retry)
+        retry.notice = notice
+        retry.counts = seat.counts  # for nodes.csv; perhaps only the child's reply was lost
         self._advance(batch)
 
     def _make_batch(self, round_: int, deadline: float) -> _Batch:
