@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from flwr.app import ConfigRecord, RecordDict
@@ -69,12 +69,12 @@ class ExchangeAttendance:
     away: dict[StrictText, StrictText] = field(default_factory=dict)
 
 
-R = TypeVar("R", AttendanceReport, ExchangeAttendance, PlacementNotice)
+R = TypeVar("R")
 
 
-def make_record(value: R) -> ConfigRecord:
-    """Return the record that `pop_record` reads."""
-    return ConfigRecord({"json": json.dumps(asdict(value), separators=(",", ":"))})
+def make_record(value: object) -> ConfigRecord:
+    """Return the record of a dataclass, which `pop_record` reads."""
+    return ConfigRecord({"json": json.dumps(value, default=vars, separators=(",", ":"))})
 
 
 def pop_record(content: RecordDict, key: str, kind: type[R]) -> R:

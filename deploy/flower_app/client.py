@@ -8,10 +8,12 @@ from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, field
 from importlib.util import find_spec
+from pathlib import Path
 
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import Config
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.deploy.flower_app.app import (
@@ -23,6 +25,8 @@ from hierfl.deploy.flower_app.app import (
     route_flower_log_to_node,
 )
 from hierfl.deploy.flower_app.attendance import PLACEMENT_KEY, PlacementNotice, pop_record
+from hierfl.deploy.flower_app.device_state import DeviceStateKeeper
+from hierfl.deploy.flower_app.state_records import STAMP_KEY, MessageStamp
 from hierfl.errors import ConfigError
 from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges.node_metrics import NODE_METRICS_KEY
@@ -32,6 +36,7 @@ from hierfl.link.client import LinkClient, serve_clients
 from hierfl.link.connections import ConnectionPool
 from hierfl.link.exchange import NO_REPLY_ERROR_CODE
 from hierfl.link.failover_client import FailoverClient, make_failover_client
+from hierfl.link.frames import REVISION_KEEPS_APP_STATE
 from hierfl.link.options import ChildOptions, make_child_options
 from hierfl.link.usage_reporter import UsageReporter
 from hierfl.process.heap import keep_freed_memory
@@ -114,10 +119,12 @@ class _DeviceAtParent(ClientApp):
         self._device = device
         self._parent = parent
         self._omits_unchanged_arrays = False
+        self._has_stamps = False
 
     def handle_welcome(self, welcome: pb.Welcome) -> None:
         """Note the parent's run, and what the parent understands."""
-        self._device.context.run_id = derive_flower_run_id(welcome.run)
+        self._device.join_run(welcome.run)
+        self._has_stamps = welcome.revision >= REVISION_KEEPS_APP_STATE
         self._omits_unchanged_arrays = welcome.revision >= MIN_REVISION_RESTORING_ARRAYS
 
     def __call__(self, message: Message, context: Context) -> Message:
@@ -130,7 +137,12 @@ class _DeviceAtParent(ClientApp):
         device.notice = notice
         device.follow(self._parent)
         device.app.omits_unchanged_arrays = self._omits_unchanged_arrays
-        return device.app(message, device.context)
+        stamp = pop_record(message.content, STAMP_KEY, MessageStamp)
+        if not self._has_stamps:  # an older edge may pass on its own, the same in all its rounds
+            stamp = MessageStamp()
+        if device.state_keeper is None:
+            return device.app(message, device.context)
+        return device.state_keeper.answer_message(device.app, message, device.context, stamp)
 
 
 @dataclass
@@ -138,20 +150,33 @@ class _AppDevice:
     """What a device keeps when it changes its edge.
 
     Attributes:
+        name: its name.
+        state_folder: see `run_app_device`.
         app: the user's ClientApp.
         context: its context.
         connections: those of its process.
         usage: measures its replies.
         notice: that of the last message that the device has accepted.
         follow: called with the parent whose message the device answers.
+        state_keeper: saves `context.state`, once the run is known.
     """
 
+    name: str
+    state_folder: Path | None
     app: DeviceClientApp
     context: Context
     connections: ConnectionPool
     usage: UsageReporter | None = None
     notice: PlacementNotice = field(default_factory=PlacementNotice)
     follow: Callable[[str], None] = lambda parent: None
+    state_keeper: DeviceStateKeeper | None = None
+
+    def join_run(self, run: str) -> None:
+        """Learn the run's identifier, which is the same in each welcome."""
+        self.context.run_id = derive_flower_run_id(run)
+        if self.state_keeper is None and self.state_folder is not None:
+            store = CheckpointStore(self.state_folder, self.name)
+            self.state_keeper = DeviceStateKeeper(store, self.name, run)
 
     def make_client(self, parent: str, options: ChildOptions) -> LinkClient:
         """Return the device's link to a parent."""
@@ -177,13 +202,19 @@ def _enable_votes(config: Config) -> AbstractContextManager[None]:
     return vote_with_all_optimizers()
 
 
-def run_app_device(config: Config, name: str | Sequence[str], own_name: str | None = None) -> None:
+def run_app_device(
+    config: Config,
+    name: str | Sequence[str],
+    own_name: str | None = None,
+    state: Path | None = None,
+) -> None:
     """Serve as devices of a topology with an app, until the run is done.
 
     Args:
         config: the topology.
         name: the name of a device, or those of several, which answer their messages in turn.
         own_name: see `hierfl.clients.main.run`.
+        state: the folder in which `context.state` is saved; None: it is only in memory.
 
     Raises:
         HierflError: for a failure that the user can correct.
@@ -200,6 +231,7 @@ def run_app_device(config: Config, name: str | Sequence[str], own_name: str | No
     node_ids = assign_node_ids(config.tree)
     node_configs = AppNodeConfigs(config)
     connections = ConnectionPool(shared=len(names) > 1)
+    devices = list[_AppDevice]()
 
     def make_client(name: str) -> LinkClient | FailoverClient:
         identity = load_identity(config, own_name or name)
@@ -207,7 +239,9 @@ def run_app_device(config: Config, name: str | Sequence[str], own_name: str | No
         run_config = dict(flower_app.run_config)
         context = Context(0, node_ids[name], node_configs.resolve(name), RecordDict(), run_config)
         usage = cost_reporter.make_usage_reporter(name)
-        device = _AppDevice(DeviceClientApp(app, one_bit=compresses), context, connections, usage)
+        device_app = DeviceClientApp(app, one_bit=compresses)
+        device = _AppDevice(name, state, device_app, context, connections, usage)
+        devices.append(device)
         options = make_child_options(config, name, identity)
         options["common"] = fingerprint
         parent = config.tree.parent_of(name)
@@ -225,3 +259,6 @@ def run_app_device(config: Config, name: str | Sequence[str], own_name: str | No
     with cost_reporter, _enable_votes(config):
         for _ in serve_clients(clients.values()):
             pass
+    for device in devices:
+        if device.state_keeper is not None:
+            device.state_keeper.finish_run()

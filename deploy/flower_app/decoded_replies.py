@@ -120,7 +120,10 @@ class DecodedReplyRecorder:
         wanted = None if ids is None else list(ids)
         replayed = self._replayed.pull(wanted)
         replayed.sort(key=lambda reply: self._ranks.pop(reply.metadata.reply_to_message_id, 0))
-        with _send_within(RecordedCall()):  # a pull may send a message again
+        # A pull may send a message again, whose change of a node's state counts with its batch.
+        pulled = self._unsaved if wanted is None else wanted
+        calls = (self._unsaved[one].call for one in pulled if one in self._unsaved)
+        with _send_within(next(calls, RecordedCall())):
             replies = list(method(wanted, **filters))
         for reply in replies:
             message_id = reply.metadata.reply_to_message_id
@@ -154,7 +157,8 @@ class DecodedReplyRecorder:
 
     def _save(self, batch: _UnsavedBatch) -> None:
         notes = serialize_replies(batch.call.make_attendance_replies(batch.first_message))
-        self._journal.save_replies(batch.digest, batch.replies + notes, batch.call.nodes)
+        call = batch.call
+        self._link.save_replies(batch.digest, call.nodes, batch.replies + notes, call.exchanges)
 
 
 def _wrap_outermost(

@@ -8,12 +8,15 @@ random generators get the same seeds.
 
 An exchange is one batch of messages with its replies. Messages are hashed while the nodes train,
 and replies are written during the next exchange. So a cloud that is killed may not have saved the
-last exchange that its ServerApp has seen, and then repeats that exchange.
+last exchange that its ServerApp has seen, and then repeats that exchange. Nodes can take their
+`context.state` back only that far, so the replies of an app with such states are synced.
 """
 
 from __future__ import annotations
 
+import errno
 import hashlib
+import logging
 import os
 import random
 import re
@@ -21,9 +24,9 @@ import shutil
 import struct
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
@@ -31,6 +34,7 @@ from pathlib import Path
 import numpy as np
 from flwr.app import Message, RecordDict
 
+from hierfl.deploy.flower_app.journal_files import DIGEST_BYTES, JournalFiles, StoredEntry
 from hierfl.errors import IncompatibleReleaseError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.edges import node_metrics
@@ -41,13 +45,18 @@ from hierfl.link.flower_compat import (
     content_to_bytes,
     detach_payloads,
     frame_to_message,
+    metadata_to_bytes,
 )
 from hierfl.link.frames import WireFrame
 from hierfl.process.replace_file import replace_file
 from hierfl.runs.earlier_results import copy_results_aside, find_unused_path, link_or_copy
 
-DIGEST_BYTES = 32
+log = logging.getLogger(__name__)
+
 LENGTH_FIELD_BYTES = 8
+
+_PARTIAL_FILES = shutil.ignore_patterns("*.part")
+_FULL_DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 LAST_RELEASE_WITH_ENCODED_REPLIES = "0.5.0"
 
@@ -57,6 +66,7 @@ class _JournalEntry:
     request_digest: bytes
     nodes: list[int]
     replies: memoryview
+    stored: StoredEntry
 
 
 class ReplyJournal:
@@ -65,11 +75,13 @@ class ReplyJournal:
     An exchange is a batch of messages from the ServerApp with its replies. After a restart, the
     ServerApp runs again from its beginning, and gets the saved replies instead of new ones.
 
-    A file has the SHA-256 of what follows it, the SHA-256 of the messages, the number of nodes that
-    the ServerApp knew and their ids, and the replies: the length of a reply's frame, the frame, and
-    its payload. Numbers have 8 bytes, little endian. The journal ends before a damaged file, and
-    before an exchange in which the ServerApp sends other messages. So files need not be durable.
-    The files from there on are moved to a subfolder, `unused-1` and so on.
+    An entry of `JournalFiles` has the SHA-256 of the messages, the number of nodes that the
+    ServerApp knew and their ids, and the replies: the length of a reply's frame, the frame, and its
+    payload. Numbers have 8 bytes, little endian. The journal ends before a damaged file, and before
+    an exchange in which the ServerApp sends other messages. The files from there on are moved to a
+    subfolder, `unused-1` and so on.
+
+    If the disk is about to fill up, the journal deletes its replies, and saves no more.
 
     Args:
         folder: the folder of the files; created if it does not exist.
@@ -85,6 +97,8 @@ class ReplyJournal:
         has_plain_bytes: the same for 0.7.0 or earlier.
         unused_folder: the subfolder to which this process has moved files; None: it has moved none.
         recalled: the number of exchanges whose replies `recall_replies` has returned.
+        on_recall: called with the note of each such exchange; see `save_replies`.
+        warn: receives lines for the user, in another thread.
 
     Raises:
         RunFailed: if the folder cannot be written to.
@@ -93,7 +107,11 @@ class ReplyJournal:
     def __init__(self, folder: Path, release: str = LAST_RELEASE_WITH_ENCODED_REPLIES) -> None:
         self._folder = folder
         self._next_number = 1
+        self._files = JournalFiles(folder)
+        self._has_given_up = False
         self.recalled = 0
+        self.on_recall: Callable[[bytes], None] = lambda note: None
+        self.warn: Callable[[str], None] = log.warning
         self.unused_folder: Path | None = None
         self._refusal: IncompatibleReleaseError | None = None
         self._prefetched: _JournalEntry | None = None  # entry `_next_number`, once it is read
@@ -126,7 +144,7 @@ class ReplyJournal:
         return False
 
     def _has_compressed_replies(self) -> bool:
-        entries = filter(None, map(_read_entry, self._folder.glob("*.replies")))
+        entries = filter(None, map(self._read_entry, range(1, self.remaining_exchanges + 1)))
         replies = (reply for entry in entries for reply in _parse_replies(entry.replies))
         return any(reply.has_content() and _is_compressed(reply) for reply in replies)
 
@@ -134,7 +152,7 @@ class ReplyJournal:
     def remaining_exchanges(self) -> int:
         """The number of saved exchanges (message batches with replies) not yet replayed."""
         number = self._next_number
-        while self._get_entry_path(number).exists():
+        while self._files.get_path(number).exists():
             number += 1
         return number - self._next_number
 
@@ -204,6 +222,9 @@ class ReplyJournal:
                 return None
             self._next_number += len(entries)
             self.recalled += len(entries)
+            for entry in entries:
+                self._files.remember_parts(entry.stored.locations)
+                self.on_recall(entry.stored.note)
             self._prefetched = None
         return [reply for entry in entries for reply in _parse_replies(entry.replies)]
 
@@ -213,7 +234,7 @@ class ReplyJournal:
             self._set_aside_remaining()
 
     def keep_former_run(self) -> Path | None:
-        """Copy the metrics and all replies to a run folder that the former code can resume.
+        """Copy metrics, replies and local states to a run folder that the former code can resume.
 
         Call this before rounds are repeated: the replies are all that hierfl has of an app's model.
 
@@ -230,6 +251,10 @@ class ReplyJournal:
             for folder in filter(None, (self._folder, self.unused_folder)):
                 for file in filter(Path.is_file, folder.iterdir()):
                     link_or_copy(file, earlier / RunFiles.APP_JOURNAL / file.name)
+            states = self._folder.parent / self.run  # of the devices that a launcher has started
+            if states.is_dir():
+                copied = earlier / RunFiles.CHECKPOINTS / self.run
+                shutil.copytree(states, copied, copy_function=link_or_copy, ignore=_PARTIAL_FILES)
         except OSError as error:
             raise self._make_write_error(error) from None
         return earlier
@@ -247,13 +272,18 @@ class ReplyJournal:
         return IncompatibleReleaseError(
             str(self._folder),
             f"hierfl {self.earlier_release} began this run with compression, and its saved replies "
-            f"do not fit the messages of exchange {self._next_number}; all replies are kept",
-            "Finish the run with the release that ran it last. To train again from that exchange, "
-            f"delete {self._get_entry_path(self._next_number).name} and the files after it.",
+            "do not fit the messages of this round; all replies are kept",
+            "Finish the run with the release that ran it last. To train again from this round, "
+            f"delete {self._files.get_path(self._next_number).name} and the files after it.",
         )
 
     def save_replies(
-        self, request_digest: Future[bytes], replies: Sequence[bytes], nodes: Sequence[int]
+        self,
+        request_digest: Future[bytes],
+        replies: Sequence[bytes],
+        nodes: Sequence[int],
+        note: bytes = b"",
+        durable: bool = False,
     ) -> None:
         """Save the replies of an exchange in the background, after the previous write is done.
 
@@ -261,9 +291,11 @@ class ReplyJournal:
             request_digest: the result of `start_hashing` for the messages.
             replies: the result of `serialize_replies` for the replies.
             nodes: the ids of the nodes that the ServerApp knows.
+            note: what `on_recall` gets when these replies are recalled.
+            durable: whether these and all earlier replies must survive a power cut.
 
         Raises:
-            RunFailed: if the previous exchange could not be written.
+            RunFailed: if the previous exchange could not be written, although there is space.
         """
         parts = [
             request_digest.result(),
@@ -275,18 +307,30 @@ class ReplyJournal:
             if self._pending_write is not None:
                 self._pending_write.result()
             self._pending_write = self._executor.submit(
-                self._write_entry, self._get_entry_path(self._next_number), parts
+                self._write_entry, self._next_number, note, parts, durable
             )
             self._next_number += 1
 
-    def _write_entry(self, file: Path, parts: Sequence[bytes]) -> None:
-        checksum = hashlib.sha256()
-        for part in parts:
-            checksum.update(part)
+    def _write_entry(self, number: int, note: bytes, parts: Sequence[bytes], durable: bool) -> None:
+        if self._has_given_up:
+            return
         try:
-            replace_file(file, checksum.digest(), *parts, durable=False)
+            self._files.write_entry(number, note, parts, durable)
         except OSError as error:
-            raise self._make_write_error(error) from None
+            if error.errno not in _FULL_DISK_ERRORS:
+                raise self._make_write_error(error) from None
+            self._give_up(number)
+
+    def _give_up(self, unsaved_number: int) -> None:
+        """Free the disk for the results. The nodes' states will soon not fit the saved replies."""
+        self._has_given_up = True
+        for number in reversed(range(1, unsaved_number)):
+            with suppress(OSError):
+                self._files.get_path(number).unlink()
+        self.warn(
+            f"warning: the disk of {self._folder} is nearly full, so the saved replies are "
+            "deleted. The run trains on, but cannot be resumed: it would start again at round 1"
+        )
 
     def close(self) -> None:
         """Wait until all replies that are saved for resuming the run have been written to disk."""
@@ -298,8 +342,8 @@ class ReplyJournal:
 
     def _read_next_entry(self) -> _JournalEntry | None:
         """Return the next saved exchange; None if there is none, or it is damaged."""
-        if self._prefetched is None and self._get_entry_path(self._next_number).exists():
-            self._prefetched = _read_entry(self._get_entry_path(self._next_number))
+        if self._prefetched is None and self._files.get_path(self._next_number).exists():
+            self._prefetched = self._read_entry(self._next_number)
             if self._prefetched is None:
                 self._set_aside_remaining()
         return self._prefetched
@@ -312,7 +356,7 @@ class ReplyJournal:
         if self.earlier_release is None:
             return []
         numbers = range(self._next_number, self._next_number + len(messages))
-        entries = [*filter(None, map(_read_entry, map(self._get_entry_path, numbers)))]
+        entries = [*filter(None, map(self._read_entry, numbers))]
         wanted = sorted(digest_messages([one]) for one in messages)
         return entries if sorted(one.request_digest for one in entries) == wanted else []
 
@@ -325,30 +369,24 @@ class ReplyJournal:
         try:
             self.unused_folder.mkdir()
             # From the end, so that a kill leaves no gap with files after it.
-            for file in map(self._get_entry_path, reversed(numbers)):
+            for file in map(self._files.get_path, reversed(numbers)):
                 file.rename(self.unused_folder / file.name)
         except OSError as error:
             raise self._make_write_error(error) from None
 
-    def _get_entry_path(self, number: int) -> Path:
-        return self._folder / f"{number:06}.replies"
+    def _read_entry(self, number: int) -> _JournalEntry | None:
+        """Return a saved exchange; None if it cannot be read, or is damaged."""
+        stored = self._files.read_entry(number)
+        if stored is None:
+            return None
+        request_digest, node_count = struct.unpack_from(f"<{DIGEST_BYTES}sQ", stored.data)
+        data = stored.data[DIGEST_BYTES + LENGTH_FIELD_BYTES :]
+        nodes = struct.unpack_from(f"<{node_count}Q", data)
+        replies = data[node_count * LENGTH_FIELD_BYTES :]
+        return _JournalEntry(request_digest, [*nodes], replies, stored)
 
     def _make_write_error(self, error: OSError) -> RunFailed:
         return RunFailed(f"cannot write to {self._folder}: {error.strerror}")
-
-
-def _read_entry(file: Path) -> _JournalEntry | None:
-    """Return the exchange in a file; None if it cannot be read, or is damaged."""
-    try:
-        data = memoryview(file.read_bytes())
-    except OSError:
-        return None
-    if data[:DIGEST_BYTES] != hashlib.sha256(data[DIGEST_BYTES:]).digest():
-        return None
-    request_digest, node_count = struct.unpack_from(f"<{DIGEST_BYTES}sQ", data, DIGEST_BYTES)
-    data = data[2 * DIGEST_BYTES + LENGTH_FIELD_BYTES :]
-    nodes = struct.unpack_from(f"<{node_count}Q", data)
-    return _JournalEntry(request_digest, [*nodes], data[node_count * LENGTH_FIELD_BYTES :])
 
 
 def _is_compressed(message: Message) -> bool:
@@ -370,12 +408,15 @@ def serialize_replies(replies: Sequence[Message]) -> list[bytes]:
     """Serialize replies for the journal, before the ServerApp can modify the objects."""
     parts = []
     for reply in replies:
-        frame, _ = MessageSerializer().serialize(reply)
-        parts += [
-            len(frame.data).to_bytes(LENGTH_FIELD_BYTES, "little"),
-            frame.data,
-            *frame.payloads,
-        ]
+        if reply.has_content():
+            # Even short arrays are parts of their own, so that equal ones are found.
+            rest, payloads = detach_payloads(reply.content)
+            data = metadata_to_bytes(reply) + content_to_bytes(rest)
+            frame = WireFrame(frames.encode_long_message(data, payloads), payloads)
+        else:
+            frame, _ = MessageSerializer().serialize(reply)
+        length = len(frame.data).to_bytes(LENGTH_FIELD_BYTES, "little")
+        parts += [length + frame.data, *frame.payloads]
     return parts
 
 

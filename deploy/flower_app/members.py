@@ -105,6 +105,10 @@ class ExchangeMembers:
         """Return the devices that belong to an edge or a region in the next exchange."""
         return [name for name in self._names_below[child] if name in self._devices]
 
+    def is_device(self, name: str) -> bool:
+        """Return whether a node is a device; without a tree, all are."""
+        return name in self._devices or not self._devices
+
     def note_app_round(self, number: int) -> None:
         """Learn the app's number of the round whose messages are being sent, for the log."""
 

@@ -1,4 +1,4 @@
-"""Adds the records about membership to the ClientApp of an edge or a region."""
+"""Adds the records about membership and states to the ClientApp of an edge or a region."""
 
 from __future__ import annotations
 
@@ -18,6 +18,14 @@ from hierfl.deploy.flower_app.attendance import (
     pop_record,
 )
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
+from hierfl.deploy.flower_app.state_records import (
+    STAMP_KEY,
+    MessageStamp,
+    attach_state_report,
+    merge_state_reports,
+)
+from hierfl.deploy.flower_app.state_tracking import StateForwarder
+from hierfl.deploy.flower_app.strategy_state import StrategyStateWatcher
 from hierfl.errors import TooFewMembers
 from hierfl.flower.edges.bundle import is_bundle
 from hierfl.flower.edges.edge_app import EdgeClientApp
@@ -44,6 +52,7 @@ class ReportingClientApp(ClientApp):
         self._grid = grid
         self._exchanges: list[tuple[ExchangeAttendance, set[str]]] = []
         self._judged_count = 0  # exchanges whose replies the edge has checked
+        self._strategy_watcher = StrategyStateWatcher(app.name, app.strategy)
         grid.on_attendance = self._add_exchange
         app.on_dropped = self._drop_replies
 
@@ -51,11 +60,15 @@ class ReportingClientApp(ClientApp):
         members = self._grid.exchange_members
         self._exchanges = []
         self._judged_count = 0
+        stamp = pop_record(message.content, STAMP_KEY, MessageStamp)
+        states = self._grid.state_tracker = StateForwarder(stamp)
         try:
             members.accept_notice(pop_record(message.content, PLACEMENT_KEY, PlacementNotice))
-            reply = (
-                self._answer_bundle(message) if is_bundle(message) else self._app(message, context)
-            )
+            if is_bundle(message):
+                reply = self._answer_bundle(message)
+            else:
+                reply = self._app(message, context)
+                states.reports.append(self._strategy_watcher.report_message(stamp))
         except TooFewMembers as error:
             return Message(Error(NO_REPLY_ERROR_CODE, error.message), reply_to=message)
         attendance = RoundAttendance()
@@ -64,6 +77,7 @@ class ReportingClientApp(ClientApp):
         report = members.make_report(attendance)
         if reply.has_content() and report != AttendanceReport():
             reply.content[ATTENDANCE_KEY] = make_record(report)
+        attach_state_report(reply, merge_state_reports(states.reports))
         return reply
 
     def _add_exchange(

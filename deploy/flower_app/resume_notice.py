@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
-from hierfl.units import format_count
 
 
 class ResumeNotice:
@@ -44,14 +43,12 @@ class ResumeNotice:
         current_round = max(1, self._rounds.current_round)
         if recalled < self._saved_exchanges:
             reason = (
-                f"exchange {recalled + 1} of the {self._saved_exchanges} that were saved is "
-                "damaged, or the ServerApp sends other messages than before"
+                "its saved replies are damaged, or the ServerApp sends other messages than before"
             )
         elif not recalled or current_round < self._rounds.earlier_rounds:
             reason = "the replies from there on were not saved"
         else:
-            exchanges = format_count(recalled, "exchange")
-            return f"the run continues: {exchanges} with the edges had been answered"
+            return f"the run continues at round {current_round}"
         if earlier := self._journal.keep_former_run():
             reason += f". The former metrics and replies are kept in {earlier}"
         return f"warning: the run starts again at round {current_round}: {reason}"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import uuid
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -28,6 +30,8 @@ from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
 from hierfl.deploy.flower_app.members import POLL_S, ExchangeMembers
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.sizes import compute_float32_payload
+from hierfl.deploy.flower_app.state_records import STATE_REPORT_KEY, MessageStamp, StateReport
+from hierfl.deploy.flower_app.state_tracking import StateForwarder, StateLedger
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.errors import PayloadError, RunFailed, TooFewMembers
 from hierfl.flower.compression import unchanged_arrays
@@ -39,6 +43,8 @@ from hierfl.link.exchange import MessageExchange, is_missing_reply
 from hierfl.link.flower_compat import set_message_id
 from hierfl.link.traffic import TrafficDirection
 from hierfl.membership.states import MemberStanding
+
+log = logging.getLogger(__name__)
 
 MAX_SHOWN_ERRORS = 3
 """The maximum number of nodes whose errors are shown when a ServerApp fails."""
@@ -96,11 +102,13 @@ class FlowerAppGrid(LinkGrid):
         max_timeout: an upper limit for the callers' timeouts, in seconds; None: no limit.
         journal: saves all replies, and replays the replies that an earlier process has saved; None:
             no journal.
+        warn: receives lines for the user about lost states and a full disk.
         options: see `LinkGrid`.
 
     Attributes:
         float32_ledger: counts what `ledger` would count if all numbers were float32.
         exchange_members: says which children take part; replace it before the grid opens.
+        state_tracker: stamps the messages; an edge replaces it for each message of its parent.
         on_attendance: called at the end of an exchange with its first message, who was absent, and
             the children whose replies are no errors.
         round_tracker: observes all messages and their replies, if set.
@@ -119,12 +127,20 @@ class FlowerAppGrid(LinkGrid):
         children: Sequence[str],
         max_timeout: float | None = None,
         journal: ReplyJournal | None = None,
+        warn: Callable[[str], None] = log.warning,
         **options: Any,
     ) -> None:
         super().__init__(address, children, **options)
         self.float32_ledger = self.votes.float32_ledger
         self._journal = journal
         self.exchange_members = ExchangeMembers(self)
+        count_loss = partial(self.roster.faults.add, "lost")
+        self._state_ledger = StateLedger(count_loss, self._is_device, warn)
+        self.state_tracker: StateLedger | StateForwarder = StateForwarder(MessageStamp())
+        if journal is not None:
+            self.state_tracker = self._state_ledger
+            journal.on_recall = self._state_ledger.replay_note
+            journal.warn = warn
         self.on_attendance: Callable[[Message, ExchangeAttendance, Collection[str]], None] = (
             lambda message, attendance, answered: None
         )
@@ -144,7 +160,7 @@ class FlowerAppGrid(LinkGrid):
         self._first_error_reply: Message | None = None
         self._last_errors: list[Message] = []
         self._saved_ranks: dict[str, int] = {}  # message id -> position of its replayed reply
-        self._send_lock = threading.Lock()
+        self._send_lock = threading.RLock()
         self._collect_lock = threading.Lock()
 
     def get_node_ids(self) -> list[int]:
@@ -221,13 +237,26 @@ class FlowerAppGrid(LinkGrid):
             if pushed:
                 self._saved_ranks |= rank_replies(saved)
             return self.replay_exchange(messages, saved)
-        save = partial(journal.save_replies, digest, nodes=self.known_node_ids)
+        save = partial(self.save_replies, digest, self.known_node_ids)
         if self.roster.membership.policy.fails_over:
             digest.result()  # the placement, which differs after a restart, must not be hashed
         exchange = _LiveExchange(self, messages, timeout, save)
         # Hashing must be done before the ServerApp continues, since it may change the messages.
         digest.result()
         return exchange
+
+    def save_replies(
+        self,
+        request_digest: Future[bytes],
+        nodes: Sequence[int],
+        replies: list[bytes],
+        exchanges: list[_LiveExchange],
+    ) -> None:
+        """Call `ReplyJournal.save_replies`, with what the exchanges did to the nodes' states."""
+        assert self._journal is not None
+        ledger = self._state_ledger
+        note = ledger.make_note([exchange.states for exchange in exchanges])
+        self._journal.save_replies(request_digest, replies, nodes, note, ledger.has_states)
 
     def replay_exchange(self, messages: list[Message], saved: list[Message]) -> MessageExchange:
         """Return an exchange with replies from the journal, and record who took part in it."""
@@ -268,6 +297,9 @@ class FlowerAppGrid(LinkGrid):
                     one for one in inner if one.metadata.src_node_id in self.relayed_devices
                 ]
         return unpacked
+
+    def _is_device(self, name: str) -> bool:
+        return self.exchange_members.is_device(name)
 
     def _get_sender(self, reply: Message) -> str:
         node_id = reply.metadata.src_node_id
@@ -344,6 +376,7 @@ class _LiveExchange:
 
     Attributes:
         attendance: who was absent, once the exchange is over.
+        states: the messages' stamp, and what the replies say of the nodes' states.
     """
 
     def __init__(
@@ -351,7 +384,7 @@ class _LiveExchange:
         grid: FlowerAppGrid,
         messages: list[Message],
         timeout: float | None,
-        save: Callable[[list[bytes]], None] | None = None,
+        save: Callable[[list[bytes], list[_LiveExchange]], None] | None = None,
     ) -> None:
         self._grid = grid
         self._members = grid.exchange_members
@@ -378,7 +411,9 @@ class _LiveExchange:
         self._device_errors: list[Message] = []
         self._spared = {*self._members.list_children()} - self._recipients
         self._is_sample = bool(self._spared)
-        self._send()
+        with grid._send_lock:  # nodes must get the batches in the order of their numbers
+            self.states = grid.state_tracker.open_batch()
+            self._send()
         grid._open_exchanges.add(self)
 
     def _send(self) -> None:
@@ -390,7 +425,8 @@ class _LiveExchange:
         self._lacks_model = set[str]()
         self._able = self._recipients.intersection(self._members.list_children())
         with grid._send_lock, _add_notice(messages, self._members.notice):
-            self._stream = grid.stream(messages, timeout=self._timeout)
+            stamped = self.states.stamp_messages(messages, grid.roster)
+            self._stream = grid.stream(stamped, timeout=self._timeout)
         grid._count_float32_bytes(messages, "down")
         # Replies omit the arrays that have not changed; `collect` restores them from here.
         self._sent_arrays = {
@@ -437,7 +473,7 @@ class _LiveExchange:
             observed = grid._unpack_bundles(replies)
             self._check_any_device_trained(observed)
         if self._save is not None and self.is_over:
-            self._save(self._serialized)
+            self._save(self._serialized, [self])
         grid._record_metrics(observed)
         return replies
 
@@ -487,6 +523,7 @@ class _LiveExchange:
         if reply.has_content():
             try:
                 report = pop_record(reply.content, ATTENDANCE_KEY, AttendanceReport)
+                self._take_state_report(child.name, reply.content)
             except PayloadError as error:
                 self._grid.suspend(child.node_id, str(error))
                 return False
@@ -501,6 +538,16 @@ class _LiveExchange:
             self._lacks_model.add(child.name)
         self._errors.append(reply)
         return True
+
+    def _take_state_report(self, child: str, content: RecordDict) -> None:
+        """Remove and keep a reply's report, as far as it is about the child or nodes below it."""
+        if STATE_REPORT_KEY not in content:
+            return
+        report = pop_record(content, STATE_REPORT_KEY, StateReport)
+        own = {*self._members.list_nodes([child]), *self._members.list_devices(child)}
+        changes = tuple(change for change in report.changes if change.node in own)
+        unsaved = {node: why for node, why in report.unsaved.items() if node in own}
+        self.states.reports.append(StateReport(changes, unsaved))
 
     def _repeat_until_enough(self, replies: list[Message]) -> list[Message]:
         """With `failover`, send the messages again while dismissals leave too few replies."""
@@ -529,6 +576,7 @@ class _LiveExchange:
         grid = self._grid
         self._is_closed = True
         grid._open_exchanges.discard(self)
+        grid.state_tracker.close_batch(self.states)
         if not self._messages:
             return
         attendance = self._members.close_exchange(self._reports, self._spared | self._lacks_model)

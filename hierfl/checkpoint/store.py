@@ -231,6 +231,18 @@ class RunCheckpoints:
         self._join_sync_thread()
         self._prune_rounds(self._written_rounds or self.list_rounds(), needed)
 
+    def remove_after(self, round_: int) -> None:
+        """Remove the checkpoints after a round, so that not even a power cut brings them back.
+
+        Raises:
+            CheckpointError: if this fails.
+        """
+        if later := [one for one in self.list_rounds() if one > round_]:
+            self._written_rounds = None
+            self._remove(map(self.get_path, reversed(later)))
+            with self._convert_write_errors(self._folder):
+                sync_folder(self._folder)
+
     def _prune_rounds(self, rounds: Sequence[int], needed: int) -> None:
         first = min([needed, *(round_ + 1 - RECENT_CHECKPOINTS_KEPT for round_ in rounds[-1:])])
         left = [round_ for round_ in rounds if round_ >= first or round_ in self.pinned_rounds]

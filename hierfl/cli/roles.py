@@ -432,7 +432,7 @@ def _run_devices(
         if config.app is not None:
             from hierfl.deploy.flower_app.client import run_app_device
 
-            run_app_device(config, devices, own_name=own_name)
+            run_app_device(config, devices, own_name, get_state_folder(config, state))
         else:
             configure_torch()
             from hierfl.clients.main import run

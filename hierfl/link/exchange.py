@@ -39,9 +39,7 @@ class MessageExchange(Protocol):
 
 def make_missing_reply(request: Message) -> Message:
     """Return the error reply that ends a polling loop's wait for a reply that will not come."""
-    error = Error(
-        NO_REPLY_ERROR_CODE, "the node did not reply before the exchange ended without it"
-    )
+    error = Error(NO_REPLY_ERROR_CODE, "the node did not reply before the round went on without it")
     return Message(error, reply_to=request)
 
 

@@ -18,7 +18,7 @@ M = TypeVar("M", bound=ProtobufMessage)
 PROTOCOL_VERSION = 7
 """The version of the protocol. Peers with different versions do not connect."""
 
-PROTOCOL_REVISION = 9
+PROTOCOL_REVISION = 10
 """The number of the last addition to the protocol; peers may have different ones.
 
 1: a parent sends new nodes a configuration in the format that they read.
@@ -34,6 +34,8 @@ PROTOCOL_REVISION = 9
    children say who has a model; a parent stays after a run for edges that need the model's files.
 8: children report their usage, and that of the nodes below them, if their parent asks for it.
 9: the optimizers of a Flower app vote; the reply to a base has warnings about the model.
+10: the messages of a Flower app have their position in the run, and replies the versions of the
+   nodes' states.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -49,6 +51,7 @@ REVISION_CONFIRMS_WAIT = 7
 REVISION_FETCHES_MODEL = 7
 REVISION_RELAYS_MESSAGES = 7
 REVISION_ACCEPTS_WARNINGS = 9
+REVISION_KEEPS_APP_STATE = 10
 
 MODEL_HOLDER_FIELDS = ("repeated_model_at", "other_model_at")
 """The fields of `Hello` that name a node with a model of an earlier run."""

@@ -118,7 +118,7 @@ def test_a_killed_node_repeats_its_round(name: str, tmp_path: Path) -> None:
         printed, said = launcher.communicate(timeout=80)
         assert launcher.returncode == 0, said
     if name == "cloud":
-        assert "exchanges with the edges had been answered" in printed
+        assert "the run continues at round" in printed
         assert not (out / "checkpoints" / "replies").exists()
     else:
         assert "restarts in" in (out / "logs" / f"{name}.log").read_text()

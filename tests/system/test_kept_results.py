@@ -306,7 +306,7 @@ def test_the_former_app_resumes_its_kept_run():
     type_in(RESUME)
     Path("app/kept.py").write_text(APP)
     output = type_in(f"{RESUME}/earlier-1")
-    assert "the run continues: 6 exchanges" in output and "code has changed" not in output
+    assert "the run continues at round" in output and "code has changed" not in output
 
 
 def test_an_interrupted_command_for_more_rounds_can_be_typed_again():

@@ -183,9 +183,9 @@ def test_a_refusal_of_compressed_replies_outlasts_an_app_that_catches_it(tmp_pat
     ("saved", "sent", "earlier_rounds", "said"),
     [
         ((), (1,), 0, None),
-        ((1, 2), (1, 2, 3), 2, "the run continues: 2 exchanges"),
-        ((1, 2), (7,), 2, "warning: the run starts again at round 1: exchange 1 of the 2"),
-        ((1, 2), (1, 7), 2, "warning: the run starts again at round 2: exchange 2 of the 2"),
+        ((1, 2), (1, 2, 3), 2, "the run continues at round 3"),
+        ((1, 2), (7,), 2, "warning: the run starts again at round 1: its saved replies"),
+        ((1, 2), (1, 7), 2, "warning: the run starts again at round 2: its saved replies"),
         ((), (1,), 4, "warning: the run starts again at round 1: the replies"),
         ((1,), (1, 2), 4, "warning: the run starts again at round 2: the replies"),
     ],
