@@ -31,6 +31,7 @@ from hierfl.cli import (
     roles,
 )
 from hierfl.cli.container_nodes import adapt_to_container
+from hierfl.cli.old_packages import find_old_packages, make_old_packages_error
 from hierfl.cli.options import insert_default_page_address, upgrade_legacy_args
 from hierfl.cli.run_context import discard_output
 from hierfl.encoding import format_path
@@ -263,7 +264,7 @@ def _run_command_line(arguments: list[str]) -> int:
         return _report_error(error)
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in TORCH_PACKAGES:
-            raise
+            return _report_unexpected_error(error)
         install = format_pip_command(*TORCH_PACKAGES)
         hint = f"{install}\nFor the smaller CPU build, see `hierfl docs installing`."
         return _report_error(RunFailed(f"this command needs PyTorch ({error})", hint))
@@ -280,7 +281,16 @@ def _run_command_line(arguments: list[str]) -> int:
         for number in (signal.SIGINT, signal.SIGTERM):  # a second one must not cause a traceback
             signal.signal(number, signal.SIG_DFL)
         return INTERRUPTED_EXIT_CODE
+    except Exception as error:
+        return _report_unexpected_error(error)
     return 0
+
+
+def _report_unexpected_error(error: Exception) -> int:
+    """Name the packages that are too old; if there are none, raise the error for its traceback."""
+    if not find_old_packages():
+        raise error
+    return _report_error(make_old_packages_error(error))
 
 
 def _explain_os_error(error: OSError) -> HierflError | None:
