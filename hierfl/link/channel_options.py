@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hierfl.process.file_limits import compute_connection_limit
-from hierfl.process.resources import read_total_memory
+from hierfl.process.resources import read_usable_memory
 
 HEARTBEAT_S = 10.0
 """Seconds after which a connection whose peer does not respond is closed."""
@@ -14,10 +14,10 @@ IDLE_PING_TIMEOUT_S = 30.0
 FLOW_WINDOW_BYTES = 8 << 20
 """The bytes that a peer may send ahead; enough for 300 Mbit/s with a round trip of 0.1 s."""
 
-MAX_FRAME_BYTES = read_total_memory() // 2
+MAX_FRAME_BYTES = read_usable_memory() // 2
 """The maximum size of a frame with its payload, unless a model determines the size.
 
-It is half of this machine's memory, because a larger frame could not be processed.
+It is half of the machine's or container's memory, because a larger frame could not be processed.
 """
 
 MAX_CALL_BYTES = 4 << 20

@@ -140,13 +140,21 @@ def read_free_memory_of_cgroups(root: Path = Path("/")) -> int | None:
 
 
 def read_memory_limit(root: Path = Path("/")) -> int | None:
-    """Return the memory limit of this process's control group, in bytes; None without one."""
+    """Return the lowest memory limit of this process's control groups, in bytes, or None."""
+    limits = []
     for file, _ in CGROUP_MEMORY_FILES:
-        for folder in find_cgroup_folders(file, root):
-            limit = read_kernel_file(folder / file)
-            if limit.isdecimal() and int(limit) < _NO_MEMORY_LIMIT:
-                return int(limit)
-    return None
+        for groups in _list_cgroup_chains(file, root):
+            for group in groups:
+                limit = read_kernel_file(group / file)
+                if limit.isdecimal() and int(limit) < _NO_MEMORY_LIMIT:
+                    limits.append(int(limit))
+    return min(limits, default=None)
+
+
+def read_usable_memory() -> int:
+    """Return the machine's memory in bytes, or the lower limit of a container, service or job."""
+    total = read_total_memory()
+    return min(total, read_memory_limit() or total)
 
 
 def find_memory_events(root: Path = Path("/")) -> Path | None:

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import runpy
 import subprocess
 import sys
 
@@ -10,6 +11,7 @@ import yaml
 
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.errors import ConfigError, DataError
+from hierfl.link import channel_options
 from hierfl.link.responder import log_failure
 from hierfl.process import core_shares, memory_watch
 from hierfl.process.container_advice import NODE_VARIABLE, add_container_advice
@@ -78,6 +80,22 @@ def test_both_versions_of_control_groups_are_read(tmp_path, group, limit, events
         (tmp_path / name).write_text(text)
     assert read_memory_limit(tmp_path) == 512 << 20
     assert memory_watch.count_memory_kills(str(find_memory_events(tmp_path))) == 2
+
+
+def test_the_memory_limit_of_a_group_above_counts(tmp_path):
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text("0::/job/step")
+    job = tmp_path / "sys/fs/cgroup/job"
+    (job / "step").mkdir(parents=True)
+    (job / "step/memory.max").write_text("max\n")
+    assert read_memory_limit(tmp_path) is None
+    (job / "memory.max").write_text("4096\n")
+    assert read_memory_limit(tmp_path) == 4096
+
+
+def test_frames_and_votes_get_half_of_a_containers_memory(monkeypatch):
+    monkeypatch.setattr("hierfl.process.resources.read_memory_limit", lambda: 512 << 20)
+    assert runpy.run_path(channel_options.__file__)["MAX_FRAME_BYTES"] == 256 << 20
 
 
 @pytest.mark.medium
