@@ -62,6 +62,7 @@ from hierfl.flower.strategy_checks import (
     check_sources_for_per_node_dp,
     find_names_in_sources,
 )
+from hierfl.learning.runtime.torch_settings import configure_torch_for_app
 from hierfl.link.app_messages import is_train_message
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import (
@@ -137,6 +138,7 @@ def _check_app(folder: Path, tier: EdgeTierSettings) -> None:
     files = [file for file in iter_app_modules(folder) if file.with_suffix("") != strategy_module]
     check_sources_for_per_node_dp(files)
     if tier.edge_strategy:
+        configure_torch_for_app()
         load_edge_strategy(tier.edge_strategy, "edge-strategy", folder)
     else:
         for place, name in find_names_in_sources(files, PER_MODEL_STRATEGY_NAMES):

@@ -24,8 +24,10 @@ from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.config.requirements import parse_requirements
+from hierfl.config.sections import App
 from hierfl.config.user_modules import fingerprint_modules
 from hierfl.errors import ConfigError, format_pip_command
+from hierfl.learning.runtime.torch_settings import configure_torch_for_app
 from hierfl.link.flower_compat import (
     flatten_dict,
     parse_config_args,
@@ -190,6 +192,7 @@ def load_app_component(reference: str, component: str, kind: type[T], folder: Pa
         ConfigError: if the object cannot be imported, or has another type.
     """
     key = f"[tool.flwr.app.components] {component}"
+    configure_torch_for_app()
     found = import_object(reference, key, folder)
     if not isinstance(found, kind):
         raise ConfigError(
@@ -334,7 +337,7 @@ def make_display_config(config: Config) -> Config:
 
 
 def describe_app_topology(config: Config) -> str:
-    """Describe a Flower app's topology as text: components, tree of nodes and run config.
+    """Describe a Flower app's topology as text: components, nodes, options and run config.
 
     Raises:
         ConfigError: the app cannot be read here.
@@ -342,17 +345,17 @@ def describe_app_topology(config: Config) -> str:
     app = read_topology_app(config)
     app_section = config.app
     assert app_section is not None
-    strategy = app_section.edge_strategy or "FedAvg"
     lines = [f"{app.folder}", f"  cloud at {config.cloud.address}: {app.server_reference}"]
     if "edge" in config.tree.roles.values():
-        rounds = f"{format_count(app_section.edge_rounds, 'round')} per round of the cloud"
-        lines.append(f"  edges: {strategy}, {rounds}")
+        lines.append(f"  edges: {_describe_edge_mode(app_section, config.tree)}")
     lines.append(f"  devices: {app.client_reference}")
     for key, _, _, node in config.tree.inner:
         indent = "  " * (key.count("edges") - 1)
         address = "" if node.is_device else f" at {node.address}"
         devices = f": {', '.join(node.devices)}" if node.devices else ""
         lines.append(f"{indent}{node.name}{address}{devices}")
+    lines.append(f"votes: {_describe_votes(app_section)}")
+    lines.append(f"compression: {_describe_compression(app_section)}")
     if app.run_config:
         lines.append("run config:")
         shown = hide_value_secrets("app.run_config", app.run_config)
@@ -362,3 +365,34 @@ def describe_app_topology(config: Config) -> str:
         lines.append("keys of the node configs:")  # the values may be passwords
         lines += [f"  {name}: {', '.join(configs.resolve(name))}" for name in config.tree.devices]
     return "\n".join(lines)
+
+
+def _describe_edge_mode(app: App, tree: Tree) -> str:
+    if app.edge_mode == "relay":
+        return "relay; the ServerApp sees each device"
+    if app.edge_mode == "average":
+        return "average; the ServerApp sees each device, with its edge's mean as the model"
+    rounds = format_count(app.edge_rounds, "round")
+    parent = "their parent" if tree.most_rounds > 1 else "the cloud"
+    text = f"{app.edge_strategy or 'FedAvg'}, {rounds} per round of {parent}"
+    if app.edge_mode is None and not app.needs_edge_strategy(tree.most_rounds):
+        return f"{text}; or relay, if the app needs each device's reply"
+    return text
+
+
+def _describe_votes(app: App) -> str:
+    if app.vote:
+        return "at each step of a PyTorch optimizer, among the devices of a parent"
+    return "none, unless the app's code asks for them"
+
+
+def _describe_compression(app: App) -> str:
+    if app.compress:
+        text = "compress, with a bound on each value's error"
+    elif app.one_bit:
+        text = "one_bit, coarse and without a bound"
+    else:
+        text = "none, unless the app's code asks for it"
+    if app.exact_arrays:
+        text += f"; exact arrays: {', '.join(map(str, app.exact_arrays))}"
+    return text

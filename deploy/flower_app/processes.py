@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from hierfl.process.core_shares import count_own_cores
 from hierfl.process.manager import ProcessManager
-from hierfl.process.resources import count_usable_cores
 
 if TYPE_CHECKING:
     from hierfl.deploy.flower_app.app import FlowerApp
@@ -24,13 +24,16 @@ PRELOADED_MODULES = (
 )
 """The modules that the fork server imports once for all processes of a Flower app."""
 
+TORCH_SETUP_FUNCTION = "hierfl.learning.runtime.torch_settings:configure_torch_for_app"
+"""What the fork server calls before it imports an app's packages, such as torchvision."""
+
 PRELOADED_TORCH_MODULES = ("torch", "hierfl.learning.runtime.torch_settings:preload_optimizer")
 """Further modules that the fork server imports if the app depends on PyTorch."""
 
 
 def create_app_processes(nodes: int) -> ProcessManager:
     """Return a process manager that divides the CPU cores among `nodes` node processes."""
-    threads_per_node = str(max(1, count_usable_cores() // nodes))
+    threads_per_node = str(max(1, count_own_cores() // nodes))
     environment = {
         "OMP_NUM_THREADS": threads_per_node,
         "MKL_NUM_THREADS": threads_per_node,
@@ -41,6 +44,7 @@ def create_app_processes(nodes: int) -> ProcessManager:
 def preload_app_modules(processes: ProcessManager, app: FlowerApp) -> None:
     """Ask the fork server to import the packages that a Flower app needs."""
     modules = [part.partition(":")[0] for part in (app.client_reference, app.server_reference)]
+    processes.send_setup_request({"import": [TORCH_SETUP_FUNCTION]})
     if "torch" in app.dependency_names:
         processes.send_setup_request({"import": PRELOADED_TORCH_MODULES})
     processes.send_setup_request({"program": modules, "folder": str(app.folder)})

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import importlib
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
@@ -18,7 +19,7 @@ from hierfl.errors import HierflError, RunFailed, format_pip_command
 from hierfl.process.core_shares import count_own_cores
 from hierfl.process.heap import keep_freed_memory
 from hierfl.process.program import THREAD_ENVIRONMENT
-from hierfl.process.resources import read_peak_memory
+from hierfl.process.resources import count_usable_cores, read_peak_memory
 
 _TORCHVISION_OPERATOR_SCHEMAS = {
     "nms": "nms(Tensor dets, Tensor scores, float iou_threshold) -> Tensor",
@@ -58,6 +59,34 @@ def configure_torch_for_inference() -> None:
     import torch
 
     torch.set_num_threads(threads)
+
+
+def configure_torch_for_app() -> None:
+    """Prepare a process for a Flower app's code, without importing torch.
+
+    torchvision becomes importable. Threads follow the process's CPU quota, which torch ignores,
+    unless the user or a launcher has chosen their number.
+    """
+    if _TorchvisionImportHook not in sys.meta_path:
+        sys.meta_path.insert(0, _TorchvisionImportHook)
+    variables = ("OMP_NUM_THREADS", "MKL_NUM_THREADS")
+    if any(map(os.environ.get, variables)):
+        return
+    threads = count_own_cores()
+    if threads < count_usable_cores():
+        os.environ.update(dict.fromkeys(variables, str(threads)))
+        if torch := sys.modules.get("torch"):  # it has read the variables already
+            torch.set_num_threads(threads)
+
+
+class _TorchvisionImportHook:
+    """Declares torchvision's operators when its import begins; it finds no module itself."""
+
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> None:
+        # Not for the package itself, which libraries look up only to see whether it is installed.
+        if name.startswith("torchvision."):
+            declare_torchvision_operators()
 
 
 @functools.cache

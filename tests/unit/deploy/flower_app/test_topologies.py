@@ -140,6 +140,23 @@ def test_an_app_that_pins_other_versions_runs(tmp_path: Path) -> None:
     assert finding.severity == "warning" and one in finding.text
 
 
+@pytest.mark.parametrize(
+    ("keys", "said", "unsaid"),
+    [
+        ({}, "or relay, if", "at each step"),
+        ({"edge_mode": "strategy"}, "edges: FedAvg, 1 round", "relay"),
+        ({"edge_mode": "relay"}, "edges: relay", "FedAvg"),
+        ({"edge_mode": "average"}, "edges: average", "FedAvg"),
+        ({"vote": True}, "votes: at each step", "votes: none"),
+        ({"compress": True, "exact_arrays": [0, "b"]}, "error; exact arrays: 0, b", "one_bit"),
+        ({"one_bit": True}, "compression: one_bit", "exact arrays"),
+    ],
+)
+def test_the_description_follows_the_keys(keys: dict, said: str, unsaid: str) -> None:
+    text = describe_app_topology(config(**keys))
+    assert said in text and unsaid not in text
+
+
 def test_an_app_topology_is_described() -> None:
     said = describe_app_topology(config(edge_rounds=2))
     assert "quickstart_numpy.server_app:app" in said and "east-0, east-1" in said
