@@ -1,57 +1,17 @@
-"""Runs an unmodified Flower app on this machine.
-
-The app is wrapped in a topology with an `app` section, which is run like any other topology.
-"""
+"""Wraps an unmodified Flower app in a topology, which is run like any other."""
 
 from __future__ import annotations
 
 import re
-import sys
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Sequence
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
-from hierfl.cloud.views.base import View
 from hierfl.config import Config, make_config
 from hierfl.config.read import apply_set_options
 from hierfl.deploy.flower_app.app import FlowerApp
-from hierfl.deploy.launcher.job import find_requeued_run
-from hierfl.deploy.launcher.local import run_local
 from hierfl.errors import ConfigError
-from hierfl.process.manager import ProcessManager
-from hierfl.runs.folder import claim_run_folder, is_run_finished
 from hierfl.units import format_count
-
-
-def run_app_locally(
-    config: Config,
-    processes: ProcessManager,
-    out: Path | None = None,
-    open_view: Callable[[Path], AbstractContextManager[View]] | None = None,
-) -> None:
-    """Run a Flower app on this machine, given its topology from `build_app_topology`.
-
-    Args:
-        config: the topology.
-        processes: starts a process for each node.
-        out: the run folder; None: a new one, runs/NAME-TIME.
-        open_view: the run folder -> a context with the view that receives the run's events.
-
-    Raises:
-        HierflError: the app cannot be loaded, the ServerApp failed, or a node ended too early.
-    """
-    if (earlier := find_requeued_run(config, out)) and is_run_finished(config, earlier):
-        return
-    claim = claim_run_folder(config, earlier or out, resume=bool(earlier), nodes=config.tree.roles)
-    with claim as (folder, warnings):
-        for line in warnings:
-            print(f"warning: {line}", file=sys.stderr, flush=True)
-        node_count = format_count(len(config.tree.devices), "node")
-        print(f"{node_count}, whose logs are in {folder / 'logs'}", flush=True)
-        with open_view(folder) if open_view else nullcontext() as view:
-            run_local(config, out=folder, processes=processes, view=view)
 
 
 def build_app_topology(

@@ -102,7 +102,7 @@ def run(
 
         check_tree_unchanged("run", topology or out / RunFiles.CONFIG, sets, out)
     if resume:
-        topology = _prepare_resume(topology, sets, out, accept_loss)
+        topology = prepare_resume(topology, sets, out, accept_loss)
     elif accept_loss:
         raise ConfigError("--accept-loss", "only applies to a resumed run; add --resume")
     claim_options: dict[str, Any] = {
@@ -138,7 +138,7 @@ def run(
             claim_options["resume"] = True
         if config.runtime == "process":
             claim_options |= {"nodes": config.tree.roles, "on_interrupt": RESUME_HINT}
-            if not (resume and sets):  # otherwise `_prepare_resume` has checked it
+            if not (resume and sets):  # otherwise `prepare_resume` has checked it
                 claim_options["check_fit"] = check_run_fits
             with claim_folder_and_warn(config, out, **claim_options) as folder:
                 _launch_nodes(config, folder, processes, endpoint, testbed, controls)
@@ -274,7 +274,7 @@ def _warn_of_unstarted_nodes(config: Config) -> None:
         print(f"warning: {note}", file=sys.stderr, flush=True)
 
 
-def _prepare_resume(
+def prepare_resume(
     topology: Path | None, overrides: list[str], out: Path | None, accept_loss: bool
 ) -> Path:
     """Apply `--set` to a stored run that is to be resumed, and return its configuration file."""

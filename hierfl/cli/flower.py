@@ -63,9 +63,12 @@ DEFAULT_FLOWER_HOME = Path(".hierfl/flower")
 @flower.command()
 def run(
     folder: Annotated[
-        Path, typer.Argument(metavar="APP_FOLDER", help="The folder with the app's pyproject.toml.")
-    ],
-    nodes: Annotated[int, make_count_option("The number of nodes.")],
+        Path | None,
+        typer.Argument(metavar="APP_FOLDER", help="The folder with the app's pyproject.toml."),
+    ] = None,
+    nodes: Annotated[
+        int | None, make_count_option("The number of nodes; a new run needs it.")
+    ] = None,
     run_config: Annotated[
         list[str],
         typer.Option(
@@ -131,6 +134,7 @@ def run(
             " gradients, at one bit per weight. For a fast local network.",
         ),
     ] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Continue the run in --out.")] = False,
 ) -> None:
     """Run an unchanged Flower app on this machine, over hierfl's link.
 
@@ -141,16 +145,19 @@ def run(
     Example: hierfl flower run my-app --nodes 100 --processes 0 --edges 2 --edge-mode relay
 
     Example: hierfl flower run my-app --nodes 4 --out runs/first --page --set restart=always
+
+    Example: hierfl flower run --resume --out runs/first
     """
-    for option, value in {
-        "rounds": edge_rounds,
-        "strategy": edge_strategy,
-        "mode": edge_mode,
-    }.items():
-        if value and edges is None:
-            raise ConfigError(f"--edge-{option}", "there are no edges", "Give --edges N with it.")
+    edge_options = {
+        "--edge-rounds": edge_rounds,
+        "--edge-strategy": edge_strategy,
+        "--edge-mode": edge_mode,
+    }
+    for option, value in edge_options.items():
+        if value and edges is None and not resume:
+            raise ConfigError(option, "there are no edges", "Give --edges N with it.")
     endpoint = open_page_endpoint(page)
-    from hierfl.deploy.flower_app.processes import create_app_processes, preload_app_modules
+    from hierfl.deploy.flower_app.processes import create_app_processes
     from hierfl.process.resources import count_usable_cores
 
     if compress:
@@ -163,12 +170,29 @@ def run(
         sets = [*sets, f"app.exact_arrays={json.dumps(exact_arrays, ensure_ascii=False)}"]
     if process_count == 0:
         process_count = count_usable_cores()
+    if process_count and nodes:
+        process_count = min(process_count, nodes)
+    if resume:
+        options = {
+            "APP_FOLDER": folder and folder.expanduser().resolve(),
+            "--nodes": nodes,
+            "--processes": process_count,
+            "--edges": edges,
+            **edge_options,
+        }
+        from hierfl.cli.app_runs import load_resumed_topology, resume_app_run
+
+        resume_app_run(load_resumed_topology(out, options, run_config, sets), out, endpoint)
+        return
+    if folder is None or nodes is None:
+        missing = "argument 'APP_FOLDER'" if folder is None else "option '--nodes'"
+        raise ConfigError("", f"Missing {missing}.", "See hierfl flower run --help.")
     # The fork server imports Flower at the same time as this process.
-    with create_app_processes(min(process_count or nodes, nodes)) as processes:
-        from hierfl.deploy.flower_app.accelerate import build_app_topology, run_app_locally
-        from hierfl.deploy.flower_app.app import read_flower_app, read_topology_app
+    with create_app_processes(process_count or nodes) as processes:
+        from hierfl.cli.app_runs import run_app_locally
+        from hierfl.deploy.flower_app.accelerate import build_app_topology
+        from hierfl.deploy.flower_app.app import read_flower_app
         from hierfl.planning.plan import resolve_config
-        from hierfl.tls.policy import load_identity
 
         app = read_flower_app(folder, run_config)
         config = resolve_config(
@@ -185,9 +209,6 @@ def run(
         )
         if config.app is None:
             raise ConfigError("app", "should be a Flower app", "Without one, use `hierfl run`.")
-        for name in config.tree.roles:  # a wrong certificate is reported before any node starts
-            load_identity(config, name)
-        preload_app_modules(processes, read_topology_app(config))
         open_page = partial(open_run_state, config, endpoint=endpoint) if endpoint else None
         run_app_locally(config, processes, out, open_page)
 

@@ -829,7 +829,7 @@ hierfl.deploy.ssh.units:unit_file hierfl.deploy.ssh.units:get_unit_file_path
 hierfl.deploy.ssh.units:unit_text hierfl.deploy.ssh.units:render_unit_file
 hierfl.deploy.ssh.units:units_of hierfl.deploy.ssh.units:list_host_units
 hierfl.deploy.stock_app hierfl.deploy.flower_app
-hierfl.deploy.stock_app.accelerate:accelerate hierfl.deploy.flower_app.accelerate:run_app_locally
+hierfl.deploy.stock_app.accelerate:accelerate hierfl.cli.app_runs:run_app_locally
 hierfl.deploy.stock_app.accelerate:topology hierfl.deploy.flower_app.accelerate:build_app_topology
 hierfl.deploy.stock_app.app:ROUNDS hierfl.deploy.flower_app.app:NUM_ROUNDS_KEY
 hierfl.deploy.stock_app.app:Value hierfl.deploy.flower_app.app:AppConfigValue
