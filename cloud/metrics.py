@@ -125,7 +125,7 @@ class Summary:
             `evaluated_on`, if other devices than the last model's evaluated it.
         wall_s: seconds from the first step until all nodes have the last base.
         steps_per_s: the mean speed.
-        model_sha256: the hash of the last base, in hex; "" for a Flower app, which has the model.
+        model_sha256: the hash of the last base, in hex; "" for a Flower app.
         bytes: the payload.
         float32: the payload that float32 values would have needed.
         messages: the size of the requests and replies before compression, in bytes.
@@ -162,6 +162,8 @@ class Summary:
             `bytes_down`), which `bytes` includes, and the seconds for which ballots waited at the
             parents (`wait_s`).
         usable_by: if `hierfl predict` cannot apply the model, the method of `SavedModel` that can.
+        model_file: with a Flower app, the name of the file in the run folder that has its
+            strategy's last arrays; None if there are none.
     """
 
     algorithm: str
@@ -205,6 +207,7 @@ class Summary:
     idle_cores: str | None = None
     optimizer_votes: Mapping[str, float] | None = None
     usable_by: str | None = None
+    model_file: str | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

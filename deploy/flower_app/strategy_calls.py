@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from flwr.app import Message
 from flwr.serverapp.strategy import Strategy
 
+from hierfl.deploy.flower_app.final_model import FinalModel
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.errors import ConfigError
 from hierfl.flower.edges import node_metrics
@@ -69,7 +70,7 @@ class EdgeModeChooser(Protocol):
 
 @dataclass
 class StrategyInterceptor:
-    """Adapts a ServerApp's strategies to its nodes or edges, and records their metrics.
+    """Adapts a ServerApp's strategies to its nodes or edges, and records their metrics and model.
 
     Args:
         devices: node id of each child of the cloud -> the number of devices that it stands for.
@@ -83,6 +84,7 @@ class StrategyInterceptor:
         edge_mode: chooses between the edges and the devices as nodes; None: there is no choice.
         on_strategy: gets each strategy before it makes messages.
         has_votes: whether the topology has `app.vote`.
+        final_model: receives the arrays that strategies return.
     """
 
     devices: Mapping[int, int]
@@ -95,6 +97,8 @@ class StrategyInterceptor:
     edge_mode: EdgeModeChooser | None = None
     on_strategy: Callable[[Strategy], None] = lambda strategy: None
     has_votes: bool = False
+    final_model: FinalModel = field(default_factory=FinalModel)
+    _open_starts: int = 0  # a wrapper's or subclass's `start` calls another one
     _warned: set[str] = field(default_factory=set)
     _looping_strategy: object = None  # the one that Flower's own `start` runs
 
@@ -226,6 +230,17 @@ class StrategyInterceptor:
     def _intercept_start(
         self, method: StrategyMethod, strategy: Strategy, *args: Any, **kwargs: Any
     ) -> Any:
+        """Record the model that `start` returns to the app."""
+        self._open_starts += 1
+        try:
+            result = self._start_with_metrics(method, *args, **kwargs)
+        finally:
+            self._open_starts -= 1
+        if not self._open_starts:
+            self.final_model.note_result(result)
+        return result
+
+    def _start_with_metrics(self, method: StrategyMethod, /, *args: Any, **kwargs: Any) -> Any:
         """Record the results of `evaluate_fn` after each round, but not for the initial model."""
         call = signature(method).bind(*args, **kwargs)
         evaluate = call.arguments.get("evaluate_fn")
@@ -255,6 +270,8 @@ class StrategyInterceptor:
         self, method: StrategyMethod, strategy: Any, server_round: int, *args: Any, **kwargs: Any
     ) -> Any:
         found = method(server_round, *args, **kwargs)
+        if server_round:
+            self.final_model.note_global_parameters(args[0] if args else kwargs.get("parameters"))
         if found is not None and server_round:
             self.round_tracker.add_server_metrics({"loss": found[0], **found[1]})
         return found
@@ -265,6 +282,8 @@ class StrategyInterceptor:
         if self.edge_mode is not None:
             self.edge_mode.allow_averaging(False)
         found = method(*args, **kwargs)
+        if isinstance(found, tuple):
+            self.final_model.note_aggregate(found[0], type(strategy).__name__)
         metrics = found[-1] if isinstance(found, tuple) else found
         if isinstance(metrics, Mapping):
             self.round_tracker.add_aggregated_metrics(metrics)

@@ -61,6 +61,8 @@ def _tolerate_missing(*names: str) -> Iterator[None]:
             globals().setdefault(name, _MissingName(name, (), {"problem": error.msg}))
 
 
+with _tolerate_missing("Parameters"):
+    from flwr.common import Parameters
 with _tolerate_missing("flatten_dict", "parse_config_args", "validate_config"):
     from flwr.common.config import flatten_dict, parse_config_args, validate_config
 with _tolerate_missing("ErrorCode"):
@@ -89,6 +91,7 @@ with _tolerate_missing("GridClientProxy"):
 __all__ = [
     "GridClientProxy",
     "OlderStrategy",
+    "Parameters",
     "Run",
     "flatten_dict",
     "older_records",
