@@ -72,6 +72,7 @@ class RoundMetrics:
         network_bytes: the IP bytes so far; see `Summary`.
         strategy_metrics: what `cloud.strategy` has returned, by name; None if nothing.
         optimizer_votes: the votes so far; see `Summary`.
+        plain_bytes: the payload so far of the app as it is; see `Summary`.
     """
 
     round: int
@@ -97,6 +98,7 @@ class RoundMetrics:
     network_bytes: ByLink | None = None
     strategy_metrics: Mapping[str, Any] | None = None
     optimizer_votes: Mapping[str, float] | None = None
+    plain_bytes: ByLink | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the round's entry of metrics.jsonl as a dict, without the fields that are None.
@@ -128,6 +130,8 @@ class Summary:
         model_sha256: the hash of the last base, in hex; "" for a Flower app.
         bytes: the payload.
         float32: the payload that float32 values would have needed.
+        plain_bytes: the payload that a Flower app would have on the same nodes without votes,
+            compression and edge rounds; None if a release up to 0.9.0 has counted a part of it.
         messages: the size of the requests and replies before compression, in bytes.
         faults: the number of faults from which the run has recovered, by kind.
         wire: on a testbed, the bytes on the interfaces.
@@ -197,6 +201,7 @@ class Summary:
     missed_rounds: Mapping[str, int] | None = None
     absences: str | None = None
     adaptation: Mapping[str, Any] | None = field(default=None, kw_only=True)
+    plain_bytes: ByLink | None = field(default=None, kw_only=True)
     node_costs: Mapping[str, Any] | None = None
     split: Mapping[str, int] | None = None
     no_metric: str | None = None
