@@ -28,6 +28,7 @@ from hierfl.deploy.flower_app.attendance import (
 )
 from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
 from hierfl.deploy.flower_app.members import POLL_S, ExchangeMembers
+from hierfl.deploy.flower_app.plain_traffic import PlainTraffic
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.sizes import compute_float32_payload
 from hierfl.deploy.flower_app.state_records import STATE_REPORT_KEY, MessageStamp, StateReport
@@ -107,6 +108,7 @@ class FlowerAppGrid(LinkGrid):
 
     Attributes:
         float32_ledger: counts what `ledger` would count if all numbers were float32.
+        plain_traffic: counts what it would count without compression and votes.
         exchange_members: says which children take part; replace it before the grid opens.
         state_tracker: stamps the messages; an edge replaces it for each message of its parent.
         on_attendance: called at the end of an exchange with its first message, who was absent, and
@@ -132,6 +134,7 @@ class FlowerAppGrid(LinkGrid):
     ) -> None:
         super().__init__(address, children, **options)
         self.float32_ledger = self.votes.float32_ledger
+        self.plain_traffic = PlainTraffic()
         self._journal = journal
         self.exchange_members = ExchangeMembers(self)
         count_loss = partial(self.roster.faults.add, "lost")
@@ -326,7 +329,7 @@ class FlowerAppGrid(LinkGrid):
     def _count_float32_bytes(
         self, messages: Sequence[Message], direction: TrafficDirection
     ) -> None:
-        """Add the float32 size of sent messages ("down") or replies ("up") to `float32_ledger`."""
+        """Add sent messages ("down") or replies ("up") to `float32_ledger` and `plain_traffic`."""
         # Messages often share one content object, which is measured only once.
         sizes = {
             id(one.content): compute_float32_payload(one.content)
@@ -337,6 +340,7 @@ class FlowerAppGrid(LinkGrid):
             node = one.metadata.dst_node_id if direction == "down" else one.metadata.src_node_id
             size = sizes[id(one.content)] if one.has_content() else 0
             self.float32_ledger.add(self.names[node], direction, payload=size, message=size)
+            self.plain_traffic.add_message(self.names[node], direction, one)
 
     def raise_if_all_failed(self) -> None:
         """Raise RunFailed if every reply so far was an error.
