@@ -35,7 +35,7 @@ PROTOCOL_REVISION = 10
 8: children report their usage, and that of the nodes below them, if their parent asks for it.
 9: the optimizers of a Flower app vote; the reply to a base has warnings about the model.
 10: the messages of a Flower app have their position in the run, and replies the versions of the
-   nodes' states.
+   nodes' states; a repeated reply repeats the usage of the nodes below, which counts once.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -52,6 +52,7 @@ REVISION_FETCHES_MODEL = 7
 REVISION_RELAYS_MESSAGES = 7
 REVISION_ACCEPTS_WARNINGS = 9
 REVISION_KEEPS_APP_STATE = 10
+REVISION_SKIPS_REPEATED_USAGE = 10
 
 MODEL_HOLDER_FIELDS = ("repeated_model_at", "other_model_at")
 """The fields of `Hello` that name a node with a model of an earlier run."""
