@@ -28,6 +28,8 @@ class RunFiles:
     BEST_WEIGHTS = "best.safetensors"  # with `evaluate.keep_best`
     BEST_DESCRIPTION = "best.json"
     LATEST_WEIGHTS = "latest.safetensors"  # the last saved model of a run that is not finished
+    # Not `WEIGHTS`, which every release would load into a topology's network.
+    APP_WEIGHTS = "app-model.safetensors"
     FORMER = "former.json"
     BASELINE = "baseline.json"
     BEST_BASELINE = "best-baseline.json"

@@ -7,6 +7,7 @@ import sys
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -183,15 +184,26 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
                 seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
         notice.announce()  # if the journal had all replies
         summary = _build_summary(state.config, rounds, seconds, state.joined_nodes)
+        # Before the summary, which marks the run as finished.
+        model_line = interceptor.final_model.save(out / RunFiles.APP_WEIGHTS)
+        if interceptor.final_model.exists:
+            summary = replace(summary, model_file=RunFiles.APP_WEIGHTS)
         write_summary(out, add_app_aliases(summary.to_json()))
         state.handle(RunFinished(summary))
         traffic_text = _format_message_totals(grid.ledger.traffic(), seconds)
     # Reached only after success: a run that has failed needs its journal to resume.
     journal.delete()
+    _print_results(out, summary, traffic_text, model_line, launched)
+
+
+def _print_results(
+    out: Path, summary: Summary, traffic_text: str, model_line: str, launched: bool
+) -> None:
     if not launched:  # the user did not choose the folder of a service or a container
         print(f"the ServerApp's working folder, with the files that it saves: {Path.cwd()}")
     absences = [summary.absences] if summary.absences else []
-    print(traffic_text, *format_traffic_lines(summary), *absences, f"results: {out}", sep="\n")
+    print(traffic_text, *format_traffic_lines(summary), *absences, sep="\n")
+    print(model_line, f"results: {out}", sep="\n")
 
 
 @contextmanager
