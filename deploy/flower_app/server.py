@@ -129,6 +129,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         **make_parent_options(config, CLOUD),
         max_timeout=config.quorum.round_timeout,
         journal=journal,
+        warn=print_and_log,
         on_progress=handle_progress,
         on_presence=observers.handle_presence,
     )
