@@ -11,7 +11,12 @@ from pathlib import Path
 from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.process.replace_file import rename_path, replace_file, sync_folder
 
-_WEIGHTS_FILES = (RunFiles.WEIGHTS, RunFiles.BEST_WEIGHTS, RunFiles.LATEST_WEIGHTS)
+_WEIGHTS_FILES = (
+    RunFiles.WEIGHTS,
+    RunFiles.BEST_WEIGHTS,
+    RunFiles.LATEST_WEIGHTS,
+    RunFiles.APP_WEIGHTS,
+)
 
 _SETTINGS_FILES = (RunFiles.CONFIG, RunFiles.CODE, RunFiles.PRIVACY)
 

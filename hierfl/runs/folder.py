@@ -43,6 +43,7 @@ RESULT_FILES = (
     RunFiles.EVENTS,
     RunFiles.SUMMARY,
     RunFiles.WEIGHTS,
+    RunFiles.APP_WEIGHTS,
     RunFiles.CHECKPOINTS,
     RunFiles.REPORT,
     RunFiles.BASELINE,

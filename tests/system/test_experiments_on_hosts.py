@@ -110,6 +110,7 @@ def test_a_comparison_and_an_apps_sweep_show_the_slow_link_and_the_slow_cpu(lab,
     check_slow_nodes_are_named(tmp_path / "sweep")
     saved = [file.read_text() for file in tmp_path.glob("sweep/*/app-files/rounds.json")]
     assert len({*saved}) == 2
+    assert len({file.read_bytes() for file in tmp_path.glob("sweep/*/app-model.safetensors")}) == 2
     check_nothing_is_left(lab)
 
 

@@ -73,6 +73,7 @@ CONNECTION_CLOSE_HEADERS = [("Connection", "close")]
 DOWNLOAD_LABELS = {
     RunFiles.REPORT: "Open the report",
     RunFiles.WEIGHTS: "Download the model",
+    RunFiles.APP_WEIGHTS: "Download the model",
     RunFiles.DESCRIPTION: "The model's description",
     RunFiles.BEST_WEIGHTS: "The best round's model",
     RunFiles.BEST_DESCRIPTION: "The best model's description",

@@ -259,7 +259,7 @@ def load_chosen_model(choice: ModelChoice, needs_scaling: bool = True) -> SavedM
             warn_of_missing_scaling(folder, config)
         return SavedModel(folder, config, make_task(config, facts), facts, device=choice.device)
     config = load_config(folder / RunFiles.CONFIG)
-    if not (folder / choice.file).is_file():
+    if config.app is not None or not (folder / choice.file).is_file():
         raise _make_no_model_error(folder, config)
     try:
         facts = Facts.from_bytes((folder / RunFiles.FACTS).read_bytes())
@@ -287,7 +287,14 @@ def find_anomaly_threshold(run: SavedModel) -> float | None:
 def _make_no_model_error(run: Path, config: Config) -> ConfigError:
     """Return the error for a run without a model; it says why there is none."""
     if config.app is not None:
-        return ConfigError("RUN", f"{run} has no model: a Flower app saves its model itself")
+        file = run / RunFiles.APP_WEIGHTS
+        if not file.is_file():
+            return ConfigError("RUN", f"{run} has no model: its Flower app has left no arrays here")
+        return ConfigError(
+            "RUN",
+            f"{run} is the run of a Flower app, and only the app knows its network and inputs",
+            f"Load {file} into that network; see `hierfl docs flower-apps`.",
+        )
     if (run / RunFiles.SUMMARY).exists():
         return ConfigError(
             "RUN", f"{run} has no {RunFiles.WEIGHTS}", "Use the folder of a finished run."
