@@ -7,9 +7,10 @@ import logging
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, Self, TypeVar, Unpack
 
@@ -60,6 +61,23 @@ class StreamClient(Protocol):
 
 
 C = TypeVar("C", bound=StreamClient)
+
+
+@dataclass
+class _MessageCosts:
+    """What a node and those below it have used for a message.
+
+    Attributes:
+        message: the message with which they are sent.
+        network: the serialized counts of the links below; empty without a meter.
+        usage: the node's own usage; None if the parent has not asked for it.
+        frames_below: the usage of the nodes below.
+    """
+
+    message: WireFrame
+    network: bytes = b""
+    usage: pb.Usage | None = None
+    frames_below: Sequence[bytes] = ()
 
 
 class LinkClient:
@@ -145,6 +163,8 @@ class LinkClient:
         self._meter = meter
         self._usage = usage
         self._asked_usage: UsageReporter | None = None  # `usage`, if the last welcome asked for it
+        self._reply_costs: _MessageCosts | None = None  # of the last reply
+        self._parent_revision = 0
         self._work: asyncio.Future[Any] | None = None  # the last call in the serving thread
         self._open_stream: tuple[ChildStream, asyncio.AbstractEventLoop] | None = None
         # The others are the devices of a topology's own loop, and edges.
@@ -258,6 +278,7 @@ class LinkClient:
                 elif frame.HasField("welcome"):
                     self._join_run(frame.welcome.run)
                     self._parent_holds_votes = frame.welcome.holds_votes
+                    self._parent_revision = frame.welcome.revision
                     self._asked_usage = self._usage if frame.welcome.asks_usage else None
                     stream.usage = self._asked_usage
                     if frame.welcome.inflates and frame.welcome.max_frame > MAX_DEFLATED_BYTES:
@@ -306,28 +327,34 @@ class LinkClient:
             self._send_reply(stream, reply, stream.message_arrived_at + channel.blocked_s)
 
     def _send_reply(self, stream: ChildStream, reply: WireFrame, held_since: float) -> None:
-        self._send_message(stream, reply, held_since)
+        costs = self._reply_costs
+        # The parent asks for a cached reply if that was lost with a stream, and its costs with it.
+        if costs is None or costs.message is not reply:
+            costs = self._reply_costs = self._take_costs(stream, reply, held_since)
+        elif costs.usage is not None:
+            costs.usage.held_s = time.monotonic() - held_since
+            if self._parent_revision < frames.REVISION_SKIPS_REPEATED_USAGE:
+                costs.frames_below = ()  # they may have arrived, and would count twice
+        _send_with_costs(stream, costs)
         while stream.early_pushes:
             self._send_push(stream, stream.early_pushes.pop(0))
 
     def _send_push(self, stream: ChildStream, message: WireFrame) -> None:
         if stream.message_sent_at:  # the parent times it from the previous message
-            self._send_message(stream, message, stream.message_sent_at)
+            _send_with_costs(stream, self._take_costs(stream, message, stream.message_sent_at))
         else:
             stream.early_pushes.append(message)
 
-    def _send_message(self, stream: ChildStream, message: WireFrame, held_since: float) -> None:
-        """Send a Flower message, with what this node and those below it have used."""
-        # Serialized protobuf messages in a row are read as one with the fields of all.
-        data = message.data
+    def _take_costs(
+        self, stream: ChildStream, message: WireFrame, held_since: float
+    ) -> _MessageCosts:
+        costs = _MessageCosts(message)
         if self._meter is not None:
-            data += pb.Frame(network=self._meter.take_report()).SerializeToString()
+            costs.network = pb.Frame(network=self._meter.take_report()).SerializeToString()
         if (usage := stream.usage) is not None:
-            for frame in usage.take_frames_below():
-                stream.send(WireFrame(frame))
-            held_s = time.monotonic() - held_since
-            data += frames.encode_usage(usage.take_message_usage(held_s))
-        stream.send(WireFrame(data, message.payloads))
+            costs.frames_below = [*usage.take_frames_below()]
+            costs.usage = usage.take_message_usage(time.monotonic() - held_since)
+        return costs
 
     async def _wait_for_work(self, work: asyncio.Future[Any], stream: ChildStream) -> bool:
         """Wait for a call in the serving thread; return False if the stream has ended first.
@@ -403,6 +430,17 @@ class LinkClient:
         if self._asked_usage is not None:
             self._asked_usage.prepare()
         self._on_welcome(welcome)
+
+
+def _send_with_costs(stream: ChildStream, costs: _MessageCosts) -> None:
+    """Send a Flower message, with what this node and those below it have used."""
+    # Serialized protobuf messages in a row are read as one with the fields of all.
+    data = costs.message.data + costs.network
+    if costs.usage is not None:
+        for frame in costs.frames_below:
+            stream.send(WireFrame(frame))
+        data += frames.encode_usage(costs.usage)
+    stream.send(WireFrame(data, costs.message.payloads))
 
 
 def serve_clients(clients: Iterable[C], loop: LinkLoop | None = None) -> Iterator[C]:

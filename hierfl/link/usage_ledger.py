@@ -97,6 +97,7 @@ class UsageLedger:
         self._connections: dict[str, ConnectionMeter] = {}  # of the children that have an entry
         self._readings: dict[str, pb.Usage] = {}  # each child's latest, without any seconds
         self._last_exchanges: dict[str, tuple[float, float]] = {}  # times of request and reply
+        self._seen_below: dict[str, set[int]] = {}  # hashes of entries, since each child's reply
         self._name_child: Callable[[str], str] = str
         self._may_report: Callable[[str, str, str], bool] = lambda child, node, parent: False
 
@@ -127,6 +128,7 @@ class UsageLedger:
         """
         name = self._name_child(child)
         with self._lock:
+            self._seen_below.pop(child, None)
             seconds = self._subtract_queueing(child, seconds)
             entry = self._find_entry(name, "")
             if connection is not None:
@@ -152,15 +154,24 @@ class UsageLedger:
             entry.vote_wait_us += votes.wait_us
 
     def record_nodes_below(self, child: str, nodes: Iterable[pb.NodeUsage]) -> None:
-        """Add what an edge or a region has taken from its own ledger, without invalid entries."""
+        """Add what an edge or a region has taken from its own ledger, without invalid entries.
+
+        If a stream breaks before the reply that follows, the child sends the same entries again.
+        They count once.
+        """
         sender = self._name_child(child)
         for node in nodes:
             parent = node.parent or sender
             if not (_is_valid_entry(node) and self._may_report(child, node.name, parent)):
                 continue
             with self._lock:
-                if len(self._entries) >= MAX_ENTRIES:
+                seen = self._seen_below.setdefault(child, set())
+                if max(len(self._entries), len(seen)) >= MAX_ENTRIES:
                     return
+                digest = hash(node.SerializeToString())
+                if digest in seen:
+                    continue
+                seen.add(digest)
                 entry = self._find_entry(node.name, parent)
                 entry.transfer_s += node.transfer_s
                 entry.unexplained_s += node.unexplained_s

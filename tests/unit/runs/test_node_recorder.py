@@ -230,3 +230,13 @@ def test_waiting_for_children_between_exchanges_is_no_work(wait):
         wait(2)
         grid.wait_for_event(math.inf)
     assert clock.take_seconds() == 2
+
+
+def test_usage_that_is_sent_again_before_its_reply_counts_once() -> None:
+    ledger = UsageLedger()
+    ledger.open(lambda child, node, parent: True)
+    for attempts in (2, 1):
+        for _ in range(attempts):
+            ledger.record_nodes_below("east", [pb.NodeUsage(name="pi", vote_steps=4)])
+        ledger.record_reply("east", None, 1.0, None)
+    assert {one.name: one.vote_steps for one in ledger.take_entries()} == {"pi": 8, "east": 0}
