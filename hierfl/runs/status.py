@@ -18,6 +18,7 @@ from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.costs import format_node_costs, format_run_energy
+from hierfl.runs.failure import read_failure
 from hierfl.runs.locks import find_lock_holder
 from hierfl.runs.metric_keys import drop_shared_metrics
 from hierfl.runs.repeated import describe_worse_model, list_runs, read_summary_or_empty
@@ -70,7 +71,8 @@ class _RunStatusSchema(BaseModel):
 def read_status(run: Path) -> dict[str, Any]:
     """Return a run's status, with `running`: whether a process uses the run folder now.
 
-    The last of repeated runs also has `cloud_running`: whether further runs will follow.
+    The last of repeated runs also has `cloud_running`: whether further runs will follow. A run
+    that has failed has the cause as `error`.
 
     Raises:
         ConfigError: there is no run in the folder, or its status cannot be read.
@@ -99,6 +101,8 @@ def read_status(run: Path) -> dict[str, Any]:
     names = "failures", "messages_down", "worse_than_former", "missed_rounds", "absences"
     summary = drop_shared_metrics(read_summary_or_empty(run))
     extra_fields = {name: summary[name] for name in names if name in summary}
+    if state == "stopped" and (error := read_failure(run)):
+        extra_fields["error"] = error
     lock = run.parent / RunFiles.REPEAT_LOCK
     # Up to 0.5.0, clouds have no such file, and another user's lock cannot be tested.
     if os.access(lock, os.W_OK) and list_runs(run.parent)[-1:] == [run]:
@@ -166,9 +170,10 @@ def _derive_status_from_results(run: RunResult) -> dict[str, Any]:
 def format_status(status: dict[str, Any], now: float | None = None) -> list[str]:
     """Format a status as text, with all nodes during a run, and absent ones between two runs."""
     if "edges" not in status:
-        return [str(status["state"])]
+        return [str(status["state"]), *map(escape_unprintable, _describe_failure(status))]
     head = f"{status['name']}: {status['state']}, {_describe_progress(status)}"
     output = [head + (f", {status['figures']}" if status["figures"] else "")]
+    output += _describe_failure(status)
     output += [str(absences)] if (absences := status.get("absences")) else []
     output += [f"{node} failed: {why}" for node, why in status.get("failures", {}).items()]
     output += [describe_worse_model(worse)] if (worse := status.get("worse_than_former")) else []
@@ -197,6 +202,13 @@ def format_status(status: dict[str, Any], now: float | None = None) -> list[str]
     if status.get("cloud_running") is False:
         output.append("no further run begins, because the cloud is not running: start it again")
     return [escape_unprintable(line) for line in output]
+
+
+def _describe_failure(status: Mapping[str, Any]) -> list[str]:
+    if "error" not in status:
+        return []
+    first, *others = f"the run has failed: {status['error']}".splitlines()
+    return [first, *(f"  {line}" for line in others)]
 
 
 def _describe_progress(status: dict[str, Any]) -> str:
