@@ -76,6 +76,31 @@ def describe_awaited_nodes(state: RunState, folder: Path, now: float) -> tuple[s
     return (*describe_below(state.nodes[CLOUD]),)
 
 
+def describe_awaited_replies(state: RunState, parent: str = CLOUD) -> Iterator[str]:
+    """Yield lines on the nodes whose replies or ballots a Flower app has long been waiting for.
+
+    An edge is named only if it waits for none of its own children.
+    """
+    report = state.nodes[parent].awaited_replies
+    for answer, waits in (("ballot for the vote", report.ballots), ("reply", report.replies)):
+        since_by_name = {}
+        for name, since in waits:
+            node = state.nodes.get(name)
+            if node is None:
+                continue
+            is_own_child = node.parent is state.nodes[parent]  # a device may be a guest
+            lines_below = []
+            if is_own_child and node.is_connected:
+                lines_below = [*describe_awaited_replies(state, name)]
+            yield from lines_below
+            if not lines_below:
+                since_by_name[name] = since
+        if since_by_name:
+            names = join_names([*since_by_name])
+            since_text = format_time(max(since_by_name.values()))
+            yield f"{names}: no {answer} since {since_text}"
+
+
 def _format_limit(ends: Sequence[float]) -> str:
     """Return ", until TIME" for waits that end at these times; "" if one has no end, which is 0."""
     return f", until {format_time(max(ends))}" if ends and all(ends) else ""

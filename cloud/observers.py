@@ -25,11 +25,13 @@ from hierfl.runs.node_recorder import NodeRecorder, PhaseEnergy
 from hierfl.telemetry.costs import CostReporter, open_usage_ledger
 from hierfl.telemetry.presence import PRESENCE_INTERVAL_S, PresenceReporter, make_enrolment_report
 from hierfl.telemetry.progress import (
+    AppTotals,
     ChildrenAwaited,
     CostsMessage,
     DevicesAttached,
     LinkTraffic,
     NodeProgress,
+    RepliesAwaited,
     VotesCounted,
     parse_child_progress,
 )
@@ -68,13 +70,13 @@ class LinkEventAdapter:
             return
         state = self.state
         event = EdgeProgress(report.node, report.progress)
-        if isinstance(report.progress, ChildrenAwaited):  # views get `Awaited` instead
+        if isinstance(report.progress, ChildrenAwaited | RepliesAwaited):  # views get only lines
             state.update(event)
             return
         if isinstance(report.progress, CostsMessage):
             self._handle_costs(report.node, report.progress)
             return
-        is_count = isinstance(report.progress, LinkTraffic | VotesCounted)
+        is_count = isinstance(report.progress, LinkTraffic | VotesCounted | AppTotals)
         if is_count or report.node in state.config.tree.clusters:
             state.handle(event)
             return

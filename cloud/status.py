@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hierfl.cloud.awaited_nodes import describe_awaited_nodes
+from hierfl.cloud.awaited_nodes import describe_awaited_nodes, describe_awaited_replies
 from hierfl.cloud.metrics import figures_text
 from hierfl.cloud.node_notifier import NodeNotifier
 from hierfl.cloud.views.base import Awaited, Waiting
@@ -102,6 +102,8 @@ def _build_status(state: RunState) -> dict[str, Any]:
     finished_rounds = state.metrics.round if state.metrics else 0
     missed = state.missed_rounds
     absences = describe_missed_rounds(state.config.tree, missed, finished_rounds) if missed else ""
+    # Long rounds are normal, so these lines cause no reminders in the terminal.
+    replies = describe_awaited_replies(state) if state.summary is None else ()
     return {
         "name": state.config.name,
         "pid": os.getpid(),
@@ -111,7 +113,7 @@ def _build_status(state: RunState) -> dict[str, Any]:
         "rounds": state.config.algorithm.rounds,
         "share": round(state.progress_fraction, 3),
         "figures": figures_text(last.figures) if last else "",
-        "awaited": [*state.awaited],
+        "awaited": [*state.awaited, *replies],
         "edges": _list_node_states(state.nodes[CLOUD]),
         **({"missed_rounds": dict(missed), "absences": absences} if missed else {}),
         **({} if state.config.repeat is None else {"repeats": True}),

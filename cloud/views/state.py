@@ -41,6 +41,7 @@ from hierfl.telemetry.progress import (
     DevicesAttached,
     DeviceStates,
     NodeProgress,
+    RepliesAwaited,
     StepDone,
     VotesCounted,
 )
@@ -103,6 +104,7 @@ class NodeViewState:
         current_edge: the edge at which a device last took part; None: its own.
         away: a device's state while it takes part at that edge.
         awaited: whom the node waits for; None if it does not say, as up to 0.3.0.
+        awaited_replies: in a Flower app, the children that have long owed the node an answer.
     """
 
     name: str
@@ -122,6 +124,7 @@ class NodeViewState:
     current_edge: str | None = None
     away: ChildPresence | None = None
     awaited: ChildrenAwaited | None = None
+    awaited_replies: RepliesAwaited = field(default_factory=RepliesAwaited)
 
     @property
     def state(self) -> ChildPresence | None:
@@ -173,6 +176,7 @@ class RunState(View):
         history: the lines of metrics.jsonl, `MAX_HISTORY_ROUNDS` at most.
         lines: the most recent lines of the event log.
         change_count: the number of changes so far; see `get_changes_since`.
+        get_app_round: returns the round that a ServerApp is in; 0 if that is unknown.
     """
 
     def __init__(
@@ -197,6 +201,7 @@ class RunState(View):
         self.history: list[Mapping[str, Any]] = []
         self.lines: deque[EventLine] = deque(maxlen=MAX_EVENT_LINES)
         self.change_count = 0
+        self.get_app_round: Callable[[], int] = lambda: 0
         self._changes: deque[StateChange] = deque(maxlen=MAX_BUFFERED_CHANGES)
         self._clock = clock
         self._wall_clock = date
@@ -318,6 +323,8 @@ class RunState(View):
                 self._update_problems(node, [ChildPresence(*each) for each in states])
             case ChildrenAwaited():
                 node.awaited = progress
+            case RepliesAwaited():
+                node.awaited_replies = progress
             case StepDone():
                 self._add_payload(node, progress.payload)
                 node.last_step = progress
@@ -427,13 +434,13 @@ class RunState(View):
 
     @property
     def round(self) -> int:
-        """The cloud's round that the most advanced edge is in."""
+        """The cloud's round that the ServerApp or the most advanced edge is in."""
         reached = [
             -(-edge.last_step.round // edge.rounds_per_cloud_round)
             for edge in self.edges
             if edge.last_step
         ]
-        return max(1, self.metrics.round if self.metrics else 1, *reached)
+        return max(1, self.metrics.round if self.metrics else 1, self.get_app_round(), *reached)
 
     @property
     def remaining_s(self) -> float | None:

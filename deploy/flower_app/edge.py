@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import logging
+import secrets
+import threading
 import time
+from dataclasses import asdict
 from pathlib import Path
 
 from flwr.app import Message
@@ -16,6 +19,7 @@ from hierfl.deploy.flower_app.app import (
     read_topology_app,
     route_flower_log_to_node,
 )
+from hierfl.deploy.flower_app.awaited_replies import AwaitedReplyReporter
 from hierfl.deploy.flower_app.members import make_exchange_members
 from hierfl.deploy.flower_app.reporting_app import ReportingClientApp
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
@@ -34,10 +38,11 @@ from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.frames import REVISION_RELAYS_MESSAGES
 from hierfl.link.loop import LinkLoop
+from hierfl.link.vote_counts import VoteCounts
 from hierfl.loader import add_search_folder
 from hierfl.membership.child import LinkNews
 from hierfl.membership.policy import count_needed_children
-from hierfl.telemetry.progress import LinkTraffic, StepDone
+from hierfl.telemetry.progress import AppTotals, LinkTraffic, StepDone, VotesCounted
 from hierfl.telemetry.tier_traffic import TierTraffic
 
 log = logging.getLogger(__name__)
@@ -71,12 +76,17 @@ class AppEdgeProcess(EdgeShell):
     _relay: TopologyRelay
     _device_reporter: DeviceReporter
     _vote_reporter: VoteReporter
+    _awaited_reporter: AwaitedReplyReporter
 
     def __init__(self, config: Config, name: str, state: Path) -> None:
         if config.app is None:
             raise ConfigError("app", "this topology has no Flower app")
         super().__init__(config, name, state)
         self._app_section = config.app
+        self._process_id = secrets.randbits(32)
+        self._votes = VoteCounts()
+        # Several threads report, and a total must not overtake a later one.
+        self._totals_lock = threading.RLock()
 
     def startup(self) -> None:
         """Load the strategy, and create the links to the parent and to the children.
@@ -113,9 +123,11 @@ class AppEdgeProcess(EdgeShell):
         self._device_reporter = self._resources.enter_context(reporter)
         set_vote_timeouts(self._grid, config)
         self._vote_reporter = VoteReporter(
-            self._grid, self._send_progress, lambda: self._client.is_connected
+            self._grid, self._report_votes, lambda: self._client.is_connected
         )
         self._resources.enter_context(self._vote_reporter.report_regularly())
+        self._awaited_reporter = AwaitedReplyReporter(self._grid, self._send_progress)
+        self._resources.enter_context(self._awaited_reporter)
 
     def _answer_bundle(self, request: Message) -> Message:
         reply = self._relay.answer_bundle(request, self._app.timeout)
@@ -171,6 +183,7 @@ class AppEdgeProcess(EdgeShell):
         super()._handle_news(news)
         if news is LinkNews.WELCOMED:  # a cloud that has restarted counts from these numbers on
             self._report_traffic()
+            self._awaited_reporter.force_next_report()
 
     def _report_fault(self, line: str) -> None:
         log.warning("%s", line)
@@ -187,9 +200,23 @@ class AppEdgeProcess(EdgeShell):
 
     def _report_traffic(self) -> None:
         """Report the traffic and faults of the children's links, before the edge replies."""
-        tree = self._config.tree
-        traffic = TierTraffic.from_ledger(self._grid.ledger, tree).to_list()
-        float32_traffic = TierTraffic.from_ledger(self._grid.float32_ledger, tree).to_list()
-        faults = self._grid.faults().to_list()
-        self._send_progress(LinkTraffic(tuple(traffic), tuple(float32_traffic), tuple(faults)))
         self._vote_reporter.report()
+        tree = self._config.tree
+        with self._totals_lock:
+            self._report_totals()
+            traffic = TierTraffic.from_ledger(self._grid.ledger, tree).to_list()
+            float32_traffic = TierTraffic.from_ledger(self._grid.float32_ledger, tree).to_list()
+            faults = self._grid.faults().to_list()
+            self._send_progress(LinkTraffic(tuple(traffic), tuple(float32_traffic), tuple(faults)))
+
+    def _report_votes(self, report: VotesCounted) -> None:
+        with self._totals_lock:
+            self._votes += VoteCounts(*report.votes)
+            self._report_totals()  # first: the cloud adds up the votes of a node without totals
+            self._send_progress(report)
+
+    def _report_totals(self) -> None:
+        tree = self._config.tree
+        rounds = tree.find(self._name).rounds * self._app.rounds
+        plain = self._grid.plain_traffic.count_by_link(tree, rounds)
+        self._send_progress(AppTotals(self._process_id, asdict(self._votes), plain))

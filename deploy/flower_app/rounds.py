@@ -25,6 +25,7 @@ from hierfl.cloud.network_account import NetworkAccount
 from hierfl.cloud.views.base import (
     EdgeProgress,
     Event,
+    Listening,
     Problem,
     RoundEvaluated,
     TrainingStarted,
@@ -32,8 +33,13 @@ from hierfl.cloud.views.base import (
 )
 from hierfl.config import CLOUD, Tree
 from hierfl.deploy.flower_app.attendance import ExchangeAttendance, RoundAttendance
+from hierfl.deploy.flower_app.plain_traffic import PlainTraffic
 from hierfl.deploy.flower_app.sizes import count_array_elements
-from hierfl.deploy.flower_app.traffic_totals import CountsByKind, StoredTrafficTotals
+from hierfl.deploy.flower_app.traffic_totals import (
+    CountsByKind,
+    ReportedAppTotals,
+    StoredTrafficTotals,
+)
 from hierfl.file_names import RunFiles
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
@@ -46,7 +52,7 @@ from hierfl.runs.metric_keys import add_app_aliases, get_line_columns
 from hierfl.runs.node_recorder import NodeRecorder
 from hierfl.runs.node_table import EVALUATE_PHASE, TRAIN_PHASE
 from hierfl.runs.participation import drop_unused_names
-from hierfl.telemetry.progress import DeviceStates, LinkTraffic, StepDone, VotesCounted
+from hierfl.telemetry.progress import AppTotals, DeviceStates, LinkTraffic, StepDone, VotesCounted
 from hierfl.telemetry.tier_traffic import TierTraffic
 
 LEGACY_METRIC_RECORDS = ("fitres.metrics", "evaluateres.metrics")
@@ -123,6 +129,7 @@ class AppRoundTracker(View):
         collect_node_costs: returns the CPU, memory and energy for the line of a round.
         nodes: writes nodes.csv; None: the run has no such file.
         count_own_faults: returns the faults on the cloud's links.
+        plain_traffic: counts those links for the app as it is; None: that is unknown.
 
     Attributes:
         last_metrics: the last round's metrics; None before the first one.
@@ -147,6 +154,7 @@ class AppRoundTracker(View):
         collect_node_costs: Callable[[], Mapping[str, Any]] = dict,
         nodes: NodeRecorder | None = None,
         count_own_faults: Callable[[], FaultCounts] = FaultCounts,
+        plain_traffic: PlainTraffic | None = None,
     ) -> None:
         self._file = MetricsFile(folder / RunFiles.METRICS)
         self._file.resume(sys.maxsize)
@@ -156,6 +164,8 @@ class AppRoundTracker(View):
         self._count_own_faults = count_own_faults
         self._earlier_line: Mapping[str, Any] = get_line_columns(self._file.last_line)
         self._totals = StoredTrafficTotals(folder / RunFiles.APP_TRAFFIC, self._earlier_line)
+        self._reported = ReportedAppTotals(self._totals.earlier)
+        self._plain_traffic = plain_traffic
         if network is not None:
             network.resume_from(self._totals.earlier)
         self._edge_rounds = edge_rounds
@@ -196,11 +206,19 @@ class AppRoundTracker(View):
         return int(self._earlier_line.get("round", 0))
 
     def handle(self, event: Event) -> None:
-        """Record the voters, failures and traffic that edges and regions report."""
+        """Record restarts, and the voters, failures and traffic that edges and regions report."""
         match event:
+            case Listening():
+                self._save_totals()  # so that the next cloud counts a restart, however soon
+                if self._totals.earlier:
+                    self._view.handle(Problem("the cloud has restarted"))
+            case EdgeProgress(node, AppTotals() as totals):
+                if self._reported.add_report(node, totals):
+                    self._view.handle(Problem(f"{node} has restarted"))
             case EdgeProgress(node, StepDone(voters=voters)):
                 self._voters[node] = voters
-            case EdgeProgress(node, VotesCounted(votes)):
+            case EdgeProgress(node, VotesCounted(votes)) if node not in self._reported.latest:
+                # The cloud itself, and edges of 0.9.0, send no totals.
                 # By parent, since the cloud's own reports come from another thread.
                 earlier = self._votes_by_parent.get(node, VoteCounts())
                 self._votes_by_parent[node] = earlier + VoteCounts(*votes)
@@ -266,13 +284,20 @@ class AppRoundTracker(View):
         """Record the end of an exchange; see `FlowerAppGrid.on_attendance`."""
         self.collect_own_votes()
         if self._ledger.total("down").frames:  # a replay sends nothing
-            with self._lock:
-                network = {"network_bytes": self.count_network_bytes() or {}}
-                self._totals.save(self.count_totals() | network)
+            self._save_totals()
         if _get_message_category(message) == "train":
             with self._lock:
                 below = (name for child in answered for name in self._tree.names_below(child))
                 self._attendance.add_exchange(attendance, [*answered, *below])
+
+    def _save_totals(self) -> None:
+        with self._lock:
+            totals = self.count_totals()
+            totals["network_bytes"] = self.count_network_bytes() or {}
+            totals["processes"] = dict(self._reported.processes)
+            if (plain := self.count_plain_bytes()) is not None:
+                totals["plain_bytes"] = plain
+            self._totals.save(totals)
 
     def observe_replies(self, replies: Iterable[tuple[str, Message]]) -> None:
         """Add (node name, reply) pairs to the metrics and failures of the current round."""
@@ -370,6 +395,7 @@ class AppRoundTracker(View):
             figures=self._server_metrics | values,
             bytes=self.count_payload_bytes(),
             float32=self.count_float32_bytes(),
+            plain_bytes=self.count_plain_bytes(),
             quorum=dict(self._voters_by_child),
             train_loss=train_loss,
             lr=lr,
@@ -402,16 +428,26 @@ class AppRoundTracker(View):
         """Return the payload bytes on the links of each tier if all numbers had been float32."""
         return self.count_totals()["float32"]
 
+    def count_plain_bytes(self) -> dict[str, int] | None:
+        """Return the payload by link of the app as it is; None if a part of it is unknown."""
+        has_older_edges = bool({*self._counters_by_node} - {*self._reported.latest})
+        if self._plain_traffic is None or has_older_edges or self._totals.lacks_plain_bytes:
+            return None
+        sums = Counter(self._plain_traffic.count_by_link(self._tree)) + self._reported.plain_bytes
+        counts = {link: sums[link] for link in self.count_payload_bytes()}
+        return self._totals.add_earlier("plain_bytes", counts)
+
     def count_message_bytes(self) -> dict[str, int]:
         """Return all bytes on the links of each tier so far."""
         return self.count_totals()["messages"]
 
     def count_totals(self) -> CountsByKind:
         """Return the whole run's `LinkCounters.count_by_kind`, `cloud_frames` and `votes`."""
+        restarts = bool(self._totals.earlier) + self._reported.unseen_restarts
         own = LinkCounters(
             TierTraffic.from_ledger(self._ledger, self._tree),
             TierTraffic.from_ledger(self._float32_ledger, self._tree),
-            self._count_own_faults(),
+            self._count_own_faults() + FaultCounts(restarts=restarts),
         )
         totals = (own + self._sum_counters_below()).count_by_kind()
         for kind, counts in self._counters_before_resume.count_by_kind().items():
@@ -420,7 +456,10 @@ class AppRoundTracker(View):
             }
         at_cloud = self._ledger.traffic()
         totals["cloud_frames"] = {"up": at_cloud.up.frames, "down": at_cloud.down.frames}
-        totals["votes"] = asdict(sum([*self._votes_by_parent.values()], VoteCounts()))
+        votes = asdict(sum([*self._votes_by_parent.values()], VoteCounts()))
+        totals["votes"] = {
+            name: count + self._reported.votes[name] for name, count in votes.items()
+        }
         return {kind: self._totals.add_earlier(kind, counts) for kind, counts in totals.items()}
 
     def count_faults_below(self) -> FaultCounts:

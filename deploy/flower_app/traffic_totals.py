@@ -1,8 +1,9 @@
-"""Keeps the bytes, messages and faults of a Flower app's run through restarts of its cloud."""
+"""Keeps the bytes, messages and faults of a Flower app's run through restarts of its nodes."""
 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
@@ -14,6 +15,7 @@ from pydantic import NonNegativeInt, TypeAdapter
 from hierfl.link.vote_counts import read_vote_counts
 from hierfl.process.replace_file import replace_file
 from hierfl.runs.strict_json import get_network_bytes
+from hierfl.telemetry.progress import AppTotals
 
 CountsByKind = dict[str, dict[str, NonNegativeInt]]
 """A kind of count, such as `bytes` -> a link or a fault -> its count."""
@@ -36,13 +38,18 @@ class StoredTrafficTotals:
         self.earlier: CountsByKind = {}
         with suppress(OSError, ValueError):
             self.earlier = TypeAdapter(CountsByKind).validate_json(file.read_bytes())
-        in_line = {kind: line.get(kind, {}) for kind in ("bytes", "float32")}
+        in_line = {kind: line.get(kind, {}) for kind in ("bytes", "float32", "plain_bytes")}
         if (votes := read_vote_counts(line.get("optimizer_votes"))).steps:
             in_line["votes"] = asdict(votes)
         for kind, counts in (in_line | {"network_bytes": get_network_bytes(line)}).items():
             for link, count in counts.items():
                 totals = self.earlier.setdefault(kind, {})
                 totals[link] = max(count, totals.get(link, 0))
+
+    @property
+    def lacks_plain_bytes(self) -> bool:
+        """Whether earlier messages were counted without their plain size, as up to 0.9.0."""
+        return any(self.earlier.get("bytes", {}).values()) and "plain_bytes" not in self.earlier
 
     def add_earlier(self, kind: str, counts: Mapping[str, int]) -> dict[str, int]:
         """Return the whole run's counts of a kind, given those of this process."""
@@ -53,3 +60,44 @@ class StoredTrafficTotals:
         """Store the whole run's counts for the next process."""
         with suppress(OSError):  # the journal, which is on the same disk, reports its faults
             replace_file(self._file, json.dumps(totals).encode(), durable=False)
+
+
+class ReportedAppTotals:
+    """Sums the `AppTotals` of edges and regions over their processes.
+
+    Args:
+        earlier: see `StoredTrafficTotals`.
+
+    Attributes:
+        latest: the last report by node.
+        processes: the last known process by node, also from earlier clouds.
+        unseen_restarts: the restarts that no link has counted, since the cloud was down as well.
+        votes: the fields of `VoteCounts` since this cloud's start.
+        plain_bytes: the bytes by link, likewise.
+    """
+
+    def __init__(self, earlier: CountsByKind) -> None:
+        self._is_resumed = bool(earlier)
+        self.latest: dict[str, AppTotals] = {}
+        self.processes = dict(earlier.get("processes", {}))
+        self.unseen_restarts = 0
+        self.votes = Counter[str]()
+        self.plain_bytes = Counter[str]()
+
+    def add_report(self, node: str, report: AppTotals) -> bool:
+        """Add what is new in a node's report; return whether the node has restarted."""
+        has_restarted = self.processes.get(node, report.process) != report.process
+        before = self.latest.get(node)
+        if before is None and self._is_resumed:
+            before = report  # stored already, or of an exchange that is repeated now
+            self.unseen_restarts += has_restarted
+        elif before is None or has_restarted:
+            before = AppTotals(report.process, {}, {})
+        # New objects, since other threads read the sums.
+        self.votes = self.votes + Counter(report.votes) - Counter(before.votes)
+        self.plain_bytes = (
+            self.plain_bytes + Counter(report.plain_bytes) - Counter(before.plain_bytes)
+        )
+        self.processes[node] = report.process
+        self.latest[node] = report
+        return has_restarted

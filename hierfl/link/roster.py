@@ -230,6 +230,14 @@ class ChildRecord:
         except IndexError:
             return False
 
+    @property
+    def owes_reply(self) -> bool:
+        """Whether its newest message has no reply, and is still waited for; for any thread."""
+        try:
+            return self._messages[-1][0] not in self.overdue
+        except IndexError:
+            return False
+
     def resend(self, outbox: FrameOutbox) -> None:
         """Put the oldest unanswered Flower messages, if there are any, into a new `outbox`."""
         self._sent_at.clear()

@@ -133,6 +133,36 @@ class VotesCounted:
     warnings: TupleOf[ReasonField] = ()
 
 
+@dataclass(frozen=True)
+class AppTotals:
+    """Progress message: what a process of an app's edge or region has counted since its start.
+
+    Unlike `VotesCounted`, it makes up for earlier messages that were lost.
+
+    Attributes:
+        process: a random number that changes when the node restarts.
+        votes: the fields of `VoteCounts`, by name.
+        plain_bytes: by link, the payload without votes, compression and edge rounds.
+    """
+
+    process: JsonCount
+    votes: dict[StrictText, JsonCount]
+    plain_bytes: dict[StrictText, JsonCount]
+
+
+@dataclass(frozen=True)
+class RepliesAwaited:
+    """Progress message: the children that have long owed an app's parent an answer; sent on change.
+
+    Attributes:
+        replies: each child that the round waits for, and since when, in seconds since 1970.
+        ballots: the same for the children that a vote waits for.
+    """
+
+    replies: TupleOf[tuple[StrictText, SecondsField]] = ()
+    ballots: TupleOf[tuple[StrictText, SecondsField]] = ()
+
+
 NodeCostMetrics: TypeAlias = Mapping[str, Any]
 """The metrics of one node over the last few seconds, by key in `NODE_METRICS`; may be partial."""
 
@@ -172,6 +202,8 @@ NodeProgress: TypeAlias = (
     | LinkTraffic
     | CostsMessage
     | VotesCounted
+    | AppTotals
+    | RepliesAwaited
 )
 
 

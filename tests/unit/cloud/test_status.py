@@ -14,7 +14,11 @@ from typing import Any
 
 import pytest
 
-from hierfl.cloud.awaited_nodes import NOTIFY_DELAY_S, describe_awaited_nodes
+from hierfl.cloud.awaited_nodes import (
+    NOTIFY_DELAY_S,
+    describe_awaited_nodes,
+    describe_awaited_replies,
+)
 from hierfl.cloud.node_notifier import NodeNotifier
 from hierfl.cloud.notify import open_notifier
 from hierfl.cloud.status import StatusFileWriter
@@ -24,7 +28,7 @@ from hierfl.config import load_config
 from hierfl.errors import ConfigError, IncompatibleReleaseError
 from hierfl.runs.locks import hold_lock
 from hierfl.runs.status import format_status, read_status
-from hierfl.telemetry.progress import DevicesAttached, DeviceStates, NodeProgress
+from hierfl.telemetry.progress import DevicesAttached, DeviceStates, NodeProgress, RepliesAwaited
 from hierfl.units import format_time
 
 CONFIG = load_config(None, [])
@@ -307,3 +311,19 @@ def test_a_run_does_not_wait_for_nodes_that_its_quorum_does_not_need(keys, paren
     assert missing(state, 100.0) == [", ".join(gone)], "before the training"
     state.phase = "training"
     assert missing(state, 100.0) == awaited
+
+
+def test_an_awaited_edge_stands_for_the_devices_that_it_waits_for() -> None:
+    state = RunState(CONFIG)
+
+    def report(parent: str, awaited: RepliesAwaited) -> list[str]:
+        state.update(EdgeProgress(parent, awaited))
+        return [line.split(" since")[0] for line in describe_awaited_replies(state)]
+
+    state.update(EdgePresence("east", True))
+    vote = RepliesAwaited(ballots=(("east-1", 5.0), ("stranger", 5.0)))
+    assert report("east", vote) == [], "the cloud has gone on without the edge"
+    edge = RepliesAwaited((("east", 5.0),))
+    assert report("cloud", edge) == ["east-1: no ballot for the vote"]
+    state.update(EdgePresence("east", False))
+    assert report("cloud", edge) == ["east: no reply"]

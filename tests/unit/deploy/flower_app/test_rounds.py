@@ -15,6 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 from hierfl.cloud.views.base import (
     EdgeProgress,
     Event,
+    Listening,
     Problem,
     RoundEvaluated,
     TrainingStarted,
@@ -22,6 +23,7 @@ from hierfl.cloud.views.base import (
 )
 from hierfl.config import Tree, make_config
 from hierfl.deploy.flower_app.attendance import ExchangeAttendance
+from hierfl.deploy.flower_app.plain_traffic import PlainTraffic
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
 from hierfl.file_names import RunFiles
@@ -30,7 +32,7 @@ from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.traffic import FaultCounts, TrafficLedger, TwoWayTraffic
-from hierfl.telemetry.progress import DeviceStates, LinkTraffic, StepDone
+from hierfl.telemetry.progress import AppTotals, DeviceStates, LinkTraffic, StepDone, VotesCounted
 from hierfl.telemetry.tier_traffic import TierTraffic
 
 
@@ -312,3 +314,39 @@ def test_models_of_older_apps_are_counted(
         [Message(RecordDict({"fitins.parameters": ArrayRecord({"0": array})}), 1, "train")]
     )
     assert rounds.num_parameters == numbers
+
+
+def start_cloud(folder: Path, seen: Seen) -> AppRoundTracker:
+    ensure_task_identity(DEFAULT_RUN_ID)
+    (folder / RunFiles.APP_JOURNAL).mkdir(parents=True, exist_ok=True)
+    ledger = TrafficLedger()
+    ledger.add("a", "down", payload=1, message=1)
+    rounds = AppRoundTracker(folder, 1, ledger, ledger, TWO, seen, plain_traffic=PlainTraffic())
+    rounds.handle(Listening(""))
+    return rounds
+
+
+def test_totals_count_once_through_repetitions_and_restarts(tmp_path: Path) -> None:
+    seen = Seen()
+    for reports in ([(1, 0), (1, 4), (1, 4), (2, 5)], [(2, 5), (2, 6)], [(3, 0), (3, 2)]):
+        rounds = start_cloud(tmp_path, seen)
+        for process, count in reports:
+            totals = AppTotals(process, {"steps": count}, {"device_up": 10 * count})
+            rounds.handle(EdgeProgress("a", totals))
+            rounds.handle(EdgeProgress("a", VotesCounted((0, 1, 0, 0, 0))))
+        rounds.observe_attendance(Message(RecordDict(), 1, "train"), ExchangeAttendance(), "ab")
+    assert rounds.count_totals()["votes"]["steps"] == 12
+    assert (rounds.count_plain_bytes() or {})["device_up"] == 120
+    names = "a", "the cloud", "the cloud", "a"
+    assert seen.events == [Problem(f"{name} has restarted") for name in names]
+    assert rounds.count_totals()["faults"]["restarts"] == 3, "the link counts the first one"
+
+
+def test_an_older_edge_counts_its_votes_but_leaves_the_plain_bytes_unknown(tmp_path: Path) -> None:
+    rounds = start_cloud(tmp_path, Seen())
+    rounds.handle(EdgeProgress("a", LinkTraffic(())))
+    rounds.handle(EdgeProgress("a", VotesCounted((1, 4, 0, 0, 0))))
+    rounds.observe_attendance(Message(RecordDict(), 1, "train"), ExchangeAttendance(), "ab")
+    for cloud in (rounds, start_cloud(tmp_path, Seen())):
+        assert cloud.count_totals()["votes"]["steps"] == 4
+        assert cloud.count_plain_bytes() is None
