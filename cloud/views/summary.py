@@ -23,6 +23,7 @@ from hierfl.runs.coverage import COVERAGE_KEY, Coverage
 from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.model_choice import ModelChoice, read_best_evaluation
 from hierfl.runs.privacy_records import format_privacy_budget
+from hierfl.runs.savings import choose_payload_baseline
 from hierfl.units import (
     format_bytes,
     format_count,
@@ -153,10 +154,14 @@ def _describe_cost(summary: Summary, config: Config | None) -> Iterator[str]:
             payload = format_bytes(summary.bytes[link])
             messages = format_bytes(summary.messages[link])
             yield f"{link.replace('_', ' '):<12}{payload:>9}{messages:>11}{format_bytes(wire):>11}"
-    if faults := [f"{count} {kind}" for kind, count in summary.faults.items() if count]:
-        yield f"faults: {', '.join(faults)}"
+    yield from _describe_faults(summary)
     if summary.privacy:
         yield f"privacy: {format_privacy_budget(summary.privacy, config)}"
+
+
+def _describe_faults(summary: Summary) -> Iterator[str]:
+    if faults := [f"{count} {kind}" for kind, count in summary.faults.items() if count]:
+        yield f"faults: {', '.join(faults)}"
 
 
 def _suggest_commands(
@@ -184,25 +189,33 @@ def _describe_private_metrics(summary: Summary) -> Iterator[str]:
 
 
 def format_traffic_lines(summary: Summary) -> list[str]:
-    """Return a Flower app's IP bytes, and the payload of each link compared with float32."""
-    sent = summary.bytes
-    full = summary.float32
-    rows = [(link.replace("_", " "), sent[link], full[link]) for link in sent if sent[link]]
-    if rows:
-        rows.append(("total", sum(sent.values()), sum(full.values())))
-    lines = [*_describe_network_bytes(summary)]
-    if rows:
-        lines.append("payload, compared with the same messages in float32:")
-    for name, payload, float32_payload in rows:
-        line = f"{name:<12}{format_bytes(payload):>9}"
-        if float32_payload:  # 0 if the payload does not consist of numbers
-            ratio = format_compression_ratio(float32_payload, payload)
-            line += f"  (float32: {format_bytes(float32_payload)}, {ratio})"
-        lines.append(line)
-    if 0 < 2 * sum(sent.values()) < sum(full.values()):
-        lines.append(f"{32 * sum(sent.values()) / sum(full.values()):.2f} bits per coordinate")
-    votes = format_vote_lines(read_vote_counts(summary.optimizer_votes), summary.parameters)
-    return lines + [f"votes: {line}" for line in votes]
+    """Return a Flower app's IP bytes, each link's payload and saving, its votes and faults."""
+    votes = read_vote_counts(summary.optimizer_votes)
+    lines = [*_describe_network_bytes(summary), *_compare_app_payload(summary)]
+    sent = sum(summary.bytes.values())
+    full = sum(summary.float32.values())
+    if 0 < 2 * sent < full and not votes.steps:  # ballots would pass for compressed models
+        lines.append(f"{32 * sent / full:.2f} bits per coordinate")
+    lines += [f"votes: {line}" for line in format_vote_lines(votes, summary.parameters)]
+    return [*lines, *_describe_faults(summary)]
+
+
+def _compare_app_payload(summary: Summary) -> Iterator[str]:
+    baseline = choose_payload_baseline(summary.to_json(), is_app=True)
+    sent = {**summary.bytes, "total": sum(summary.bytes.values())}
+    full = {**baseline.bytes, "total": sum(baseline.bytes.values())}
+    if not sent["total"]:
+        return
+    yield f"payload, compared with {baseline.description}:" if full["total"] else "payload:"
+    for link in filter(sent.get, sent):
+        line = f"{link.replace('_', ' '):<12}{format_bytes(sent[link]):>9}"
+        if full.get(link):
+            ratio = format_compression_ratio(full[link], sent[link])
+            line += f"  ({baseline.label}: {format_bytes(full[link])}, {ratio})"
+        yield line
+    if summary.plain_bytes and sent["total"] >= MIN_SAVING_RATIO * full["total"] > 0:
+        multiple = sent["total"] / full["total"]
+        yield f"no saving: that is {multiple:.1f} times the plain app's payload"
 
 
 def format_vote_lines(votes: VoteCounts, parameters: int) -> list[str]:
@@ -212,8 +225,8 @@ def format_vote_lines(votes: VoteCounts, parameters: int) -> list[str]:
     sent = votes.bytes_up + votes.bytes_down
     share = sent // votes.node_rounds
     lines = [
-        f"{format_count(votes.steps, 'step')} of all nodes, with {format_bytes(sent)} of payload",
-        f"per node and round, {format_count(round(votes.steps / votes.node_rounds), 'step')}, "
+        f"{format_count(votes.steps, 'vote')} of all nodes, with {format_bytes(sent)} of payload",
+        f"per node and round, {format_count(round(votes.steps / votes.node_rounds), 'vote')}, "
         f"{format_bytes(share)}, and {format_latency(votes.wait_us / 1e6 / votes.node_rounds)} of "
         "waiting for other nodes",
     ]

@@ -96,12 +96,14 @@ class Run(RunResult):
         )
 
     def _repr_html_(self) -> str:
+        from hierfl.report.sections import describe_pace
+
         summary = self.summary or {}
         rows = {
             "run": str(self.folder),
             "federation": describe_federation(self.config) + self._describe_state(),
             **self.last_figures(),
-            "steps per second": f"{summary['steps_per_s']:.4g}" if summary else "",
+            **{label: f"{pace:.4g}" for label, pace in describe_pace(self).items() if pace},
             "model SHA-256": summary.get("model_sha256", ""),
         }
         return render_html_table(

@@ -275,10 +275,12 @@ def forecast_traffic(
 def format_compression_ratio(float32_bytes: int, sent_bytes: int) -> str:
     """Return the ratio of `float32_bytes` to `sent_bytes` as text.
 
-    >>> [format_compression_ratio(320, sent) for sent in (10, 50, 0)]
-    ['32x', '6.4x', '-']
+    >>> [format_compression_ratio(320, sent) for sent in (10, 50, 8000, 0)]
+    ['32x', '6.4x', '0.04x', '-']
     """
     if not sent_bytes:
         return "-"
     ratio = float32_bytes / sent_bytes
+    if 0 < ratio < 0.95:
+        return f"{ratio:.2g}x"
     return f"{ratio:.0f}x" if ratio >= 9.95 else f"{ratio:.1f}x"

@@ -10,10 +10,11 @@ from hierfl.report.sections import format_column_label
 from hierfl.runs.metric_keys import get_line_columns
 from hierfl.runs.model_choice import read_best_evaluation
 from hierfl.runs.results import RunResult
+from hierfl.runs.savings import choose_payload_baseline
 from hierfl.units import format_bytes, format_count, format_duration, format_metric
 
 MIN_SAVING_RATIO = 1.05
-"""Traffic is compared with float32 only if float32 would have needed this multiple or more."""
+"""A payload and its baseline differ notably if one is at least this multiple of the other."""
 
 
 def describe_result(runs: Sequence[RunResult]) -> str:
@@ -51,15 +52,15 @@ def _describe_run(run: RunResult) -> str:
     else:
         sentence += " the nodes have sent a payload of"
     sentence += f" {format_bytes(sent)}"
-    full = sum((run.summary or {}).get("float32", {}).values())
+    baseline = choose_payload_baseline(run.summary or {}, is_app=run.config.app is not None)
+    full = sum(baseline.bytes.values())
+    is_less = full >= MIN_SAVING_RATIO * sent > 0
+    is_more = sent >= MIN_SAVING_RATIO * full > 0 and run.config.app is not None
+    if is_less or is_more:
+        sentence += f", instead of {format_bytes(full)} for {baseline.description}"
     if (votes := read_vote_counts(last.get("optimizer_votes"))).steps:
-        # Without votes the app would send no gradients, so they are no saving.
         added = format_bytes(votes.bytes_up + votes.bytes_down)
-        sentence += (
-            f", of which the votes of {format_count(votes.steps, 'step')} have added {added}"
-        )
-    elif sent and full >= MIN_SAVING_RATIO * sent:
-        sentence += f", instead of {format_bytes(full)} for the same messages in float32"
+        sentence += f". It includes {added} for {format_count(votes.steps, 'vote')}"
     return f"{sentence}."
 
 

@@ -28,7 +28,7 @@ X_AXIS_LABELS = {
     ENERGY_AXIS: "energy (J)",
 }
 
-BYTE_COLUMN_PREFIXES = ("bytes.", "network_bytes.", "wire.", "float32.")
+BYTE_COLUMN_PREFIXES = ("bytes.", "network_bytes.", "wire.", "float32.", "plain_bytes.")
 """How the columns of metrics.jsonl begin that count the bytes of a link."""
 
 PANEL_SIZE_INCHES = (5.0, 3.2)

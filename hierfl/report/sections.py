@@ -12,6 +12,7 @@ from hierfl.redaction import hide_value_secrets
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage
 from hierfl.runs.privacy_records import format_privacy_budget
 from hierfl.runs.results import MAIN_METRICS, RunResult
+from hierfl.runs.savings import choose_payload_baseline
 from hierfl.units import format_bytes, format_duration, format_metric
 
 LINK_LABELS = {
@@ -92,7 +93,7 @@ def render_results_table(runs: Sequence[RunResult]) -> str:
                 if run.config.is_noisy and "privacy" in summary
                 else "",
             ),
-            ("steps per second", summary.get("steps_per_s")),
+            *describe_pace(run).items(),
             (
                 "payload sent and received by a device",
                 format_bytes(run.axis("bytes")[-1]) if metrics else "",
@@ -101,6 +102,17 @@ def render_results_table(runs: Sequence[RunResult]) -> str:
         ]
 
     return _render_table_by_run(runs, map(build_column, runs))
+
+
+def describe_pace(run: RunResult) -> dict[str, float | None]:
+    """Return a finished run's speed by label. hierfl sees a Flower app's rounds, not its steps."""
+    summary = run.summary or {}
+    if run.config.app is None:
+        return {"steps per second": summary.get("steps_per_s"), "seconds per round": None}
+    seconds = None
+    if summary and run.metrics:
+        seconds = round(run.metrics[-1]["wall_s"] / max(run.metrics[-1]["round"], 1), 3)
+    return {"steps per second": None, "seconds per round": seconds}
 
 
 def _describe_coverage(run: RunResult) -> str:
@@ -136,12 +148,12 @@ def render_traffic_table(runs: Sequence[RunResult]) -> str:
         sent = run.bytes.get(link)
         if sent is None:
             return ""
-        full = (run.summary or {}).get("float32", {}).get(link)
-        return format_bytes(sent) + (
-            f" (the same messages in float32: {format_bytes(full)}, {full / sent:.3g}x)"
-            if full
-            else ""
-        )
+        baseline = choose_payload_baseline(run.summary or {}, is_app=run.config.app is not None)
+        full = baseline.bytes.get(link)
+        if not (full and sent):
+            return format_bytes(sent)
+        saving = f"{format_bytes(full)}, {full / sent:.3g}x"
+        return f"{format_bytes(sent)} ({baseline.description}: {saving})"
 
     def build_column(run: RunResult) -> ReportColumn:
         total = format_bytes(sum(run.bytes.values())) if run.bytes else ""

@@ -47,6 +47,7 @@ OPTIONAL_LINE_KEYS = frozenset(
         "network_bytes",
         "epsilon",
         "float32",
+        "plain_bytes",
         "node_costs",
         "edge_steps",
         "evaluated_on",

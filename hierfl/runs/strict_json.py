@@ -83,8 +83,13 @@ def parse_summary(data: bytes) -> dict[str, Any] | None:
 
 def get_network_bytes(record: Mapping[str, Any]) -> dict[str, int]:
     """Return the IP bytes by link in a line or a summary; {} if it has none, as up to 0.4.0."""
+    return get_bytes_by_link(record, "network_bytes")
+
+
+def get_bytes_by_link(record: Mapping[str, Any], key: str) -> dict[str, int]:
+    """Return the bytes under an optional key of a line or a summary; {} if it has none."""
     try:
-        return _BYTES_BY_LINK.validate_python(record.get("network_bytes"), strict=True)
+        return _BYTES_BY_LINK.validate_python(record.get(key), strict=True)
     except ValueError:  # also a user's metric of that name
         return {}
 

@@ -58,8 +58,8 @@ def test_an_unchanged_app_votes_and_the_run_counts_it(tmp_path, options):
     ]
     assert votes["bytes_up"] == votes["bytes_down"] == 12 * steps * BALLOT_BYTES
     assert summary(run)["messages_up"] == 3 * (2 if options else 4)
-    assert f"votes: {12 * steps} steps" in done.stdout and "5.00 times the bytes" in done.stdout
-    assert f"the votes of {12 * steps} steps have added" in (run / "report.html").read_text()
+    assert f"votes: {12 * steps} votes" in done.stdout and "5.00 times the bytes" in done.stdout
+    assert f"for {12 * steps} votes" in (run / "report.html").read_text()
     rows = [row for row in read_node_table(run / "nodes.csv") if row.role == "device"]
     assert [(row.vote_steps, row.vote_bytes) for row in rows] == [
         (steps, 2 * steps * BALLOT_BYTES)
@@ -92,9 +92,11 @@ def test_the_page_shows_the_votes_during_a_round(tmp_path):
     (tmp_path / "halt-a").touch()
     with chromium() as tab, started(*RUN, "--edges=1", "--vote", "--page", cwd=tmp_path) as run:
         tab.open(address(run))
-        tab.wait_for("$('votes').innerText.includes('24 steps of all nodes')")
+        tab.wait_for("$('votes').innerText.includes('24 votes of all nodes')")
         (tmp_path / "halt-a").unlink()
-        tab.wait_for("$('votes').innerText.includes('48 steps of all nodes')")
+        tab.wait_for("$('votes').innerText.includes('48 votes of all nodes')")
+        tab.wait_for("$('links').innerText.includes('2.69 kB instead of 1.73 kB (0.64x)')")
+        tab.wait_for("$('pace-title').textContent === 'rounds per second'")
         assert tab.complaints == [] and run.wait(WAIT_S) == 0
     rows = {row.node: row for row in read_node_table(tmp_path / "run/nodes.csv") if row.round == 2}
     assert rows["node-1"].vote_wait_s <= rows["node-1"].wait_s + 0.01

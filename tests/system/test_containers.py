@@ -497,7 +497,7 @@ def test_an_apps_nodes_vote_in_containers(project):
     project.type(COMPOSE_IN_IMAGE)
     with project.remove_afterwards():
         project.type("docker compose up -d")
-        project.wait_for_log("cloud", "votes: 48 steps")
+        project.wait_for_log("cloud", "votes: 48 votes")
         project.engine("cp", f"{project.find_id('a')}:/work", str(project.folder))
     assert voting_app.read_voters(project.folder / "work", "a", 3) == ["ab"] * voting_app.STEPS
 

@@ -274,7 +274,7 @@ def test_a_flower_app_runs_as_a_slurm_job(submit: Callable[..., Job]) -> None:
     app = ["flower", "run", str(EXAMPLE), "--run-config", "num-server-rounds=1", "--nodes"]
     assert "n1: cloud, node-0; n2: node-1; n3: node-2" in submit(line(*app, "3")).ends_with(0)
     assert "sbatch --ntasks 4" in submit(line(*app, "4")).ends_with(2)
-    assert "votes: 90 steps" in submit(line(*app, "3", "--vote")).ends_with(0)
+    assert "votes: 90 votes" in submit(line(*app, "3", "--vote")).ends_with(0)
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from hierfl.report.sections import format_column_label
 from hierfl.runs.costs import format_node_costs, format_run_energy
 from hierfl.runs.metric_keys import get_column_name, get_line_columns
 from hierfl.runs.results import MAIN_METRICS, REQUIRED_LINE_KEYS
+from hierfl.runs.savings import choose_payload_baseline
 from hierfl.runs.strict_json import get_network_bytes
 from hierfl.telemetry.progress import NodeCostMetrics
 
@@ -78,14 +79,17 @@ def build_current_values(state: RunState) -> dict[str, Any]:
     if state.summary:
         paces = [state.summary.steps_per_s] if state.summary.steps_per_s else []
     sent = state.summary.bytes if state.summary else _get_last_metrics_line(state).get("bytes", {})
-    full = state.summary.float32 if state.summary else _get_last_metrics_line(state).get("float32")
+    is_app = state.config.app is not None
+    record = state.summary.to_json() if state.summary else _get_last_metrics_line(state)
+    baseline = choose_payload_baseline(record, is_app=is_app)
     network = (
         state.summary.network_bytes
         if state.summary
         else get_network_bytes(_get_last_metrics_line(state))
     )
-    if full is None:
-        full = forecast.estimate_float32_bytes(sent) if forecast and sent else {}
+    full = baseline.bytes
+    if not (full or is_app) and forecast and sent:
+        full = forecast.estimate_float32_bytes(sent)
     return {
         "phase": phase,
         "waits": waits,
@@ -103,13 +107,22 @@ def build_current_values(state: RunState) -> dict[str, Any]:
         "awaited": [] if phase in FINAL_PHASES else state.awaited,
         "network_bytes": dict(network or {}),
         "bytes": dict(sent),
-        "float32": dict(full),
+        "baseline": baseline.description if full else "",
+        "baseline_bytes": {link: full.get(link, 0) for link in sent},
+        "pace_unit": _choose_pace_unit(state),
         "bytes_round": None if state.summary else _get_last_metrics_line(state).get("round"),
         "recent_payload": state.recent_payload,
         "energy": format_run_energy(state.costs.summarize_energy(state.seconds)),
         "votes": format_vote_lines(state.votes, forecast.d if forecast else 0),
         "costs": _list_node_costs(state, costs),
     }
+
+
+def _choose_pace_unit(state: RunState) -> str:
+    """Return what `steps_per_s` counts; hierfl does not see the steps of a Flower app."""
+    if state.config.app is None:
+        return "steps"
+    return "edge rounds" if state.config.steps_after(1) > 1 else "rounds"
 
 
 def _list_node_costs(state: RunState, costs: Mapping[str, NodeCostMetrics]) -> list[list[str]]:

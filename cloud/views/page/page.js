@@ -47,7 +47,8 @@ function figure(name, value) {
   return name.endsWith("accuracy") ? (100 * value).toFixed(2) + " %" : value && Math.abs(value) < 1e-3 ? value.toExponential(3) : Number(value.toPrecision(4)).toString();
 }
 const total = by => Object.values(by || {}).reduce((sum, n) => sum + n, 0);
-const times = (full, sent) => sent ? (full / sent >= 9.95 ? Math.round(full / sent) : (full / sent).toFixed(1)) + "x" : "-";
+const decimal = value => value && value < 0.95 ? value.toPrecision(2) : value.toFixed(1);
+const times = (full, sent) => sent ? (full / sent >= 9.95 ? Math.round(full / sent) : decimal(full / sent)) + "x" : "-";
 const isEdge = one => !one.is_device;  // a Flower app may have devices at the cloud
 const isHere = node => !ABSENT.has(node.state) && node.state !== "unknown";
 const since = node => node.since ? " since " + clock(node.since) : "";
@@ -138,7 +139,8 @@ function showNow(news) {
   $("round").textContent = now.round ? "round " + now.round.toLocaleString("en") + (run.rounds ? " of " + run.rounds.toLocaleString("en") : "") : now.phase === "done" ? "no rounds of training" : "before the first round";
   $("time").textContent = [now.seconds ? duration(now.seconds) + (run.simulated ? " simulated" : "") + (now.phase === "training" ? " so far" : "") : "", now.left ? duration(now.left) + " left" : ""].filter(Boolean).join(", ");
   $("share").style.width = 100 * now.share + "%";
-  $("pace").textContent = now.steps_per_s ? now.steps_per_s.toFixed(1) : "-";
+  $("pace-title").textContent = now.pace_unit + " per second";
+  $("pace").textContent = now.steps_per_s ? decimal(now.steps_per_s) : "-";
   $("pace-note").textContent = now.waits ? "the run waits" : now.steps_per_s && now.edges.length > 1 ? "of the slowest edge" : "";
   // Headers are counted per round, so those of the most recent steps are still missing.
   const sent = total(now.bytes) + now.recent_payload;
@@ -162,14 +164,15 @@ function showCosts() {
 }
 function showLinks() {
   if (!total(now.bytes)) return;
+  $("links-title").textContent = "Payload" + (now.baseline && ", compared with " + now.baseline);
   $("links-round").textContent = now.bytes_round ? "until round " + now.bytes_round.toLocaleString("en") : "";
   const above = { device: now.edges.some(isEdge) ? "edges" : "cloud", edge: now.regions.length ? "cloud or region" : "cloud", region: "cloud" };
   $("links").replaceChildren(...Object.entries(now.bytes).filter(([, sent]) => sent).map(([link, sent]) => {
-    const [child, way] = link.split("_"), full = now.float32[link];
+    const [child, way] = link.split("_"), full = now.baseline_bytes[link];
     const words = way === "up" ? child + "s to " + above[child] : above[child] + " to " + child + "s";
     const box = make("div"), row = make("div", "row"), bar = make("div", "bar"), fill = make("i");
     row.append(make("span", "", words), make("span", "dim", size(sent) + (full ? " instead of " + size(full) + " (" + times(full, sent) + ")" : "")));
-    fill.style.width = 100 * sent / (full || sent || 1) + "%";
+    fill.style.width = 100 * sent / Math.max(full, sent) + "%";
     bar.append(fill); box.append(row, bar);
     return box;
   }));

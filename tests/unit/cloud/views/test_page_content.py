@@ -119,7 +119,7 @@ def test_the_page_shows_the_metrics_of_each_round() -> None:
     assert [(row["round"], row["accuracy"]) for row in rows] == [(1, 0.5), (2, 0.75)]
     now = content.build_current_values(state)
     assert rows[-1][PAYLOAD_KEY] == sum(now["bytes"].values())
-    assert now["float32"] == FORECAST.estimate_float32_bytes(now["bytes"])
+    assert now["baseline_bytes"] == FORECAST.estimate_float32_bytes(now["bytes"])
     json.dumps(whole(state), allow_nan=False)
 
 

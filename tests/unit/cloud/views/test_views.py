@@ -37,6 +37,7 @@ from hierfl.cloud.views.state import RunState
 from hierfl.cloud.views.summary import format_metrics, format_traffic_lines
 from hierfl.config import Config, load_config
 from hierfl.deploy.launcher.in_process import run_in_memory
+from hierfl.link.vote_counts import VoteCounts
 from hierfl.numerics.layout import Layout
 from hierfl.planning.forecast import forecast_traffic
 from hierfl.planning.plan import make_plan, resolve_config
@@ -177,13 +178,25 @@ def test_plain_lines(clock: Clock) -> None:
 
 
 def test_the_traffic_of_a_flower_app_has_a_line_per_link() -> None:
-    assert format_traffic_lines(finished().summary)[1:] == [
-        "device up     2.40 MB  (float32: 76.8 MB, 32x)",
-        "device down   2.40 MB  (float32: 76.8 MB, 32x)",
-        "edge up        600 kB  (float32: 6.40 MB, 11x)",
-        "edge down      840 kB  (float32: 7.04 MB, 8.4x)",
-        "total         6.24 MB  (float32: 167 MB, 27x)",
+    summary = finished().summary
+    assert format_traffic_lines(replace(summary, plain_bytes=summary.float32))[1:] == [
+        "device up     2.40 MB  (plain: 76.8 MB, 32x)",
+        "device down   2.40 MB  (plain: 76.8 MB, 32x)",
+        "edge up        600 kB  (plain: 6.40 MB, 11x)",
+        "edge down      840 kB  (plain: 7.04 MB, 8.4x)",
+        "total         6.24 MB  (plain: 167 MB, 27x)",
         "1.20 bits per coordinate",
+    ]
+
+
+def test_votes_that_add_bytes_are_shown_as_no_saving() -> None:
+    summary = replace(finished().summary, optimizer_votes=VoteCounts(1, 8).to_json())
+    assert "total         6.24 MB" in format_traffic_lines(summary), "as stored by 0.9.0"
+    plain = {link: size // 4 for link, size in summary.bytes.items()}
+    assert format_traffic_lines(replace(summary, plain_bytes=plain))[5:8] == [
+        "total         6.24 MB  (plain: 1.56 MB, 0.25x)",
+        "no saving: that is 4.0 times the plain app's payload",
+        "votes: 8 votes of all nodes, with 0 B of payload",
     ]
 
 
