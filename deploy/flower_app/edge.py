@@ -32,6 +32,7 @@ from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import create_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
 from hierfl.flower.strategy_checks import check_dp_sample_size
+from hierfl.learning.runtime.torch_settings import configure_torch_for_app
 from hierfl.link import link_pb2 as pb
 from hierfl.link.app_messages import find_server_round, is_train_message
 from hierfl.link.bind import wait_for_address
@@ -145,6 +146,7 @@ class AppEdgeProcess(EdgeShell):
     def _create_strategy(self, min_children: int) -> Strategy:
         reference = self._app_section.edge_strategy
         folder = read_topology_app(self._config).folder if reference else None
+        configure_torch_for_app()
         return create_edge_strategy(reference, folder, min_children)
 
     def _create_client_app(self, strategy: Strategy) -> EdgeClientApp:
