@@ -40,6 +40,7 @@ from hierfl.deploy.flower_app.app import (
     load_app_component,
     read_topology_app,
 )
+from hierfl.deploy.flower_app.awaited_replies import AwaitedReplyReporter
 from hierfl.deploy.flower_app.decoded_replies import DecodedReplyRecorder
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.members import make_exchange_members
@@ -154,6 +155,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         observers.track_link(grid, lambda: rounds.current_failures),
         observers.measure_cloud_costs(),
         _track_votes(config, grid, state, rounds),
+        AwaitedReplyReporter(grid, lambda report: state.update(EdgeProgress(CLOUD, report))),
     ):
         address = grid.start_listening(
             model=fingerprint_app_code(flower_app.folder),
@@ -271,7 +273,9 @@ def _track_rounds(
         lambda: state.costs.pop_line_fields(state.seconds),
         nodes,
         grid.faults,
+        grid.plain_traffic,
     )
+    state.get_app_round = lambda: rounds.current_round
     grid.round_tracker = rounds
     grid.on_attendance = rounds.observe_attendance
     return rounds
@@ -427,6 +431,7 @@ def _build_summary(
         model_sha256="",
         bytes=rounds.count_payload_bytes(),
         float32=rounds.count_float32_bytes(),
+        plain_bytes=rounds.count_plain_bytes(),
         messages=rounds.count_message_bytes(),
         faults=totals["faults"],
         failures=rounds.failures or None,
