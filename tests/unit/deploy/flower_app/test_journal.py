@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+import shutil
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
@@ -13,6 +15,7 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
+from hierfl.deploy.flower_app import journal_files
 from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
 from hierfl.deploy.flower_app.resume_notice import ResumeNotice
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
@@ -129,7 +132,51 @@ def test_the_server_app_finds_the_nodes_of_that_time(tmp_path: Path) -> None:
     assert grid.get_node_ids() == []
 
 
-def test_a_full_disk_is_reported_with_the_next_replies(tmp_path: Path) -> None:
+def test_equal_arrays_are_stored_once_in_all_rounds_and_processes(tmp_path: Path) -> None:
+    def make_content(number):  # a frozen layer, and an edge's mean
+        return RecordDict({"arrays": ArrayRecord([np.zeros(2000), np.full(2000, number / 2)])})
+
+    for last in (1, 2, 3):
+        with closing(ReplyJournal(tmp_path)) as journal:
+            for number in range(1, last):
+                assert [one.content for one in recall(journal, number)] == [
+                    make_content(number)
+                ] * 2
+            replies = [Message(make_content(last), reply_to=one) for one in asked(last)]
+            journal.save_replies(journal.start_hashing(asked(last)), serialize_replies(replies), ())
+    assert sum(file.stat().st_size for file in tmp_path.iterdir()) // 16_000 == 4
+
+
+def test_a_nearly_full_disk_is_left_to_the_training(tmp_path: Path, monkeypatch) -> None:
+    free = iter([10**9, 10**6])
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=next(free)))
+    lines = []
+    with closing(ReplyJournal(tmp_path)) as journal:
+        journal.warn = lines.append
+        for number in (1, 2, 3, 4):
+            keep(journal, number)
+    assert len(lines) == 1 and "cannot be resumed" in lines[0]
+    assert not [*tmp_path.glob("*.replies")]
+
+
+def test_replies_are_synced_once_a_node_has_a_state(tmp_path: Path, monkeypatch) -> None:
+    synced = set()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    files = journal_files.JournalFiles(tmp_path)
+    files.write_entry(1, b"", [b"one"], durable=False)
+    assert not synced
+    files.write_entry(2, b"", [b"two"], durable=True)
+    assert synced >= {path.stat().st_ino for path in (tmp_path, *tmp_path.iterdir())}
+
+
+def test_a_later_format_is_not_taken_for_damage(tmp_path: Path) -> None:
+    with closing(ReplyJournal(tmp_path)) as journal:
+        (tmp_path / "000001.replies").write_bytes(b"hierfl replies 3\n")
+        with pytest.raises(IncompatibleReleaseError, match="later release"):
+            recall(journal, 1)
+
+
+def test_a_broken_disk_is_reported_with_the_next_replies(tmp_path: Path) -> None:
     journal = ReplyJournal(tmp_path / "replies")
     (tmp_path / "replies" / "000001.replies.part").mkdir()
     keep(journal, 1)
