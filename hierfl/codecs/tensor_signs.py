@@ -2,7 +2,8 @@
 
 `decode(encode(x))_ij = sign(x_ij) r_i c_j`, as in `factored-sign`. That codec's scales have 2 bits,
 which is too coarse for gradients: they raise the error of a regression by more than half. These
-have 8 bits, and a row or a column of zeros stays zero.
+have 8 bits, and a row or a column of zeros stays zero. A vector has only one scale, so its payload
+may end with a mask: a packed bit for each entry, which is 0 if the entry is zero.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class TensorSignsCodec:
         columns: its number of columns.
         is_matrix: whether rows and columns have scales.
         scale_bytes: the bytes of the scales.
-        size: the bytes of a payload.
+        size: the bytes of a payload without a mask.
 
     >>> codec = TensorSignsCodec((2, 2))
     >>> residual = np.array([[2, -1], [0, 0]], np.float32)
@@ -78,8 +79,21 @@ class TensorSignsCodec:
         codes = np.frombuffer(payload, np.uint8, self.scale_bytes)
         return split_matrix_means(decode_matrix_means(codes, self.rows), self.rows)
 
+    def has_mask(self, payload: bytes) -> bool:
+        """Return whether a payload has the length of a vector's with a mask."""
+        return not self.is_matrix and len(payload) == 2 * self.size - self.scale_bytes
+
+    def get_mask(self, payload: bytes) -> PackedBits | None:
+        """Return the packed mask of a payload; None if it has none."""
+        if not self.has_mask(payload):
+            return None
+        return np.frombuffer(payload, np.uint8, offset=self.size)
+
     def split(self, payload: bytes) -> tuple[tuple[Vector, Vector] | float, PackedBits]:
         """Return a payload's `decode_scales` and its signs; raise PayloadError if malformed."""
+        if self.has_mask(payload):
+            signs.check_packed_bits(payload[self.size :], self.rows)
+            payload = payload[: self.size]
         data = check_length(payload, self.size, "tensor's")
         scales = self.decode_scales(payload)
         largest = scales if isinstance(scales, float) else math.prod(map(_find_maximum, scales))
@@ -89,27 +103,38 @@ class TensorSignsCodec:
 
     def add_decoded(self, total: Vector, payloads: Sequence[bytes], weight: float) -> None:
         """Add `weight` times each payload's values to `total`, float32[rows, columns], in order."""
-        parts = [self.split(payload) for payload in payloads]
+        parts = [(*self.split(payload), self.get_mask(payload)) for payload in payloads]
         for rows, span in self.iter_row_blocks():
             block = total[rows]
-            for scales, bits in parts:
+            for scales, bits, mask in parts:
                 values = signs.unpack(bits[span], block.size).reshape(block.shape)
                 if isinstance(scales, float):
                     values *= np.float32(scales) * np.float32(weight)
                 else:
                     values *= scales[1] * np.float32(weight)
                     values *= scales[0][rows, None]
+                if mask is not None:
+                    values[:, 0] *= np.unpackbits(mask[span], count=block.size, bitorder="little")
                 block += values
 
-    def encode_residual(self, residual: Vector) -> bytes:
-        """Encode `residual`, float32[rows, columns], and leave only the error in it."""
+    def encode_residual(self, residual: Vector, *, masks_zeros: bool = False) -> bytes:
+        """Encode `residual`, float32[rows, columns], and leave only the error in it.
+
+        With `masks_zeros`, a vector gets a mask if only some of its entries are zero.
+        """
         sums = np.zeros_like(self._summand_counts)
         for rows, _ in self.iter_row_blocks():
             magnitudes = np.abs(residual[rows])
             sums[-self.columns :] += magnitudes.sum(0)
             if self.is_matrix:
                 sums[rows] = magnitudes.sum(1)
-        payload = self.encode_scales(sums) + signs.pack(residual.reshape(-1)).tobytes()
+        mask = b""
+        if masks_zeros and not self.is_matrix:
+            count = int(np.count_nonzero(residual))
+            if 0 < count < self.rows:
+                mask = np.packbits(residual != 0, bitorder="little").tobytes()
+                sums *= self.rows / count
+        payload = self.encode_scales(sums) + signs.pack(residual.reshape(-1)).tobytes() + mask
         self.add_decoded(residual, [payload], -1.0)
         return payload
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from functools import cache, reduce
+from functools import cache, lru_cache, reduce
 
 import numpy as np
 import torch
@@ -27,6 +27,8 @@ CHECKSUM_BLOCK_VALUES = 1 << 17
 CPU_BLOCK_VALUES = 1 << 18
 ACCELERATOR_BLOCK_VALUES = 1 << 24
 """Values that are processed at a time: a CPU has a small cache, and a GPU a cost for each call."""
+
+get_codec = lru_cache(maxsize=4096)(TensorSignsCodec)
 
 
 def view_as_real(tensor: Tensor) -> Tensor:
@@ -87,23 +89,39 @@ def add_signs(target: Tensor, payload: bytes, factor: float) -> None:
         target.copy_(flat.view(target.shape))
 
 
-def encode_residual(codec: TensorSignsCodec, residual: Tensor) -> bytes:
-    """Do `codec.encode_residual` for a contiguous float32 tensor without negative zeros."""
+def encode_values(codec: TensorSignsCodec, values: Tensor, *, masks_zeros: bool = False) -> bytes:
+    """Return the payload of `codec.encode_residual` for a contiguous float32 tensor."""
+    mask = b""
     if codec.is_matrix:
-        matrix = residual.view(codec.rows, codec.columns)
-        spans = [rows for rows, _ in codec.iter_row_blocks(_get_block_values(residual))]
+        matrix = values.view(codec.rows, codec.columns)
+        spans = [rows for rows, _ in codec.iter_row_blocks(_get_block_values(values))]
         by_row, by_column = zip(*(_sum_magnitudes(matrix[rows]) for rows in spans), strict=True)
         sums = torch.cat([*by_row, reduce(torch.add, by_column)])
     else:
-        sums = residual.abs().sum()
-    payload = codec.encode_scales(sums.numpy(force=True)) + pack_signs(residual).tobytes()
+        magnitudes = values.abs()
+        sums = magnitudes.sum()
+        count = int(values.count_nonzero()) if masks_zeros else 0
+        if 0 < count < codec.rows:
+            mask = pack_signs(magnitudes.neg_()).tobytes()
+            sums *= codec.rows / count
+    return codec.encode_scales(sums.numpy(force=True)) + pack_signs(values).tobytes() + mask
 
+
+def encode_residual(
+    codec: TensorSignsCodec, residual: Tensor, *, masks_zeros: bool = False
+) -> bytes:
+    """Do `codec.encode_residual` for a contiguous float32 tensor without negative zeros."""
+    payload = encode_values(codec, residual, masks_zeros=masks_zeros)
     scales = codec.decode_scales(payload)
     if isinstance(scales, float):
-        residual.sub_(residual.new_full((), scales).copysign(residual))
+        if codec.has_mask(payload):
+            residual.sub_(residual.sign(), alpha=scales)
+        else:
+            residual.sub_(residual.new_full((), scales).copysign(residual))
         return payload
+    matrix = residual.view(codec.rows, codec.columns)
     column_scales = _move_array(scales[1], residual)
-    for rows in spans:
+    for rows, _ in codec.iter_row_blocks(_get_block_values(residual)):
         block = matrix[rows]
         row_scales = _move_array(scales[0][rows, None], residual)
         block.addcmul_(column_scales.copysign(block), row_scales, value=-1)
@@ -121,6 +139,8 @@ def decode_into(codec: TensorSignsCodec, payload: bytes, target: Tensor) -> None
     else:
         matrix = values.view(codec.rows, codec.columns)
         matrix.mul_(_move_array(scales[1], target)).mul_(_move_array(scales[0][:, None], target))
+    if (mask := codec.get_mask(payload)) is not None:
+        values.masked_fill_(_unpack_signs(mask, values) > 0, 0)
     if not is_direct:
         # A scale can be larger than all values that it stands for, and so overflow in float16.
         target.copy_(values).nan_to_num_()

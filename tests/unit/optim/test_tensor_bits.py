@@ -57,3 +57,16 @@ def test_an_accelerator_packs_as_the_cpu_does(d):
     for limits in (signs.ZERO_IS_POSITIVE_THRESHOLDS, make_cancelling_thresholds(1, 3, 5, True)):
         expected = np.packbits(values.numpy() < np.resize(limits, d), bitorder="little")
         assert signs.pack(tensor_bits.as_gpu_vector(values), limits).tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("repeats", [1, 50_001])
+def test_a_vectors_zeros_stay_zero_at_both_ends(repeats):
+    values = torch.tensor([3.0, 0, -1, 0]).repeat(repeats)
+    codec = TensorSignsCodec(values.shape)
+    at_parent = values.clone()
+    payload = tensor_bits.encode_residual(codec, values, masks_zeros=True)
+    assert payload == codec.encode_residual(at_parent.numpy()[:, None], masks_zeros=True)
+    assert repeats > 1 or payload == np.float32(2).tobytes() + bytes([0b100, 0b101])
+    assert values.tolist() == at_parent.tolist() == [1, 0, 1, 0] * repeats
+    tensor_bits.decode_into(codec, payload, values)
+    assert values.tolist() == [2, 0, -2, 0] * repeats
