@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from hierfl.flower import tallies
-from hierfl.flower.strategy_checks import has_differential_privacy
+from hierfl.flower.strategy_checks import (
+    DEFAULT_WEIGHT_KEY,
+    find_per_model_strategy,
+    get_weight_key,
+    has_differential_privacy,
+)
 from hierfl.link.cluster_vote import BallotTally
 from hierfl.link.voting_grid import VotingGrid
 
@@ -29,10 +34,13 @@ class LinkGrid(VotingGrid):
         return tallies.make_tally(rule, layout)
 
     def note_strategy(self, strategy: Any) -> None:
-        """Forbid votes from now on if a strategy has differential privacy.
+        """Fit the votes to a strategy, and forbid them from now on if it has differential privacy.
 
         Its noise assumes that a node's data affect only that node's reply, but a vote carries them
         into all replies. Flower's `Strategy.start` calls this; a loop of your own must do so
         itself.
         """
         self.has_private_strategy |= has_differential_privacy(strategy)
+        key = get_weight_key(strategy)
+        self.weight_key = "" if key == DEFAULT_WEIGHT_KEY else str(key)
+        self.per_model_strategy = find_per_model_strategy(strategy) or self.per_model_strategy

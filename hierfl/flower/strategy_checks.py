@@ -27,6 +27,7 @@ from flwr.serverapp.strategy import (
 
 from hierfl.errors import ConfigError
 from hierfl.link.flower_compat import OlderStrategy
+from hierfl.link.vote_warnings import describe_bypassed_strategy
 from hierfl.units import format_count
 
 DEFAULT_WEIGHT_KEY = "num-examples"
@@ -127,11 +128,27 @@ PER_MODEL_STRATEGY_NAMES = frozenset(
 """Flower's classes, of both interfaces, whose result changes if they get means for models."""
 
 
-def find_per_model_strategy(strategy: Strategy | OlderStrategy) -> str | None:
+ROBUST_STRATEGY_NAMES = frozenset({"Bulyan", "FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum"})
+"""Those of them that are there to keep bad nodes out of the model."""
+
+
+def refuse_robust_strategy(strategy: Strategy | OlderStrategy) -> None:
+    """Raise ConfigError if `app.votes_per_round` would defeat a strategy."""
+    if kind := find_per_model_strategy(strategy, ROBUST_STRATEGY_NAMES):
+        raise ConfigError(
+            "app.votes_per_round",
+            f"the robust strategy {describe_bypassed_strategy(kind)}",
+            "Leave out this key, or --votes-per-round.",
+        )
+
+
+def find_per_model_strategy(
+    strategy: Strategy | OlderStrategy, names: Collection[str] = PER_MODEL_STRATEGY_NAMES
+) -> str | None:
     """Return the name of a strategy's layer that is known to need each model; None if none is."""
     for layer in unwrap_strategy(strategy):
         for base in type(layer).__mro__:
-            if base.__name__ in PER_MODEL_STRATEGY_NAMES and base.__module__.startswith("flwr."):
+            if base.__name__ in names and base.__module__.startswith("flwr."):
                 return type(layer).__name__
     return None
 

@@ -4,6 +4,7 @@ With the ballots b_k of the K nodes whose gradients are finite, for each tensor:
 
     mean:       e += sum_k decode(b_k) / K,   decision = encode(e),   e -= decode(decision)
     majority:   decision = sign(sum_k b_k),   with a random sign in a tie
+    weights:    as mean, but with sum_k n_k decode(b_k) / sum_k n_k, for the nodes' weights n_k
 
 The first is error feedback at the server, as in dist-EF-SGD (Zheng, Huang and Kwok 2019, arXiv
 1905.10936). The second is the edge's step of HierSignSGD (arXiv 2602.02355, Algorithm 1). A node
@@ -15,12 +16,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from functools import cache
-from itertools import zip_longest
+from itertools import product, zip_longest
 
 import numpy as np
 
 from hierfl.codecs.tensor_signs import TensorSignsCodec
 from hierfl.errors import PayloadError
+from hierfl.link.cluster_vote import TensorBallot
 from hierfl.numerics.buffers import Vector
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.rng import draw_random_bytes, make_keyed_generator
@@ -30,12 +32,23 @@ from hierfl.numerics.vote import VoteCounter
 TENSOR_OVERHEAD_BYTES = 2000
 """An upper estimate of the memory for a tensor's shape and codec."""
 
+FINE_PASSES = 3
+"""How often a round's last decision on weights encodes what is left; each pass leaves about 0.6."""
+
 
 class TensorTally(ABC):
-    """What both rules share: the shapes of an optimizer's tensors, and checks of its ballots."""
+    """What all rules share: the shapes of an optimizer's tensors, and checks of its ballots."""
 
     description: str
     bytes_per_value: int
+    advice_on_tensors = (
+        "Give personal layers an optimizer of their own, and choose the shared one with "
+        "hierfl.optim.vote(optimizer)."
+    )
+    advice_on_weights = (
+        "all get the same gradients. Load the server's model before training, and keep personal "
+        "layers in an optimizer that does not vote"
+    )
 
     def __init__(self, layout: Layout) -> None:
         self.memory_bytes = TENSOR_OVERHEAD_BYTES * len(layout.shapes)
@@ -60,7 +73,7 @@ class TensorTally(ABC):
 
     def count_values(self, tensors: Sequence[bytes]) -> int:
         """Return the number of weights in a valid ballot or decision."""
-        return sum(size for size, one in zip(self._layout.sizes, tensors, strict=True) if one)
+        return sum(size for size, one in zip(self._layout.sizes, tensors, strict=False) if one)
 
     def describe_difference(self, other: TensorTally) -> tuple[str, str] | None:
         """Return what this optimizer has, and what the other has instead; None if both fit."""
@@ -76,7 +89,7 @@ class TensorTally(ABC):
 
     @abstractmethod
     def decide(
-        self, ballots: Sequence[Sequence[bytes]], node: str, round_: int, step: int
+        self, ballots: Sequence[TensorBallot], node: str, round_: int, step: int
     ) -> Iterator[bytes]:
         """Yield the decision for each tensor; the last arguments are the key of random draws."""
 
@@ -95,25 +108,62 @@ class MeanTally(TensorTally):
         super().__init__(layout)
         self._get_codec = cache(lambda index: TensorSignsCodec(layout.shapes[index]))
         self._residuals: dict[int, Vector] = {}
+        self._masks_zeros = False  # nodes send masks only if all of them can read one
 
     def _check_payload(self, index: int, payload: bytes) -> None:
         self._get_codec(index).split(payload)
 
     def decide(
-        self, ballots: Sequence[Sequence[bytes]], node: str, round_: int, step: int
+        self, ballots: Sequence[TensorBallot], node: str, round_: int, step: int
     ) -> Iterator[bytes]:
         for index in range(len(self._layout.shapes)):
-            payloads = [ballot[index] for ballot in ballots if ballot[index]]
+            payloads = [one.tensors[index] for one in ballots if one.tensors[index]]
             if not payloads:
                 yield b""
             elif len(ballots) == 1 and index not in self._residuals:
                 yield payloads[0]  # it is the exact mean, and encoded already
             else:
-                codec = self._get_codec(index)
-                if index not in self._residuals:
-                    self._residuals[index] = np.zeros((codec.rows, codec.columns), np.float32)
-                codec.add_decoded(self._residuals[index], payloads, 1 / len(ballots))
-                yield codec.encode_residual(self._residuals[index])
+                self._add_payloads(index, payloads, 1 / len(ballots))
+                yield self._encode_residual(index)
+
+    def _add_payloads(self, index: int, payloads: Sequence[bytes], weight: float) -> None:
+        codec = self._get_codec(index)
+        if index not in self._residuals:
+            self._residuals[index] = np.zeros((codec.rows, codec.columns), np.float32)
+        codec.add_decoded(self._residuals[index], payloads, weight)
+        self._masks_zeros |= any(map(codec.has_mask, payloads))
+
+    def _encode_residual(self, index: int) -> bytes:
+        codec = self._get_codec(index)
+        return codec.encode_residual(self._residuals[index], masks_zeros=self._masks_zeros)
+
+
+class WeightedTally(MeanTally):
+    """Answers changes of the weights with their weighted mean, for `--votes-per-round`.
+
+    A tensor's mean is over the nodes that have sent it, since only those take the decision. The
+    residual ends with the round, so the last decision has all tensors `FINE_PASSES` times over.
+    """
+
+    description = "the rule of --votes-per-round"
+    advice_on_tensors = "Send all nodes the same model, or leave out --votes-per-round."
+    advice_on_weights = (
+        "their changes are averaged. If each node is to have a model of its own, leave out "
+        "--votes-per-round"
+    )
+
+    def decide(
+        self, ballots: Sequence[TensorBallot], node: str, round_: int, step: int
+    ) -> Iterator[bytes]:
+        passes = FINE_PASSES if any(one.is_last for one in ballots) else 1
+        for number, index in product(range(passes), range(len(self._layout.shapes))):
+            senders = [one for one in ballots if one.tensors[index]]
+            if number == 0:
+                total = sum(one.weight for one in senders)
+                for ballot in senders:
+                    share = ballot.weight / total if total else 1 / len(senders)
+                    self._add_payloads(index, [ballot.tensors[index]], share)
+            yield self._encode_residual(index) if senders else b""
 
 
 class SignTally(TensorTally):
@@ -126,11 +176,11 @@ class SignTally(TensorTally):
         check_packed_bits(payload, self._layout.sizes[index])
 
     def decide(
-        self, ballots: Sequence[Sequence[bytes]], node: str, round_: int, step: int
+        self, ballots: Sequence[TensorBallot], node: str, round_: int, step: int
     ) -> Iterator[bytes]:
         generator = make_keyed_generator(0, node, round_, step, "tie")  # an app has no `seed`
         for index, size in enumerate(self._layout.sizes):
-            payloads = [ballot[index] for ballot in ballots if ballot[index]]
+            payloads = [one.tensors[index] for one in ballots if one.tensors[index]]
             if len(payloads) < 2:
                 yield b"".join(payloads)
                 continue
@@ -143,8 +193,15 @@ class SignTally(TensorTally):
             yield bits.tobytes()
 
 
+_TALLIES: dict[str, type[TensorTally]] = {
+    "mean": MeanTally,
+    "majority": SignTally,
+    "weights": WeightedTally,
+}
+
+
 def make_tally(rule: str, layout: str) -> TensorTally:
     """Return the tally for `OptimizerBallot.rule` and `layout`; raise PayloadError if invalid."""
-    if rule not in ("mean", "majority"):
+    if rule not in _TALLIES:
         raise PayloadError("a ballot with an unknown rule")
-    return (MeanTally if rule == "mean" else SignTally)(Layout.from_json(layout))
+    return _TALLIES[rule](Layout.from_json(layout))

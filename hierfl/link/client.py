@@ -170,6 +170,7 @@ class LinkClient:
         # The others are the devices of a topology's own loop, and edges.
         self._may_vote = vote is None and interrupt is None
         self._parent_holds_votes = False
+        self._parent_revision = 0
         if self._may_vote:
             patch_local_dp_mods()
 
@@ -386,7 +387,12 @@ class LinkClient:
             except ValueError as error:
                 raise LinkError(f"the parent at {self._connector.address} sent {error}") from error
             channel.is_training = self._may_vote and is_train_message(request)
-            if frames.parse_frame(frame.data).has_private_strategy:
+            channel.parent_weighs_votes = (
+                self._parent_holds_votes and self._parent_revision >= frames.REVISION_WEIGHS_VOTES
+            )
+            marks = frames.parse_frame(frame.data)
+            channel.strategy.CopyFrom(marks.strategy)
+            if marks.has_private_strategy:
                 channel.privacy = STRATEGY_PRIVACY
             elif channel.is_training:
                 channel.privacy = find_privacy_mechanism(request)

@@ -22,12 +22,30 @@ from hierfl.units import format_bytes, join_names
 MAX_OPTIMIZERS = 4096
 """The most optimizers of a node in one vote; a model may have one for each of its tensors."""
 
+MAX_NODE_WEIGHT = 1e30
+"""The largest weight of a node; sums of such weights are finite."""
+
+
+class TensorBallot(NamedTuple):
+    """What a tally gets of an `OptimizerBallot`."""
+
+    tensors: Sequence[bytes] = ()
+    weight: float = 1.0
+    is_last: bool = False
+
 
 class BallotTally(Protocol):
     """Turns the ballots of one optimizer into decisions.
 
     Both have a payload for each tensor, which is empty if the tensor has no gradient.
+
+    Attributes:
+        advice_on_tensors: the remedy if the nodes' tensors differ.
+        advice_on_weights: the consequence and the remedy if they begin with different weights.
     """
+
+    advice_on_tensors: str
+    advice_on_weights: str
 
     @property
     def memory_bytes(self) -> int:
@@ -43,7 +61,7 @@ class BallotTally(Protocol):
         """Return what this optimizer has, and what the other has instead; None if both fit."""
 
     def decide(
-        self, ballots: Sequence[Sequence[bytes]], node: str, round_: int, step: int
+        self, ballots: Sequence[TensorBallot], node: str, round_: int, step: int
     ) -> Iterator[bytes]:
         """Yield the decision for each tensor; the last arguments are the key of random draws."""
 
@@ -81,7 +99,7 @@ class CastBallot(NamedTuple):
     """A ballot that waits for its decision; without an optimizer, the request to join."""
 
     optimizer: _VotingOptimizer | None = None
-    tensors: Sequence[bytes] = ()
+    content: TensorBallot = TensorBallot()
 
 
 class ClusterVote:
@@ -146,6 +164,8 @@ class ClusterVote:
         """
         if not self.has_begun and ballot.ByteSize():
             raise PayloadError("a ballot before the vote has begun")
+        if not 0 <= ballot.weight <= MAX_NODE_WEIGHT:
+            raise PayloadError(f"a ballot with the weight {ballot.weight}")
         if ballot.layout and not self.failure:
             self._add_optimizer(name, ballot)
         if self.failure or not self.has_begun:
@@ -159,7 +179,8 @@ class ClusterVote:
         if ballot.tensors:
             tally.check_ballot(ballot.tensors)
         tensors = [*ballot.tensors]
-        self.ballots[name] = CastBallot(optimizer, tensors)
+        content = TensorBallot(tensors, ballot.weight, ballot.is_last)
+        self.ballots[name] = CastBallot(optimizer, content)
         self._memory += tally.memory_bytes - memory
         if self._memory > self._max_memory:
             self.failure = (
@@ -184,7 +205,8 @@ class ClusterVote:
         optimizer.last_step = self._steps
         self._compare_weights(optimizer)
         names = sorted(name for name, one in self.ballots.items() if one.optimizer is optimizer)
-        ballots = [tensors for name in names if (tensors := self.ballots.pop(name).tensors)]
+        contents = [self.ballots.pop(name).content for name in names]
+        ballots = [one for one in contents if one.tensors]
         if self.ballots and not self._has_split:
             self._has_split = True
             self._warn(
@@ -249,8 +271,7 @@ class ClusterVote:
             self.failure = (
                 f"the nodes' tensors differ: an optimizer has {difference[0]} at "
                 f"{join_names(sorted(first.checksums))}, but {difference[1]} at "
-                f"{join_names(sorted(second.checksums))}. Give personal layers an optimizer of "
-                "their own, and choose the shared one with hierfl.optim.vote(optimizer)."
+                f"{join_names(sorted(second.checksums))}. {first.tally.advice_on_tensors}"
             )
 
     def _compare_weights(self, optimizer: _VotingOptimizer) -> None:
@@ -260,7 +281,6 @@ class ClusterVote:
         if others and not optimizer.has_warned:
             optimizer.has_warned = True
             self._warn(
-                f"{join_names(sorted(others))} began with different weights than {first}, but all "
-                "get the same gradients. Load the server's model before training, and keep "
-                "personal layers in an optimizer that does not vote"
+                f"{join_names(sorted(others))} began with different weights than {first}, but "
+                + optimizer.tally.advice_on_weights
             )

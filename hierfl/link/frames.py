@@ -36,6 +36,7 @@ PROTOCOL_REVISION = 10
 9: the optimizers of a Flower app vote; the reply to a base has warnings about the model.
 10: the messages of a Flower app have their position in the run, and replies the versions of the
    nodes' states; a repeated reply repeats the usage of the nodes below, which counts once.
+   Nodes vote on their weights, say when they leave a vote, and mask the zeros of vectors.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -53,6 +54,7 @@ REVISION_RELAYS_MESSAGES = 7
 REVISION_ACCEPTS_WARNINGS = 9
 REVISION_KEEPS_APP_STATE = 10
 REVISION_SKIPS_REPEATED_USAGE = 10
+REVISION_WEIGHS_VOTES = 10
 
 MODEL_HOLDER_FIELDS = ("repeated_model_at", "other_model_at")
 """The fields of `Hello` that name a node with a model of an earlier run."""

@@ -184,7 +184,7 @@ class BallotSum(_message.Message):
     def __init__(self, round: _Optional[int] = ..., step: _Optional[int] = ..., planes: _Optional[bytes] = ..., losses: _Optional[_Iterable[float]] = ..., payload: _Optional[int] = ..., size: _Optional[int] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., compute_us: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Frame(_message.Message):
-    __slots__ = ("hello", "welcome", "message", "progress", "goodbye", "step_request", "ballot", "out_of_sync", "failure", "long_message", "deflated", "usage_below", "network", "usage", "padding", "is_pushed", "has_private_strategy")
+    __slots__ = ("hello", "welcome", "message", "progress", "goodbye", "step_request", "ballot", "out_of_sync", "failure", "long_message", "deflated", "usage_below", "network", "usage", "padding", "is_pushed", "has_private_strategy", "strategy")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +202,7 @@ class Frame(_message.Message):
     PADDING_FIELD_NUMBER: _ClassVar[int]
     IS_PUSHED_FIELD_NUMBER: _ClassVar[int]
     HAS_PRIVATE_STRATEGY_FIELD_NUMBER: _ClassVar[int]
+    STRATEGY_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     welcome: Welcome
     message: bytes
@@ -219,7 +220,8 @@ class Frame(_message.Message):
     padding: bytes
     is_pushed: bool
     has_private_strategy: bool
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., message: _Optional[bytes] = ..., progress: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., step_request: _Optional[_Union[StepRequest, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., out_of_sync: _Optional[_Union[OutOfSync, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., long_message: _Optional[_Union[LongMessage, _Mapping]] = ..., deflated: _Optional[bytes] = ..., usage_below: _Optional[_Union[UsageBelow, _Mapping]] = ..., network: _Optional[_Union[NetworkUse, _Mapping]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., padding: _Optional[bytes] = ..., is_pushed: _Optional[bool] = ..., has_private_strategy: _Optional[bool] = ...) -> None: ...
+    strategy: StrategyTraits
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., message: _Optional[bytes] = ..., progress: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., step_request: _Optional[_Union[StepRequest, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., out_of_sync: _Optional[_Union[OutOfSync, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., long_message: _Optional[_Union[LongMessage, _Mapping]] = ..., deflated: _Optional[bytes] = ..., usage_below: _Optional[_Union[UsageBelow, _Mapping]] = ..., network: _Optional[_Union[NetworkUse, _Mapping]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., padding: _Optional[bytes] = ..., is_pushed: _Optional[bool] = ..., has_private_strategy: _Optional[bool] = ..., strategy: _Optional[_Union[StrategyTraits, _Mapping]] = ...) -> None: ...
 
 class NetworkUse(_message.Message):
     __slots__ = ("counts", "is_partial")
@@ -418,32 +420,60 @@ class StepRequest(_message.Message):
     def __init__(self, round: _Optional[int] = ..., step: _Optional[int] = ..., after: _Optional[int] = ..., decisions: _Optional[_Iterable[bytes]] = ..., examples: _Optional[int] = ..., devices: _Optional[int] = ..., opening: _Optional[bytes] = ..., most_examples: _Optional[int] = ..., voters: _Optional[bytes] = ..., keys: _Optional[_Iterable[_Union[SignedKey, _Mapping]]] = ..., optimizer: _Optional[_Union[OptimizerDecision, _Mapping]] = ...) -> None: ...
 
 class OptimizerBallot(_message.Message):
-    __slots__ = ("ticket", "number", "rule", "layout", "checksum", "tensors")
+    __slots__ = ("ticket", "number", "rule", "layout", "checksum", "tensors", "weight", "is_last", "departure")
     TICKET_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     RULE_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    IS_LAST_FIELD_NUMBER: _ClassVar[int]
+    DEPARTURE_FIELD_NUMBER: _ClassVar[int]
     ticket: int
     number: int
     rule: str
     layout: str
     checksum: int
     tensors: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, ticket: _Optional[int] = ..., number: _Optional[int] = ..., rule: _Optional[str] = ..., layout: _Optional[str] = ..., checksum: _Optional[int] = ..., tensors: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    weight: float
+    is_last: bool
+    departure: OptimizerDeparture
+    def __init__(self, ticket: _Optional[int] = ..., number: _Optional[int] = ..., rule: _Optional[str] = ..., layout: _Optional[str] = ..., checksum: _Optional[int] = ..., tensors: _Optional[_Iterable[bytes]] = ..., weight: _Optional[float] = ..., is_last: _Optional[bool] = ..., departure: _Optional[_Union[OptimizerDeparture, _Mapping]] = ...) -> None: ...
+
+class OptimizerDeparture(_message.Message):
+    __slots__ = ("findings", "steps", "weight", "has_rounded")
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    HAS_ROUNDED_FIELD_NUMBER: _ClassVar[int]
+    findings: _containers.RepeatedScalarFieldContainer[str]
+    steps: int
+    weight: float
+    has_rounded: bool
+    def __init__(self, findings: _Optional[_Iterable[str]] = ..., steps: _Optional[int] = ..., weight: _Optional[float] = ..., has_rounded: _Optional[bool] = ...) -> None: ...
+
+class StrategyTraits(_message.Message):
+    __slots__ = ("weight_key", "per_model")
+    WEIGHT_KEY_FIELD_NUMBER: _ClassVar[int]
+    PER_MODEL_FIELD_NUMBER: _ClassVar[int]
+    weight_key: str
+    per_model: str
+    def __init__(self, weight_key: _Optional[str] = ..., per_model: _Optional[str] = ...) -> None: ...
 
 class OptimizerDecision(_message.Message):
-    __slots__ = ("ticket", "voters", "position", "notice")
+    __slots__ = ("ticket", "voters", "position", "notice", "masks_zeros")
     TICKET_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     NOTICE_FIELD_NUMBER: _ClassVar[int]
+    MASKS_ZEROS_FIELD_NUMBER: _ClassVar[int]
     ticket: int
     voters: int
     position: int
     notice: str
-    def __init__(self, ticket: _Optional[int] = ..., voters: _Optional[int] = ..., position: _Optional[int] = ..., notice: _Optional[str] = ...) -> None: ...
+    masks_zeros: bool
+    def __init__(self, ticket: _Optional[int] = ..., voters: _Optional[int] = ..., position: _Optional[int] = ..., notice: _Optional[str] = ..., masks_zeros: _Optional[bool] = ...) -> None: ...
 
 class SignedKey(_message.Message):
     __slots__ = ("key", "signature", "certificate")

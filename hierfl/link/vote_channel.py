@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import cache
 from queue import Empty, SimpleQueue
 from typing import NamedTuple, NoReturn
 
@@ -20,13 +21,14 @@ from hierfl.errors import LinkError, RunFailed, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.loop import SIGNAL_POLL_S
+from hierfl.link.vote_warnings import VoteFinding
 
 log = logging.getLogger(__name__)
 
 MAX_VOTERS = 1 << 20
 """More nodes than any parent has."""
 
-PRIVACY_HINT = "Run the app without --vote and without the optimizers of hierfl.optim."
+PRIVACY_HINT = "Run the app without --vote, --votes-per-round and the optimizers of hierfl.optim."
 
 
 class VoteInterrupted(BaseException):
@@ -45,12 +47,14 @@ class VotePlace(NamedTuple):
         position: the node's position among those that have joined, from 0.
         voters: the number of nodes that have joined.
         nodes: the number of nodes that have got the round's message.
+        masks_zeros: whether payloads may have masks, which release 0.9.0 cannot read.
     """
 
     round: int
     position: int
     voters: int
     nodes: int
+    masks_zeros: bool = False
 
 
 def describe_bypassed_privacy(privacy: str) -> str:
@@ -69,6 +73,9 @@ class VoteChannel:
         lock: is held for a whole step, if the app steps in several threads.
         is_training: whether the message is one in which optimizers vote.
         privacy: the mechanism that protects the message's reply; "" if there is none.
+        strategy: what the parent has said of the strategies above.
+        parent_weighs_votes: whether the parent knows weights and departures.
+        votes_on_weights: whether `--votes-per-round` uses this channel.
         blocked_s: the seconds for which the app has waited for answers.
     """
 
@@ -76,6 +83,9 @@ class VoteChannel:
         self.lock = threading.RLock()
         self.is_training = False
         self.privacy = ""
+        self.strategy = pb.StrategyTraits()
+        self.parent_weighs_votes = False
+        self.votes_on_weights = False
         self.blocked_s = 0.0
         self._send = send
         self._check_node = check_node
@@ -89,13 +99,8 @@ class VoteChannel:
 
     # -- for the optimizer -----------------------------------------------------------------------
 
-    def join_vote(self) -> VotePlace | None:
-        """Wait until the vote has begun; return None if the node has to step alone.
-
-        Raises:
-            RunFailed: if this node may not vote, or the vote has failed.
-            VoteInterrupted: if the stream has ended.
-        """
+    def check_permission(self) -> None:
+        """Raise RunFailed if this node may not vote, or else the error of an earlier step."""
         self.raise_if_failed()
         if self.privacy:
             self.fail(RunFailed(describe_bypassed_privacy(self.privacy), PRIVACY_HINT))
@@ -103,12 +108,23 @@ class VoteChannel:
             self._check_node()
         except RunFailed as error:
             self.fail(error)
+
+    def join_vote(self) -> VotePlace | None:
+        """Wait until the vote has begun; return None if the node has to step alone.
+
+        Raises:
+            RunFailed: if this node may not vote, or the vote has failed.
+            VoteInterrupted: if the stream has ended.
+        """
+        self.check_permission()
         is_new = self._place is None and not self._is_left_behind
         if is_new and (answer := self.exchange_ballot(pb.Ballot())) is not None:
             own = answer.optimizer
             if not own.position < own.voters <= answer.devices <= MAX_VOTERS:
                 self.fail(LinkError("the parent sent an impossible place in its vote"))
-            self._place = VotePlace(answer.round, own.position, own.voters, answer.devices)
+            self._place = VotePlace(
+                answer.round, own.position, own.voters, answer.devices, own.masks_zeros
+            )
         return None if self._is_left_behind else self._place
 
     def exchange_ballot(self, ballot: pb.Ballot) -> pb.StepRequest | None:
@@ -132,6 +148,15 @@ class VoteChannel:
         self._ticket = answer.optimizer.ticket
         self._is_left_behind = not answer.optimizer.voters
         return None if self._is_left_behind else answer
+
+    def leave_vote(self, departure: pb.OptimizerDeparture) -> None:
+        """Tell the parent not to wait for this node; at most twice for a message."""
+        self._is_left_behind = True
+        for name in departure.findings:
+            _log_finding(name)
+        if self.parent_weighs_votes:
+            ballot = pb.Ballot(optimizer=pb.OptimizerBallot(departure=departure))
+            self._send(frames.encode_step_frame(ballot))
 
     def _wait_for_answer(self) -> pb.Frame | None:
         while True:
@@ -175,6 +200,11 @@ class VoteChannel:
             _own_channel.reset(token)
             self._error = None  # its traceback holds the app's model
             self.is_training = False
+
+
+@cache
+def _log_finding(name: str) -> None:
+    log.warning("%s", VoteFinding[name])
 
 
 _own_channel = ContextVar[VoteChannel | None]("vote_channel", default=None)

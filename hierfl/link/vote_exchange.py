@@ -1,8 +1,9 @@
 """The parent's end of an app's votes: who votes with whom, and how long they wait for each other.
 
-Each batch of train messages opens a `ClusterVote`. A node leaves it in one of three ways:
+Each batch of train messages opens a `ClusterVote`. A node leaves it in one of four ways:
 
 - It replies, with a result or an error.
+- It says so, since it only watches this message, or has cast its last ballot.
 - Its stream ends. It then gets its message again, and starts over with the weights of the round's
   start. So it joins a new vote, with the other nodes that were lost.
 - It is late. It is told so at its next step, and trains on alone.
@@ -20,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from hierfl.errors import LinkError, PayloadError
+from hierfl.errors import LinkError, PayloadError, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import MAX_FRAME_BYTES
@@ -28,6 +29,7 @@ from hierfl.link.cluster_vote import ClosedStep, ClusterVote, TallyFactory
 from hierfl.link.roster import ChildRecord, ChildRoster
 from hierfl.link.traffic import TrafficDirection, TrafficLedger
 from hierfl.link.vote_counts import VoteCounts, VoteLedger
+from hierfl.link.vote_warnings import VoteFinding, describe_bypassed_strategy, judge_gradient_votes
 from hierfl.membership.states import MemberStanding
 from hierfl.units import format_latency, join_names
 
@@ -38,6 +40,9 @@ REVIEW_INTERVAL_S = 0.2
 
 MAX_COUNTING_S = 0.02
 """Seconds after which a decision lets the event loop run before its next tensor."""
+
+MAX_DEPARTURES = 2
+"""A node may leave early, and say what it has found before its reply."""
 
 
 @dataclass(eq=False)
@@ -54,6 +59,7 @@ class _Batch:
         is_counting: whether a decision is being computed.
         has_timer: whether a look at the missing nodes is planned.
         retry: the vote of the nodes that were lost from this one.
+        departures: those of the members that have left by saying so.
     """
 
     vote: ClusterVote
@@ -65,6 +71,7 @@ class _Batch:
     is_counting: bool = False
     has_timer: bool = False
     retry: _Batch | None = None
+    departures: list[pb.OptimizerDeparture] = field(default_factory=list)
 
 
 @dataclass(eq=False)
@@ -79,6 +86,7 @@ class _Seat:
         cast_at: when its last ballot has arrived.
         notice: a warning that it gets with its next answer.
         counts: its votes so far.
+        departures: how often it has said on this stream that it leaves.
     """
 
     child: ChildRecord
@@ -88,6 +96,7 @@ class _Seat:
     cast_at: float = 0.0
     notice: str = ""
     counts: VoteCounts = field(default_factory=VoteCounts)
+    departures: int = 0
 
 
 class VoteExchange:
@@ -103,6 +112,7 @@ class VoteExchange:
         step_timeout: the seconds for which a step waits for a node that the round can do without,
             or that is not connected when the vote begins.
         round_timeout: the seconds for which it waits for any other node.
+        per_model_strategy: the name of a strategy that votes would bypass; "" if there is none.
         ledger: counts the votes, and collects their warnings.
         float32_ledger: counts the bytes that the same gradients would have in float32.
     """
@@ -116,6 +126,7 @@ class VoteExchange:
     ) -> None:
         self.step_timeout = 30.0
         self.round_timeout = 600.0
+        self.per_model_strategy = ""
         self.ledger = VoteLedger()
         self.float32_ledger = TrafficLedger()
         self._roster = roster
@@ -205,6 +216,7 @@ class VoteExchange:
         batch = seat.batch
         if batch is None or not batch.vote.has_begun:
             seat.ticket = 0
+            seat.departures = 0
             if batch is not None:
                 batch.vote.ballots.pop(seat.name, None)
             return
@@ -235,6 +247,9 @@ class VoteExchange:
         if batch is not None:
             del batch.seats[seat.name]
             batch.vote.remove_member(seat.name)
+            if not batch.seats:
+                for line in judge_gradient_votes(batch.departures):
+                    self.ledger.warn_once(line)
         return batch
 
     # -- a step ----------------------------------------------------------------------------------
@@ -248,6 +263,9 @@ class VoteExchange:
             seat = self._seats[child][child.first_message_id] = _Seat(child, child.label)
             seat.notice = notice
             self.ledger.warn_once(notice)
+        if ballot.optimizer.HasField("departure"):
+            self._receive_departure(seat, ballot.optimizer.departure, size)
+            return
         if ballot.optimizer.ticket != seat.ticket:
             raise LinkError("a ballot without waiting for the answer to its last one")
         payload = sum(map(len, ballot.optimizer.tensors))
@@ -272,6 +290,19 @@ class VoteExchange:
             self.ledger.warn_once(f"{seat.name} abstains whenever its gradient is not finite")
         self._count_bytes(seat, "up", payload, size, values)
         self._advance(batch)
+
+    def _receive_departure(self, seat: _Seat, departure: pb.OptimizerDeparture, size: int) -> None:
+        seat.departures += 1
+        if seat.departures > MAX_DEPARTURES or size > frames.compute_frame_limit(0):
+            raise LinkError("too many or too long departures from its vote")
+        self._count_bytes(seat, "up", 0, size, 0)
+        for finding in VoteFinding:
+            if finding.name in departure.findings:
+                self.ledger.warn_once(finding.value)
+        if (batch := seat.batch) is not None:
+            batch.departures.append(departure)
+            self._vacate_seat(seat)
+            self._advance(batch)
 
     def _advance(self, batch: _Batch) -> None:
         """Answer the waiting ballots if that is possible, and otherwise look again later."""
@@ -302,11 +333,15 @@ class VoteExchange:
     def _begin(self, batch: _Batch) -> None:
         vote = batch.vote
         seats = [batch.seats[name] for name in vote.begin()]
-        if len(seats) == 1 and not seats[0].notice:
+        if len(seats) == 1 and not (seats[0].notice or batch.departures):
             seats[0].notice = (
                 f"{seats[0].name} votes alone, since no other node of its parent steps in the "
                 "same batch of train messages"
             )
+        if len(seats) > 1 and self.per_model_strategy:
+            problem = describe_bypassed_strategy(sanitize_peer_message(self.per_model_strategy))
+            self.ledger.warn_once(f"{problem}. Run the app without votes")
+        masks_zeros = all(one.child.revision >= frames.REVISION_WEIGHS_VOTES for one in seats)
         for position, seat in enumerate(seats):
             if seat.notice:
                 self.ledger.warn_once(seat.notice)
@@ -314,6 +349,7 @@ class VoteExchange:
             answer = pb.StepRequest(round=vote.round, step=1, devices=vote.size)
             answer.optimizer.voters = len(seats)
             answer.optimizer.position = position
+            answer.optimizer.masks_zeros = masks_zeros
             self._answer(seat, answer)
 
     def _count(self, batch: _Batch, step: ClosedStep, payloads: list[bytes]) -> None:

@@ -18,8 +18,6 @@ from hierfl.link.roster import ChildRecord, ExclusionLevel
 from hierfl.link.vote_channel import get_own_channel
 from hierfl.link.vote_exchange import VoteExchange
 
-_PRIVATE_STRATEGY_MARK = pb.Frame(has_private_strategy=True).SerializeToString()
-
 
 class VotingGrid(LinkGrid):
     """Tells a `VoteExchange` what happens on the streams. A subclass adds the arithmetic."""
@@ -28,6 +26,10 @@ class VotingGrid(LinkGrid):
 
     has_private_strategy = False
     """Whether the nodes below are told not to vote, because of differential privacy."""
+
+    weight_key = ""
+    per_model_strategy = ""
+    """The fields of `StrategyTraits`, which the nodes below are told."""
 
     @abstractmethod
     def make_tally(self, rule: str, layout: str) -> BallotTally:
@@ -39,9 +41,12 @@ class VotingGrid(LinkGrid):
         return VoteExchange(self.roster, self.make_tally, self._loop.call_later)
 
     def prepare_votes(self, messages: Sequence[Message], timeout: float, gather_s: float) -> None:
-        # An edge sends while it answers a message of its own parent, and passes the mark on.
-        if (channel := get_own_channel()) is not None and channel.privacy:
-            self.has_private_strategy = True
+        # An edge sends while it answers a message of its own parent, and passes the marks on.
+        if (channel := get_own_channel()) is not None:
+            self.has_private_strategy |= bool(channel.privacy)
+            self.weight_key = channel.strategy.weight_key
+            self.per_model_strategy = channel.strategy.per_model or self.per_model_strategy
+        self.votes.per_model_strategy = self.per_model_strategy
         if training := [message for message in messages if is_train_message(message)]:
             metadata = [message.metadata for message in training]
             batch = [(self.roster.of(one.dst_node_id), one.message_id) for one in metadata]
@@ -50,9 +55,13 @@ class VotingGrid(LinkGrid):
             self._loop.call(lambda: self.votes.open_vote(batch, round_, timeout, gather_s))
 
     def send(self, batch: MessageBatch) -> None:
-        if self.has_private_strategy:
+        marks = pb.Frame(has_private_strategy=self.has_private_strategy)
+        if self.weight_key or self.per_model_strategy:
+            marks.strategy.weight_key = self.weight_key
+            marks.strategy.per_model = self.per_model_strategy
+        if suffix := marks.SerializeToString():
             batch = [
-                (child, message_id, WireFrame(frame.data + _PRIVATE_STRATEGY_MARK, frame.payloads))
+                (child, message_id, WireFrame(frame.data + suffix, frame.payloads))
                 for child, message_id, frame in batch
             ]
         super().send(batch)

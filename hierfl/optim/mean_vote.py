@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import lru_cache
 from typing import Any, TypeVar
 from weakref import ref
 
@@ -24,19 +23,16 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from hierfl.codecs.tensor_signs import TensorSignsCodec
 from hierfl.errors import RunFailed
-from hierfl.link.vote_channel import VoteChannel, find_vote_channel
+from hierfl.link.vote_channel import VoteChannel, VotePlace, find_vote_channel
 from hierfl.optim import tensor_bits, voter
 from hierfl.optim.sign_sgd import SignSGD
-from hierfl.optim.tensor_bits import view_as_real
+from hierfl.optim.tensor_bits import get_codec, view_as_real
 
 RULE = "mean"
 
 OptimizerT = TypeVar("OptimizerT", bound=Optimizer)
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
-
-_get_codec = lru_cache(maxsize=4096)(TensorSignsCodec)
 
 
 def vote(optimizer: OptimizerT) -> OptimizerT:
@@ -94,8 +90,8 @@ def _replace_gradients(optimizer: Optimizer, channel: VoteChannel) -> None:
     parameters = voter.list_parameters(optimizer)
     memory = voter.find_memory(channel)
 
-    def encode(parameter: Tensor, *place: object) -> bytes:
-        return _encode_gradient(parameter, memory.find_tensor(parameter))
+    def encode(parameter: Tensor, place: VotePlace, step: int) -> bytes:
+        return _encode_gradient(parameter, memory.find_tensor(parameter), place.masks_zeros)
 
     is_finite = voter.have_finite_gradients(parameters)
     decision = voter.cast_ballot(channel, RULE, parameters, encode, is_finite)
@@ -110,14 +106,15 @@ def _replace_gradients(optimizer: Optimizer, channel: VoteChannel) -> None:
             parameter.grad = None
 
 
-def _encode_gradient(parameter: Tensor, memory: voter.TensorMemory) -> bytes:
+def _encode_gradient(parameter: Tensor, memory: voter.TensorMemory, masks_zeros: bool) -> bytes:
     assert parameter.grad is not None
     gradient = view_as_real(parameter.grad)
     memory.is_sparse |= gradient.is_sparse
     if memory.residual is None:
         memory.residual = tensor_bits.make_float32_zeros(gradient)
     memory.residual = memory.residual.to(gradient.device).add_(gradient)
-    return tensor_bits.encode_residual(_get_codec(gradient.shape), memory.residual)
+    codec = get_codec(gradient.shape)
+    return tensor_bits.encode_residual(codec, memory.residual, masks_zeros=masks_zeros)
 
 
 def _decode_gradient(parameter: Tensor, payload: bytes, is_sparse: bool) -> None:
@@ -127,7 +124,7 @@ def _decode_gradient(parameter: Tensor, payload: bytes, is_sparse: bool) -> None
     if gradient is None or gradient.is_sparse or gradient.is_conj() or 0 in gradient.stride():
         gradient = torch.empty_like(parameter)
     target = view_as_real(gradient)
-    tensor_bits.decode_into(_get_codec(target.shape), payload, target)
+    tensor_bits.decode_into(get_codec(target.shape), payload, target)
     parameter.grad = gradient.to_sparse(1) if is_sparse else gradient
 
 

@@ -16,7 +16,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from hierfl.errors import PayloadError
+from hierfl.errors import PayloadError, RunFailed
 from hierfl.link import link_pb2 as pb
 from hierfl.link.vote_channel import VoteChannel, VotePlace
 from hierfl.numerics.layout import Layout
@@ -129,6 +129,9 @@ def cast_ballot(
         HierflError: if the node may not vote, the vote has failed, or the decision is malformed.
         VoteInterrupted: if the parent was lost.
     """
+    if channel.votes_on_weights:
+        problem = "an optimizer of hierfl.optim votes at each step, so --votes-per-round cannot"
+        channel.fail(RunFailed(problem, "Use only one of the two."))
     with channel.lock:
         if (place := channel.join_vote()) is None:
             return None

@@ -302,6 +302,9 @@ def encode_ballot(padding=b"", **fields):
     [
         ({"ticket": 0}, "without waiting"),
         ({"rule": "median"}, "unknown rule"),
+        ({"weight": float("nan")}, "the weight nan"),
+        ({"departure": {"findings": ["x" * (1 << 20)]}}, "too long"),
+        ({"tensors": [ONE + b"\0\2"]}, "spare bit"),
         ({"layout": ""}, "not described"),
         ({"layout": "[" * 9999}, "not JSON"),
         ({"tensors": [b"", b""]}, "2 tensors"),

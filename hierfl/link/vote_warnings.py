@@ -1,0 +1,80 @@
+"""The warnings about votes that do not suit an app.
+
+Only a node sees the app's code at work, so it tells its parent what it has found. The lines name
+no node: the same app runs on all, and the run prints each line once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import StrEnum
+
+from hierfl.link import link_pb2 as pb
+
+MIN_ROUNDED_STEPS = 6
+"""With fewer steps in a round, the rounding error of the last one costs about a point or more."""
+
+MAX_MISPLACED_WEIGHT = 0.1
+"""The total variation distance between the nodes' shares of the steps and of the examples."""
+
+
+class VoteFinding(StrEnum):
+    """What a node can find; `OptimizerDeparture.findings` has the names."""
+
+    NO_STEPS = (
+        "a node does not vote, since no torch.optim.Optimizer other than LBFGS has stepped in its "
+        "process during its last train message"
+    )
+    NOT_IN_REPLY = (
+        "a node does not vote, since its reply holds none of its trained parameters as they are, "
+        "but perhaps differences or one flat vector. Reply with the weights, or leave out "
+        "--votes-per-round"
+    )
+    NOT_FROM_MESSAGE = (
+        "a node does not vote, since no parameter of its reply began as the message's array of the "
+        "same name. Load the server's model before training"
+    )
+    FEWER_STEPS_THAN_VOTES = (
+        "a node does not vote, since it needs more steps in a round than there are votes. Lower "
+        "--votes-per-round, or train longer in a round"
+    )
+    NOT_FINITE = "a node has left its vote, since its weights are not finite. Lower the rate"
+    REPLY_CHANGED = (
+        "parameters have voted that a node's last reply held, but its new one does not. If they "
+        "are personal, train the models in the same order in each round"
+    )
+    PERSONAL_WEIGHTS = (
+        "weights that are not in the reply take part in --vote, so personal layers learn from the "
+        "whole cluster. Use --votes-per-round 8 instead, which leaves them alone"
+    )
+    GROWING_RESIDUAL = (
+        "the rounding error of --vote keeps growing, so training may diverge. Lower the momentum "
+        "or the rate, or use --votes-per-round 8 instead"
+    )
+
+
+def describe_bypassed_strategy(strategy: str) -> str:
+    """Return why votes do not suit a strategy that needs each node's own model."""
+    return (
+        f"{strategy} judges each node by its own model, but a vote first mixes a bad or unusual "
+        "node into its neighbours"
+    )
+
+
+def judge_gradient_votes(departures: Sequence[pb.OptimizerDeparture]) -> Iterator[str]:
+    """Yield the warnings about a round of `--vote` that need the figures of all its nodes."""
+    steps = [one.steps for one in departures]
+    if any(one.has_rounded for one in departures) and max(steps) < MIN_ROUNDED_STEPS:
+        yield (
+            f"rounds have too few steps for --vote, fewer than {MIN_ROUNDED_STEPS}: the rounding "
+            "error of the last one is lost. Train longer in a round, or use --compress instead"
+        )
+    total_steps = sum(steps)
+    total_weight = sum(one.weight for one in departures)
+    if total_steps and total_weight:
+        gaps = [abs(one.steps / total_steps - one.weight / total_weight) for one in departures]
+        if sum(gaps) / 2 > MAX_MISPLACED_WEIGHT:
+            yield (
+                "--vote gives each node's steps the same weight, but their numbers do not follow "
+                "the nodes' num-examples. Use --votes-per-round 8 instead, which weights the nodes"
+            )
