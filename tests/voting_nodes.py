@@ -5,14 +5,16 @@ from __future__ import annotations
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import torch
-from flwr.app import ConfigRecord, Message, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from torch import nn
 
 import hierfl
 from hierfl.link.loop import LinkLoop
+from hierfl.optim.step_watcher import report_all_steps
 
 LIMIT_S = 60
 
@@ -56,7 +58,16 @@ class VotingCluster:
 
 
 @contextmanager
-def open_cluster(train, names="abc", *, absent="", mods=(), grid_class=None, **options):
+def open_cluster(
+    train,
+    names="abc",
+    *,
+    absent="",
+    mods=(),
+    grid_class=None,
+    cluster_class=VotingCluster,
+    **options,
+):
     """Yield a cluster whose nodes call `train(name)`; the caller plays the `absent` ones."""
 
     def serve(client):
@@ -67,7 +78,7 @@ def open_cluster(train, names="abc", *, absent="", mods=(), grid_class=None, **o
     with LinkLoop() as loop:
         grid = (grid_class or hierfl.LinkGrid)("127.0.0.1:0", [*names], loop=loop, **options)
         with grid:
-            cluster = VotingCluster(grid, grid.open())
+            cluster = cluster_class(grid, grid.open())
             for name in sorted({*names} - {*absent}):
                 app = cluster.make_app(name, train, mods)
                 client = hierfl.LinkClient(cluster.address, name, app, loop=loop, patience=10)
@@ -149,3 +160,70 @@ def imitate_mean_votes(make_optimizer, steps, abstains=()):
         optimizer.step()
         results |= dict.fromkeys(present, flatten_weights(net))
     return results
+
+
+def imitate_weight_votes(
+    make_optimizer, steps, examples, votes, shared=slice(None), prepare=lambda name, net: None
+):
+    """Return each node's `state_dict` after a round in which its `shared` parameters vote."""
+    nets = {name: make_net() for name in steps}
+    for name, net in nets.items():
+        prepare(name, net)
+    optimizers = {name: make_optimizer(net.parameters()) for name, net in nets.items()}
+    anchors = [parameter.detach() for parameter in make_net().parameters()][shared]
+    residuals = [*map(torch.zeros_like, anchors)]
+    total = sum(examples[name] for name in steps)
+    for part in range(votes + 1):
+        for name, count in steps.items():
+            own = range(count * part // (votes + 1), count * (part + 1) // (votes + 1))
+            run_steps(nets[name], optimizers[name], name, own)
+        if part == votes:
+            break
+        for index, (anchor, residual) in enumerate(zip(anchors, residuals, strict=True)):
+            weights = {name: [*net.parameters()][shared][index].data for name, net in nets.items()}
+            ballots = {name: send_one_bit(weights[name] - anchor) for name in nets}
+            residual.add_(sum(examples[name] / total * ballots[name] for name in nets))
+            decision = sum(send_one_bit(residual) for _ in range(3 if part == votes - 1 else 1))
+            anchor.add_(decision)
+            for name in nets:
+                weights[name] += decision - ballots[name]
+    return {name: net.state_dict() for name, net in nets.items()}
+
+
+class ModelCluster(VotingCluster):
+    """A cluster whose nodes get `model`, and answer it with a ClientApp's function."""
+
+    model = None
+
+    def make_app(self, name, train, mods=()):
+        app = ClientApp(mods=mods())
+        app.train()(partial(train, name))
+        return app
+
+    def train_model(self, names=None):
+        """Return the arrays of each node's reply, in a round without errors."""
+        self.results = {}
+        self.train(names, arrays=self.model)
+        assert not self.errors, self.errors
+        return self.results
+
+
+@contextmanager
+def open_model_cluster(
+    train, make_mod, examples, build=make_net, weight_key="num-examples", mods=(), **options
+):
+    """Yield a cluster whose nodes load the model, and reply with `train(name, net)`."""
+
+    def answer(name, message, context):
+        assert not context.state
+        net = build()
+        net.load_state_dict(message.content.pop("arrays").to_torch_state_dict())
+        state = cluster.results[name] = train(name, net)
+        metrics = MetricRecord({"num-examples": 1} | {weight_key: examples[name]})
+        content = RecordDict({"arrays": ArrayRecord(state), "metrics": metrics})
+        return Message(content, reply_to=message)
+
+    options |= {"mods": lambda: [make_mod(), *mods], "cluster_class": ModelCluster}
+    with report_all_steps(), open_cluster(answer, examples, **options) as cluster:
+        cluster.model = ArrayRecord(build().state_dict())
+        yield cluster

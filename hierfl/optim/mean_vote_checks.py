@@ -1,0 +1,99 @@
+"""Finds out at a node whether `--vote` suits the app; `hierfl.link.vote_warnings` has the lines."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from flwr.app import Context, Message, RecordDict
+
+from hierfl.flower.compression.arrays import NUMPY_STYPE, count_coordinates, list_arrays
+from hierfl.flower.compression.flat.mod import ClientAppHandler
+from hierfl.link import link_pb2 as pb
+from hierfl.link.vote_channel import VoteChannel, find_vote_channel
+from hierfl.link.vote_warnings import VoteFinding
+from hierfl.optim import step_watcher, voter
+from hierfl.optim.step_watcher import StepWatcher, WatchedParameter
+
+MAX_RESIDUAL_GROWTH = 50
+"""A LeNet's residual grows about tenfold when it leaves its first plateau, and then no more."""
+
+
+class _ResidualWatcher(StepWatcher):
+    """Notes the norm of each parameter's residual after its first ballot."""
+
+    def __init__(self, channel: VoteChannel, request: RecordDict) -> None:
+        super().__init__(channel, request)
+        self.first_norms: dict[WatchedParameter, float] = {}
+
+    def handle_step(self, parameters: tuple[WatchedParameter, ...]) -> None:
+        for parameter in parameters:
+            if parameter not in self.first_norms:
+                norm = self.measure_residual(parameter)
+                if norm is not None:
+                    self.first_norms[parameter] = norm
+
+    def measure_residual(self, parameter: WatchedParameter) -> float | None:
+        """Return the norm of a parameter's residual; None if it has been in no ballot."""
+        residual = voter.find_memory(self.channel).find_tensor(parameter.tensor).residual
+        return None if residual is None else float(torch.linalg.vector_norm(residual))
+
+
+class MeanVoteChecker:
+    """A Flower mod that tells the parent, before each train reply, how the node has voted.
+
+    It needs `report_all_steps`, and serves one node.
+    """
+
+    def __init__(self) -> None:
+        self._first_norm = 0.0
+        self._largest_norm = 0.0  # at the end of a message
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppHandler) -> Message:
+        channel = find_vote_channel()
+        if channel is None:
+            return call_next(message, context)
+        watcher = _ResidualWatcher(channel, message.content)
+        with watcher.watch_steps():
+            reply = call_next(message, context)
+        channel.raise_if_failed()
+        if watcher.first_norms and isinstance(reply, Message) and reply.has_content():
+            channel.leave_vote(self._describe_votes(watcher, reply.content))
+        return reply
+
+    def _describe_votes(
+        self, watcher: _ResidualWatcher, reply: RecordDict
+    ) -> pb.OptimizerDeparture:
+        voted = [*watcher.first_norms]
+        norm = math.hypot(*(watcher.measure_residual(one) or 0 for one in voted))
+        departure = pb.OptimizerDeparture(
+            steps=max(one.steps for one in voted),
+            weight=step_watcher.read_reply_weight(reply, watcher.channel.strategy.weight_key),
+            has_rounded=norm > 0,
+        )
+        if _has_personal_weights(voted, reply):
+            departure.findings.append(VoteFinding.PERSONAL_WEIGHTS.name)
+        self._first_norm = self._first_norm or math.hypot(*watcher.first_norms.values())
+        if self._keeps_growing(norm):
+            departure.findings.append(VoteFinding.GROWING_RESIDUAL.name)
+        self._largest_norm = max(self._largest_norm, norm)
+        return departure
+
+    def _keeps_growing(self, norm: float) -> bool:
+        """Return whether the residual is far above its first size, and has grown before."""
+        if not self._first_norm:
+            return False
+        has_grown_again = self._first_norm < self._largest_norm < norm
+        limit = MAX_RESIDUAL_GROWTH if has_grown_again else MAX_RESIDUAL_GROWTH**2
+        return norm > limit * self._first_norm
+
+
+def _has_personal_weights(voted: list[WatchedParameter], reply: RecordDict) -> bool:
+    """Return whether the reply lacks some parameters, and cannot have their differences either."""
+    arrays = list_arrays(reply).values()
+    if sum(map(count_coordinates, arrays)) < sum(one.tensor.numel() for one in voted):
+        return True
+    if any(one.stype != NUMPY_STYPE for one in arrays):  # the app's own mod has compressed them
+        return False
+    held = step_watcher.name_held_parameters(voted, step_watcher.list_float_arrays(reply))
+    return 0 < len(held) < len(voted)

@@ -1,0 +1,210 @@
+"""Watches which parameters an app's optimizers train, and finds them among a message's arrays.
+
+An optimizer knows no names, and a message no tensors. So they are matched by their values.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from flwr.app import RecordDict
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from hierfl.flower.compression.arrays import NUMPY_STYPE, read_floats, read_shape_and_dtype
+from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
+from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
+from hierfl.link.cluster_vote import MAX_NODE_WEIGHT
+from hierfl.link.vote_channel import VoteChannel, find_vote_channel
+from hierfl.optim import voter
+from hierfl.optim.tensor_bits import view_as_real
+
+MAX_WATCHED_MODELS = 8
+"""A watched tensor lives until the reply, and meta-learning copies its model without end."""
+
+
+class NamedArray(NamedTuple):
+    """An array of a message; complex numbers are a last axis of length 2."""
+
+    name: str
+    values: NDArray[Any]
+
+
+@dataclass(eq=False)
+class WatchedParameter:
+    """A parameter of an optimizer that has stepped.
+
+    Attributes:
+        key: its shape, and how many of that shape came before it. An app builds its model anew for
+            each message, and this key is what stays.
+        tensor: the parameter.
+        steps: the steps in which it was not frozen.
+    """
+
+    key: str
+    tensor: Tensor
+    steps: int = 0
+
+
+class StepWatcher:
+    """Follows the optimizers during one train message. A subclass acts on what it sees.
+
+    Args:
+        channel: that of the message.
+        request: the message's content, before the app gets it.
+
+    Attributes:
+        channel: see above.
+        request_arrays: the message's arrays of floats.
+    """
+
+    def __init__(self, channel: VoteChannel, request: RecordDict) -> None:
+        self.channel = channel
+        self.request_arrays = list_float_arrays(request)
+        self._request_shapes = Counter(one.values.shape for one in self.request_arrays)
+        self._watched_shapes = Counter[tuple[int, ...]]()
+        self._parameters: dict[Tensor, WatchedParameter] = {}
+        self._is_in_step = False
+
+    def handle_parameter(self, parameter: WatchedParameter) -> None:
+        """Is called before the first step of a parameter's optimizer."""
+
+    def handle_step(self, parameters: tuple[WatchedParameter, ...]) -> None:
+        """Is called right after a step, with those of its parameters that are not frozen."""
+
+    def list_trained_parameters(self) -> list[WatchedParameter]:
+        """Return the parameters that were in a step, in the order of their appearance."""
+        return [one for one in self._parameters.values() if one.steps]
+
+    @contextmanager
+    def watch_steps(self) -> Iterator[None]:
+        """Get the message's steps within the block, if `report_all_steps` is active."""
+        _watchers[self.channel] = self
+        try:
+            yield
+        finally:
+            del _watchers[self.channel]
+
+    def open_step(self, optimizer: Optimizer) -> None:
+        """Note an optimizer's new parameters, before its step."""
+        self._is_in_step = True
+        for tensor in voter.list_parameters(optimizer):
+            if tensor in self._parameters or is_lazy(tensor) or tensor.layout != torch.strided:
+                continue
+            shape = tuple(view_as_real(tensor).shape)
+            number = self._watched_shapes[shape]
+            if tensor.numel() and number < MAX_WATCHED_MODELS * max(self._request_shapes[shape], 1):
+                self._watched_shapes[shape] += 1
+                self._parameters[tensor] = WatchedParameter(f"{shape} {number}", tensor)
+                self.handle_parameter(self._parameters[tensor])
+
+    def close_step(self, optimizer: Optimizer) -> None:
+        """Count a step, but not that of a wrapper or a subclass around a step that has counted."""
+        if not self._is_in_step:
+            return
+        self._is_in_step = False
+        watched = map(self._parameters.get, voter.list_parameters(optimizer))
+        # Master weights get their `grad` by assignment, and need not require one.
+        parameters = tuple(
+            one
+            for one in watched
+            if one and (one.tensor.requires_grad or voter.has_gradient(one.tensor))
+        )
+        for parameter in parameters:
+            parameter.steps += 1
+        self.handle_step(parameters)
+
+
+_watchers: dict[VoteChannel, StepWatcher] = {}
+
+
+@contextmanager
+def report_all_steps() -> Iterator[None]:
+    """Within the block, show each optimizer's steps to the watcher of the train message."""
+    with (
+        register_optimizer_step_pre_hook(_open_step),
+        register_optimizer_step_post_hook(_close_step),
+    ):
+        yield
+
+
+def _find_watcher(optimizer: Optimizer) -> StepWatcher | None:
+    # LBFGS estimates the curvature from its own moves, so nothing else may move its weights.
+    if isinstance(optimizer, torch.optim.LBFGS):
+        return None
+    channel = find_vote_channel()
+    return None if channel is None else _watchers.get(channel)
+
+
+@voter.exclude_from_compilation
+def _open_step(optimizer: Optimizer, *arguments: object) -> None:
+    if (watcher := _find_watcher(optimizer)) is not None:
+        with watcher.channel.lock:
+            watcher.open_step(optimizer)
+
+
+@voter.exclude_from_compilation
+def _close_step(optimizer: Optimizer, *arguments: object) -> None:
+    if (watcher := _find_watcher(optimizer)) is not None:
+        with watcher.channel.lock:
+            watcher.close_step(optimizer)
+
+
+# -- what a message holds ------------------------------------------------------------------------
+
+
+def list_float_arrays(content: RecordDict) -> list[NamedArray]:
+    """Return the arrays that could be weights, from all records; real ones are not copied."""
+    found = []
+    for record in content.array_records.values():
+        for name, array in record.items():
+            values = read_floats(array)
+            if array.stype == NUMPY_STYPE and read_shape_and_dtype(array)[1].startswith("complex"):
+                values = torch.view_as_real(torch.tensor(array.numpy())).numpy()
+            if values is not None:
+                found.append(NamedArray(name, values))
+    return found
+
+
+def name_held_parameters(
+    parameters: Sequence[WatchedParameter], arrays: Sequence[NamedArray]
+) -> dict[WatchedParameter, str]:
+    """Return, for each parameter that equals an array in that array's dtype, the array's name."""
+    names = defaultdict(list)
+    for name, values in arrays:
+        names[_fingerprint_array(values)].append(name)
+    held = {}
+    for dtype in dict.fromkeys(one.values.dtype for one in arrays):
+        for parameter in [one for one in parameters if one not in held]:
+            values = view_as_real(parameter.tensor).cpu().to(getattr(torch, dtype.name)).numpy()
+            if candidates := names[_fingerprint_array(values)]:
+                held[parameter] = candidates.pop(0)
+    return held
+
+
+def _fingerprint_array(values: NDArray[Any]) -> tuple[object, ...]:
+    return values.shape, values.dtype, zlib.crc32(values.ravel().data)
+
+
+def read_reply_weight(reply: RecordDict, weight_key: str) -> float:
+    """Return the weight that a strategy with this `weighted_by_key` gives a reply; else 1."""
+    records = reply.metric_records
+    if "fitres.num_examples" in records:
+        weight_key = OLDER_WEIGHT_KEY
+    for record in records.values():
+        weight = record.get(weight_key or DEFAULT_WEIGHT_KEY)
+        if isinstance(weight, int | float) and 0 <= weight <= MAX_NODE_WEIGHT:
+            return float(weight)
+    return 1.0
