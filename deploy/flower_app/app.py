@@ -381,6 +381,8 @@ def _describe_edge_mode(app: App, tree: Tree) -> str:
 
 
 def _describe_votes(app: App) -> str:
+    if app.votes_per_round:
+        return f"{app.votes_per_round} per round on the weights, among the devices of a parent"
     if app.vote:
         return "at each step of a PyTorch optimizer, among the devices of a parent"
     return "none, unless the app's code asks for them"

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, field
-from importlib.util import find_spec
 from pathlib import Path
 
 from flwr.app import Context, Error, Message, RecordDict
@@ -26,8 +24,8 @@ from hierfl.deploy.flower_app.app import (
 )
 from hierfl.deploy.flower_app.attendance import PLACEMENT_KEY, PlacementNotice, pop_record
 from hierfl.deploy.flower_app.device_state import DeviceStateKeeper
+from hierfl.deploy.flower_app.device_votes import add_vote_mods, enable_votes
 from hierfl.deploy.flower_app.state_records import STAMP_KEY, MessageStamp
-from hierfl.errors import ConfigError
 from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges.node_metrics import NODE_METRICS_KEY
 from hierfl.flower.mod import onebit
@@ -190,18 +188,6 @@ class _AppDevice:
         )
 
 
-def _enable_votes(config: Config) -> AbstractContextManager[None]:
-    """Return a context in which all optimizers vote, if the topology says so."""
-    if not (config.app and config.app.vote):
-        return nullcontext()
-    if find_spec("torch") is None:
-        problem = "only PyTorch's optimizers vote, and PyTorch is not installed"
-        raise ConfigError("app.vote", problem, "Leave out this key, or --vote.")
-    from hierfl.optim.mean_vote import vote_with_all_optimizers
-
-    return vote_with_all_optimizers()
-
-
 def run_app_device(
     config: Config,
     name: str | Sequence[str],
@@ -226,6 +212,7 @@ def run_app_device(
     for line in flower_app.warnings:
         log.warning("%s", line)
     app = load_app_component(flower_app.client_reference, "clientapp", ClientApp, flower_app.folder)
+    app = add_vote_mods(config, app)
     fingerprint = fingerprint_app(config, flower_app).to_text()
     compresses = bool(config.app and (config.app.compress or config.app.one_bit))
     node_ids = assign_node_ids(config.tree)
@@ -256,7 +243,7 @@ def run_app_device(
 
     cost_reporter = CostReporter(config, names, send_costs)
     clients = {name: make_client(name) for name in names}
-    with cost_reporter, _enable_votes(config):
+    with cost_reporter, enable_votes(config):
         for _ in serve_clients(clients.values()):
             pass
     for device in devices:

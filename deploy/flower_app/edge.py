@@ -31,7 +31,7 @@ from hierfl.flower.edges.bundle import unpack_replies
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import create_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
-from hierfl.flower.strategy_checks import check_dp_sample_size
+from hierfl.flower.strategy_checks import check_dp_sample_size, refuse_robust_strategy
 from hierfl.learning.runtime.torch_settings import configure_torch_for_app
 from hierfl.link import link_pb2 as pb
 from hierfl.link.app_messages import find_server_round, is_train_message
@@ -104,6 +104,8 @@ class AppEdgeProcess(EdgeShell):
         strategy = self._create_strategy(downstream["least"] or len(downstream["children"]))
         if config.failover is not None:
             check_dp_sample_size(strategy, count_needed_children(config, self._name))
+        if self._app_section.votes_per_round:
+            refuse_robust_strategy(strategy)
         wait_for_address(downstream["address"])
 
         self._started_at = time.monotonic()

@@ -16,7 +16,8 @@ from hierfl.cloud.views.base import (
     Waiting,
 )
 from hierfl.config import CLOUD
-from hierfl.deploy.flower_app.votes import NO_VOTES_WARNING
+from hierfl.deploy.flower_app.votes import NO_VOTES_WARNINGS
+from hierfl.link.vote_counts import read_vote_counts
 from hierfl.telemetry.progress import DeviceStates, VotesCounted
 
 log = logging.getLogger(__name__)
@@ -41,11 +42,12 @@ class NodeProblemPrinter(View):
     """A view that prints which nodes are missing and which devices have problems.
 
     Args:
-        expects_votes: whether a first round without any vote is a problem.
+        vote_key: see `App.vote_key`.
     """
 
-    def __init__(self, expects_votes: bool = False) -> None:
-        self._expects_votes = expects_votes
+    def __init__(self, vote_key: str = "") -> None:
+        self._vote_key = vote_key
+        self._printed_warnings: set[str] = set()
         self._printed_problems: dict[str, set[tuple[str, str]]] = {}
 
     def handle(self, event: Event) -> None:
@@ -54,13 +56,17 @@ class NodeProblemPrinter(View):
             case Waiting(line) | Problem(line):
                 print_and_log(line)
             case RoundEvaluated(metrics) if metrics.round == 1 and not metrics.optimizer_votes:
-                if self._expects_votes and metrics.quorum:  # else all nodes have failed
+                if self._vote_key == "app.vote" and metrics.quorum:  # else all nodes have failed
                     print_and_log("warning: no optimizer has voted in round 1")
-            case RunFinished(summary) if self._expects_votes and not summary.optimizer_votes:
-                print_and_log(NO_VOTES_WARNING)
+            case RunFinished(summary) if self._vote_key:
+                if not read_vote_counts(summary.optimizer_votes).steps:
+                    print_and_log(NO_VOTES_WARNINGS[self._vote_key])
             case EdgeProgress(parent, VotesCounted(warnings=lines)):
                 # The cloud has logged those of its own votes already.
                 for line in lines:
+                    if line in self._printed_warnings:  # all edges find the same faults of an app
+                        continue
+                    self._printed_warnings.add(line)
                     if parent != CLOUD:
                         print_and_log(f"warning: {parent}: {line}")
                     elif not is_stderr_same_as_stdout():

@@ -147,7 +147,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     grid.strategy_interceptor = interceptor
     notice = ResumeNotice(journal, rounds, print_and_log)
     grid.before_sending = notice.announce
-    state.add_views(rounds, NodeProblemPrinter(expects_votes=bool(config.app and config.app.vote)))
+    state.add_views(rounds, NodeProblemPrinter(interceptor.vote_key))
     with (
         closing(journal),
         observers.maintain_status_files(),
@@ -304,7 +304,7 @@ def _make_interceptor(
         hold_nodes=grid.hold_nodes if members.minimum else None,
         count_placed_devices=lambda node: members.count_devices(grid.names[node]),
         on_strategy=grid.note_strategy,
-        has_votes=bool(config.app and config.app.vote),
+        vote_key=config.app.vote_key if config.app else "",
     )
     if config.app is not None and edge_grid is not None:
         interceptor.edge_mode = edge_grid

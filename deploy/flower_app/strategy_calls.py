@@ -30,6 +30,7 @@ from hierfl.flower.strategy_checks import (
     lower_min_nodes,
     needs_device_replies,
     needs_only_mean,
+    refuse_robust_strategy,
     unwrap_strategy,
 )
 from hierfl.link.app_messages import STRATEGY_PRIVACY, find_privacy_mechanism
@@ -83,8 +84,8 @@ class StrategyInterceptor:
         count_placed_devices: returns the devices at the child with a node id, if they can move.
         edge_mode: chooses between the edges and the devices as nodes; None: there is no choice.
         on_strategy: gets each strategy before it makes messages.
-        has_votes: whether the topology has `app.vote`.
         final_model: receives the arrays that strategies return.
+        vote_key: see `App.vote_key`.
     """
 
     devices: Mapping[int, int]
@@ -96,9 +97,9 @@ class StrategyInterceptor:
     count_placed_devices: Callable[[int], int | None] = lambda node_id: None
     edge_mode: EdgeModeChooser | None = None
     on_strategy: Callable[[Strategy], None] = lambda strategy: None
-    has_votes: bool = False
     final_model: FinalModel = field(default_factory=FinalModel)
     _open_starts: int = 0  # a wrapper's or subclass's `start` calls another one
+    vote_key: str = ""
     _warned: set[str] = field(default_factory=set)
     _looping_strategy: object = None  # the one that Flower's own `start` runs
 
@@ -147,6 +148,8 @@ class StrategyInterceptor:
         self.on_strategy(strategy)
         if has_differential_privacy(strategy):
             self._refuse_votes(STRATEGY_PRIVACY)
+        if self.vote_key == "app.votes_per_round":
+            refuse_robust_strategy(strategy)
         if self.edge_mode is not None and (is_older or needs_device_replies(strategy)):
             self.edge_mode.prefer_relay()
         self._cap_min_nodes(strategy)
@@ -169,9 +172,9 @@ class StrategyInterceptor:
         return requests
 
     def _refuse_votes(self, privacy: str) -> None:
-        """End a run with `app.vote` at once; its nodes would refuse only at their first step."""
-        if self.has_votes:
-            raise ConfigError("app.vote", describe_bypassed_privacy(privacy), PRIVACY_HINT)
+        """End a run with votes at once; its nodes would refuse only at their first step."""
+        if self.vote_key:
+            raise ConfigError(self.vote_key, describe_bypassed_privacy(privacy), PRIVACY_HINT)
 
     def _count_devices(self, node_id: int) -> int:
         if self._is_relaying:

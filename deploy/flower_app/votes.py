@@ -14,10 +14,17 @@ from hierfl.telemetry.progress import VotesCounted
 
 REPORT_INTERVAL_S = 2.0
 
-NO_VOTES_WARNING = (
-    "warning: no optimizer has voted, so --vote (app.vote) had no effect. It needs a "
-    "torch.optim.Optimizer that steps in the node's own process, during a train message."
-)
+NO_VOTES_WARNINGS = {
+    "app.vote": (
+        "warning: no optimizer has voted, so --vote (app.vote) had no effect. It needs a "
+        "torch.optim.Optimizer that steps in the node's own process, during a train message."
+    ),
+    "app.votes_per_round": (
+        "warning: no node has voted, so --votes-per-round (app.votes_per_round) had no effect. A "
+        "vote needs two nodes of one parent, after their first train message."
+    ),
+}
+"""By the key that asks for votes."""
 
 
 def set_vote_timeouts(grid: VotingGrid, config: Config) -> None:

@@ -131,16 +131,24 @@ def run(
         typer.Option(
             "--vote",
             help="At each step of a PyTorch optimizer, the nodes of an edge average their"
-            " gradients, at one bit per weight. For a fast local network.",
+            " gradients, at one bit per weight. For a fast local network; try"
+            " --votes-per-round first.",
         ),
     ] = False,
     resume: Annotated[bool, typer.Option("--resume", help="Continue the run in --out.")] = False,
+    votes_per_round: Annotated[
+        int | None,
+        make_count_option(
+            "So many times in a round, the nodes of an edge average the change of their PyTorch"
+            " weights, at one bit per weight. For long rounds on data that differ; try 8."
+        ),
+    ] = None,
 ) -> None:
     """Run an unchanged Flower app on this machine, over hierfl's link.
 
     Example: hierfl flower run my-app --nodes 10 --run-config num-server-rounds=50
 
-    Example: hierfl flower run my-app --nodes 6 --edges 2 --vote --compress
+    Example: hierfl flower run my-app --nodes 6 --edges 2 --compress --votes-per-round 8
 
     Example: hierfl flower run my-app --nodes 100 --processes 0 --edges 2 --edge-mode relay
 
@@ -164,6 +172,8 @@ def run(
         sets = [*sets, "app.compress=true"]
     if vote:
         sets = [*sets, "app.vote=true"]
+    if votes_per_round:
+        sets = [*sets, f"app.votes_per_round={votes_per_round}"]
     if one_bit:
         sets = [*sets, "app.one_bit=true"]
     if exact_arrays:

@@ -130,6 +130,16 @@ CONFLICTS: dict[str, list[Conflict]] = {
             f.SHARED_PROCESSES,
             "they train in turn, and a vote needs them at the same time",
         ),
+        _not_built(
+            f.APP_WEIGHT_VOTES,
+            f.SHARED_PROCESSES,
+            "they train in turn, and a vote needs them at the same time",
+        ),
+        _impossible(
+            f.APP_VOTE,
+            f.APP_WEIGHT_VOTES,
+            "nodes that take each step together have nothing left to average",
+        ),
         _not_built(f.SPEEDS, f.APP, "a Flower app runs in real time"),
         _not_built(f.REPEAT, f.APP, "a Flower app has one run"),
         _not_built(f.MOBILITY, f.APP, "a Flower app has no fixed rounds"),

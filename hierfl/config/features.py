@@ -329,6 +329,11 @@ EDGE_STRATEGY = _make_feature(
 APP_VOTE = _make_feature(
     "`app.vote` (`--vote`)", lambda c: c.app and c.app.vote, {"app.vote": None}
 )
+APP_WEIGHT_VOTES = _make_feature(
+    "`app.votes_per_round` (`--votes-per-round`)",
+    lambda c: c.app and c.app.votes_per_round,
+    {"app.votes_per_round": None},
+)
 HOSTS = make_key_feature("hosts")
 SHARED_PROCESSES = _make_feature(
     "devices that share a process (`hosts`, `--processes`)",

@@ -634,6 +634,8 @@ class App(ConfigSection):
         exact_arrays: the names or positions of arrays that compression never rounds.
         vote: whether each PyTorch optimizer that steps during a train message gets the mean
             gradient of its cluster, at one bit per weight, as by `hierfl.optim.vote`.
+        votes_per_round: how often in a train message the nodes of an edge average the change of
+            their PyTorch weights, at one bit per weight; try 8. Null: never.
     """
 
     path: ConfigPath
@@ -646,12 +648,20 @@ class App(ConfigSection):
     one_bit: Bool | None = None
     exact_arrays: tuple[Int | NonEmptyText, ...] | None = None
     vote: Bool | None = None
+    votes_per_round: Annotated[Int, Field(ge=1)] | None = None
 
     @model_validator(mode="after")
     def _check_one_compression(self) -> App:
         if self.compress and self.one_bit:
             raise make_validation_error("should have either compress or one_bit, not both")
         return self
+
+    @property
+    def vote_key(self) -> str:
+        """The key that makes the nodes vote; "" if none does."""
+        if self.votes_per_round:
+            return "app.votes_per_round"
+        return "app.vote" if self.vote else ""
 
     @property
     def relays(self) -> bool:

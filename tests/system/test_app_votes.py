@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from tests.system.browser import chromium
 from tests.system.failover_site import WAIT_S, open_site
 from tests.system.flower_apps import OLDER, write_app
 from tests.system.harness import ENVIRONMENT, address, command, hierfl, metrics, started, summary
+from tests.system.regression_app import write_regression_app
 from tests.system.voting_app import APP, CLIENT_SCRIPT, SERVER_SCRIPT, STEPS, read_voters
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(2 * WAIT_S)]
@@ -161,20 +163,25 @@ def site(tmp_path):
         yield site
 
 
-def start_until_halt(site, keys="quorum: {heartbeat: 6}", edges=TWO_EDGES):
+def start_until_halt(site, keys="quorum: {heartbeat: 6}", edges=TWO_EDGES, votes="vote: true"):
     """Return when b has stopped before the third step of round 2, for which a waits."""
-    text = f"app: {{path: app, vote: true}}\ncloud: {{address: PORT}}\nedges: {edges}\n{keys}"
+    text = f"app: {{path: app, {votes}}}\ncloud: {{address: PORT}}\nedges: {edges}\n{keys}"
     site.configure(text, task=None)
     (site.folder / "halt-b").touch()
     site.start(*site.config.tree.roles)
     site.wait((site.folder / "halted-b").exists)
 
 
-def finish(site):
-    """Let b go on; return the final model."""
+def release_and_wait(site):
+    """Let b go on, and wait for the end of all nodes."""
     (site.folder / "halt-b").unlink()
     for name, process in site.running.items():
         assert process.wait(WAIT_S) == 0, site.read(f"{name}.log")
+
+
+def finish(site):
+    """Let b go on; return the final model."""
+    release_and_wait(site)
     return json.loads(site.read("model.json"))
 
 
@@ -251,3 +258,52 @@ def test_the_nodes_of_a_dead_edge_vote_at_another(site):
     site.kill("east")
     finish(site)
     assert read_voters(site.folder, "a", 3) == ["abcd"] * STEPS
+
+
+# -- faults among a few votes in each round ----------------------------------------------------
+
+
+def start_weight_votes(site, keys="quorum: {heartbeat: 6}"):
+    """Return when b has stopped after the second of its three votes in round 2."""
+    shutil.rmtree(site.folder / "app")
+    write_regression_app(site.folder, rounds=4)
+    start_until_halt(site, keys, votes="votes_per_round: 3, edge_mode: relay")
+
+
+def count_votes(site, name):
+    rows = read_node_table(site.run / "nodes.csv")
+    return {row.round: row.vote_steps for row in rows if row.node == name and row.vote_steps}
+
+
+@each_case
+def test_votes_on_weights_give_the_same_bits_after_all_nodes_were_killed(site):
+    start_weight_votes(site)
+    for name in site.config.tree.roles:  # parents first, so that no node finishes without b
+        site.kill(name)
+    site.start(*site.config.tree.roles)
+    release_and_wait(site)
+    options = ("--edges=2", "--edge-mode=relay", "--votes-per-round=3", "--out=calm")
+    assert hierfl(*RUN, *options, cwd=site.folder, timeout=WAIT_S).returncode == 0
+    file = summary(site.run)["model_file"]
+    assert (site.run / file).read_bytes() == (site.folder / "calm" / file).read_bytes()
+
+
+@each_case
+@pytest.mark.parametrize(
+    ("victim", "keys"),
+    [
+        ("b", "quorum: {heartbeat: 6}"),
+        ("b", "quorum: {devices: 0.5, step_timeout: 10}"),
+        ("east", "failover: {after: 5}\nquorum: {heartbeat: 6}"),
+    ],
+    ids=["restart", "quorum", "failover"],
+)
+def test_votes_on_weights_go_on_after_a_kill(site, victim, keys):
+    start_weight_votes(site, keys)
+    site.kill(victim)
+    stays_away = "devices" in keys
+    if victim == "b" and not stays_away:
+        site.start("b")
+    release_and_wait(site)
+    assert count_votes(site, "c")[4] == 3
+    assert count_votes(site, "b").get(4) == (None if stays_away else 3)

@@ -114,6 +114,7 @@ SETTINGS = {
     f.RELAYING_EDGES.name: ["app={path: some-app, edge_mode: relay, edge_rounds: 2}"],
     f.EDGE_STRATEGY.name: ["app={path: some-app, edge_mode: relay, edge_rounds: 2}"],
     f.APP_VOTE.name: ["app={path: some-app, vote: true}"],
+    f.APP_WEIGHT_VOTES.name: ["app={path: some-app, votes_per_round: 8}"],
     f.SHARED_PROCESSES.name: ["hosts={laptop: [east-0, east-1]}"],
     f.APP_WITHOUT_EDGES.name: ["app=some-app", "edges=[{name: a}, {name: b}]"],
     f.MEMORY.name: ["runtime=memory"],
