@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 import hierfl
 
-ROUNDS = 5
+ROUNDS = 16
 BATCH_SIZE = 32
 
 client = ClientApp()

@@ -1,23 +1,27 @@
-"""A Flower app's score as it is, with `--vote`, and with `SignSGD` as its optimizer.
+"""A Flower app's score as it is, with each kind of vote, and with `SignSGD` as its optimizer.
 
     python -m benchmarks.vote_quality [SETTING ...] [--seeds 3]
 
-Each cell is the mean and the standard deviation of real runs with 2 edges of 4 nodes.
+Each cell is the mean and the standard deviation of real runs with 2 edges of 4 nodes. Finished runs
+in --out are not repeated, so delete that folder after a change of the code.
 """
 
 from __future__ import annotations
 
 import argparse
-import shutil
+import sys
 import sysconfig
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from benchmarks._stored_results import Result, load_or_measure
 from benchmarks.onebit import load_images
+from hierfl.experiments.table_formats import format_markdown_table
 from tests.system.flower_apps import write_app
 from tests.system.harness import hierfl, summary
 
@@ -36,7 +40,12 @@ SETTINGS = {
 }
 """The parameter of the Dirichlet distribution by which each class is divided; None: IID."""
 
-WAYS = {"as it is": [], "`--vote`": ["--vote"], "`SignSGD`": ["--run-config=signs=true"]}
+WAYS = {
+    "plain": [],
+    "votes-per-round": ["--votes-per-round=8"],
+    "vote": ["--vote"],
+    "signsgd": ["--run-config=signs=true"],
+}
 
 
 def load_samples(model: str) -> tuple[Tensor, Tensor]:
@@ -81,34 +90,46 @@ def write_project(folder: Path, setting: str, seed: int) -> None:
         torch.save((inputs[rows], targets[rows]), folder / f"{name}.pt")
 
 
-def measure_scores(setting: str, seed: int) -> list[float]:
-    """Return the final score for each of `WAYS`."""
-    scores = []
+def measure_run(setting: str, way: str, seed: int) -> Result:
+    """Return a run's final `score`, and the `warnings` that it has printed."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         write_project(folder, setting, seed)
-        for options in WAYS.values():
-            command = ["flower", "run", "app", f"--nodes={NODES}", "--edges=2", "--out=run"]
-            done = hierfl(*command, *options, cwd=folder, timeout=TIMEOUT_S)
-            if done.returncode:
-                raise SystemExit(done.stderr)
-            scores.append(summary(folder / "run")["metrics"]["server_score"])
-            shutil.rmtree(folder / "run")
-    return scores
+        command = ["flower", "run", "app", f"--nodes={NODES}", "--edges=2", "--out=run"]
+        done = hierfl(*command, *WAYS[way], cwd=folder, timeout=TIMEOUT_S)
+        if done.returncode:
+            raise SystemExit(done.stderr)
+        warnings = [line for line in done.stdout.splitlines() if line.startswith("warning:")]
+        return {"score": summary(folder / "run")["metrics"]["server_score"], "warnings": warnings}
+
+
+def measure_cell(setting: str, way: str, seeds: int, out: Path) -> str:
+    """Return the mean and the deviation of the seeds' scores; print their warnings."""
+    scores = []
+    for seed in range(1, seeds + 1):
+        file = out / f"{setting}-{way}-{seed}.json"
+        run = load_or_measure(file, partial(measure_run, setting, way, seed))
+        scores.append(run["score"])
+        for line in run["warnings"]:
+            print(f"{file.stem}: {line}", file=sys.stderr)
+    digits = 2 if setting == "regression" else 1
+    mean = f"{np.mean(scores):.{digits}f}"
+    return f"{mean} ± {np.std(scores, ddof=1):.{digits}f}" if seeds > 1 else mean
 
 
 def main() -> None:
     """Print a table with a row for each setting."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("settings", nargs="*", default=[*SETTINGS], help=", ".join(SETTINGS))
+    parser.add_argument("--ways", nargs="+", choices=WAYS, default=[*WAYS])
     parser.add_argument("--seeds", type=int, default=3)
-    arguments = parser.parse_args()
-    print(f"| | {' | '.join(WAYS)} |\n| --- | --- | --- | --- |")
-    for setting in arguments.settings:
-        scores = np.array([measure_scores(setting, seed + 1) for seed in range(arguments.seeds)])
-        digits = 2 if setting == "regression" else 1
-        cells = (f"{one.mean():.{digits}f} ± {one.std(ddof=1):.{digits}f}" for one in scores.T)
-        print(f"| {setting} | {' | '.join(cells)} |", flush=True)
+    parser.add_argument("--out", type=Path, default=Path("runs/vote-quality"))
+    chosen = parser.parse_args()
+    rows = [
+        [setting, *(measure_cell(setting, way, chosen.seeds, chosen.out) for way in chosen.ways)]
+        for setting in chosen.settings
+    ]
+    print(format_markdown_table(["setting", *chosen.ways], rows))
 
 
 if __name__ == "__main__":
