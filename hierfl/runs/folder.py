@@ -28,6 +28,7 @@ from hierfl.process.replace_file import replace_file
 from hierfl.quoting import format_shell_command, quote_shell_path
 from hierfl.runs.code_record import record_code
 from hierfl.runs.earlier_results import has_results
+from hierfl.runs.failure import record_failure
 from hierfl.runs.locks import find_lock_holder, hold_lock
 from hierfl.runs.results import read_metrics
 from hierfl.runs.resume import (
@@ -122,7 +123,8 @@ def claim_run_folder(
                 messages += record_code(config, folder, resumes=resume and _has_rounds(folder))
             if out is None:
                 messages += _suggest_resuming_last_run(config, folder, one_node=resume)
-        yield folder, messages
+        with record_failure(folder):
+            yield folder, messages
 
 
 def record_resumed_code(config: Config, folder: Path) -> list[str]:
