@@ -69,8 +69,8 @@ RECENT_PAST_MODEL_FORMAT = 5
 0.4.0 would score plain rows with such a model.
 """
 
-APP_RUN_FORMAT = 6
-"""The format of the run folder of a Flower app; its settings have format 4.
+DECODED_REPLIES_FORMAT = 6
+"""The format of a Flower app's run folder from 0.6.0 to 0.9.0; its settings have format 4.
 
 Its journal has compressed replies decoded, which 0.5.0 would delete.
 """
@@ -78,9 +78,14 @@ Its journal has compressed replies decoded, which 0.5.0 would delete.
 OWN_CODE_FORMAT = 7
 """The format of runs with a user's loader or task, and of models whose classes are not sorted.
 
-Their settings have format 4. 0.7.0 would resume such a run with sorted classes. Runs and models
-share one series of numbers, so the next `RUN_FORMAT_VERSION` is 8, with steps from 4 that change
-nothing.
+Their settings have format 4. 0.7.0 would resume such a run with sorted classes.
+"""
+
+APP_RUN_FORMAT = 8
+"""The format of the run folder of a Flower app; its settings have format 4.
+
+Its journal has each array once, which 0.9.0 would take for damage. Runs and models share one series
+of numbers, so the next `RUN_FORMAT_VERSION` is 9, with steps from 4 that change nothing.
 """
 
 RawConfig = dict[str, Any]
@@ -289,13 +294,13 @@ def upgrade_config(tree: Mapping[str, Any], source: str = "") -> RawConfig:
     )
     if type(stored_format) is not int or stored_format < 1:
         raise ConfigError("format", f"should be the number of a format, got {stored_format!r:.60}")
-    if stored_format in (APP_RUN_FORMAT, OWN_CODE_FORMAT):
+    if stored_format in (DECODED_REPLIES_FORMAT, OWN_CODE_FORMAT, APP_RUN_FORMAT):
         stored_format = 4
     if stored_format > RUN_FORMAT_VERSION:
         raise IncompatibleReleaseError(
             source,
             f"has format {stored_format} of hierfl {release}; this is hierfl {__version__}, "
-            f"which reads formats up to {max(RUN_FORMAT_VERSION, OWN_CODE_FORMAT)}",
+            f"which reads formats up to {max(RUN_FORMAT_VERSION, APP_RUN_FORMAT)}",
             f"Install hierfl {release}.",
         )
     if steps := UPGRADE_STEPS[stored_format - 1 :]:
