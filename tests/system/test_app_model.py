@@ -104,7 +104,7 @@ def test_the_older_interface_has_a_model_that_no_release_misreads(tmp_path_facto
         assert f"Load {MODEL}" in type_in(line, 2)
         command = [former, "-m", "hierfl", *line.split()]
         done = subprocess.run(command, env=environment, capture_output=True, text=True)
-        assert done.returncode == 2 and "has no model" in done.stderr
+        assert done.returncode == 2 and "has format" in done.stderr
 
 
 def test_a_run_without_a_strategy_says_that_it_has_no_model():
