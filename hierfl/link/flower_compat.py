@@ -316,14 +316,24 @@ def frame_to_message(frame: WireFrame) -> Message:
 
 def count_payload_bytes(content: RecordDict) -> int:
     """Return how many bytes of a message's content are payload (see `hierfl.link.traffic`)."""
-    return sum(map(len, detach_payloads(content)[1]))
+    # Without `detach_payloads`: Flower's checks make a copy of the records slow.
+    size = 0
+    for record in content.values():
+        for value in record.values():
+            if isinstance(value, Array):
+                size += len(value.data)
+            elif isinstance(value, bytes):
+                size += len(value)
+            elif isinstance(value, list) and value and isinstance(value[0], bytes):
+                size += sum(len(item) for item in value if isinstance(item, bytes))
+    return size
 
 
 def _serialize_content(content: RecordDict) -> _SerializedContent:
-    rest, payloads = detach_payloads(content)
-    size = sum(map(len, payloads))
+    size = count_payload_bytes(content)
     # A large payload stays outside protobuf, which would copy it several times.
     if size > CHUNK_BYTES:
+        rest, payloads = detach_payloads(content)
         return _SerializedContent(content, content_to_bytes(rest), payloads, size)
     return _SerializedContent(content, content_to_bytes(content), (), size)
 
