@@ -164,7 +164,6 @@ class LinkClient:
         self._usage = usage
         self._asked_usage: UsageReporter | None = None  # `usage`, if the last welcome asked for it
         self._reply_costs: _MessageCosts | None = None  # of the last reply
-        self._parent_revision = 0
         self._work: asyncio.Future[Any] | None = None  # the last call in the serving thread
         self._open_stream: tuple[ChildStream, asyncio.AbstractEventLoop] | None = None
         # The others are the devices of a topology's own loop, and edges.

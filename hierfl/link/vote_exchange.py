@@ -216,6 +216,8 @@ class VoteExchange:
         batch = seat.batch
         if batch is None or not batch.vote.has_begun:
             seat.ticket = 0
+            if seat.departures and seat.counts.steps:
+                seat.notice = f"{seat.name} trains a round again, without the nodes that went on"
             seat.departures = 0
             if batch is not None:
                 batch.vote.ballots.pop(seat.name, None)
@@ -277,6 +279,8 @@ class VoteExchange:
         seat.cast_at = self._clock()
         if (batch := seat.batch) is None:
             self._count_bytes(seat, "up", payload, size, 0)
+            if seat.notice:
+                self.ledger.warn_once(seat.notice)
             self._answer(seat, pb.StepRequest())
             return
         if not batch.vote.ballots:
@@ -424,7 +428,8 @@ class VoteExchange:
                 self._vacate_seat(seat)
                 seat.notice = (
                     f"the vote of round {vote.round} went on without {seat.name} after "
-                    f"{format_latency(waited)}; any further steps of that node are alone"
+                    f"{format_latency(waited)}; any further steps of that node are alone. The "
+                    "timeouts of `quorum` set that time"
                 )
                 self.ledger.warn_once(seat.notice)
         missing = [name for name in missing if name in vote.members]

@@ -39,6 +39,14 @@ class VoteFinding(StrEnum):
         "--votes-per-round, or train longer in a round"
     )
     NOT_FINITE = "a node has left its vote, since its weights are not finite. Lower the rate"
+    NO_WEIGHT = (
+        "the replies have no metric num-examples, so all nodes have the same weight in a vote. If "
+        "your strategy weights them, add that metric, and use --votes-per-round"
+    )
+    STEP_UNDONE = (
+        "the app has undone a step, as meta-learning does, and a vote's result with it. That "
+        "biases the model towards some nodes: leave out --votes-per-round"
+    )
     REPLY_CHANGED = (
         "parameters have voted that a node's last reply held, but its new one does not. If they "
         "are personal, train the models in the same order in each round"
@@ -48,7 +56,7 @@ class VoteFinding(StrEnum):
         "whole cluster. Use --votes-per-round 8 instead, which leaves them alone"
     )
     GROWING_RESIDUAL = (
-        "the rounding error of --vote keeps growing, so training may diverge. Lower the momentum "
+        "the rounding error of --vote keeps growing. If the loss does too, lower the momentum "
         "or the rate, or use --votes-per-round 8 instead"
     )
 

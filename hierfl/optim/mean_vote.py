@@ -167,8 +167,7 @@ def _prepare_step(
     if isinstance(optimizer, torch.optim.LBFGS):
         problem = "LBFGS cannot vote, since it diverges without exact gradients"
         channel.fail(RunFailed(problem, "Let only other optimizers vote, with hierfl.optim.vote."))
-    if "noise_multiplier" in vars(optimizer):  # its noise would come after the ballot
-        channel.privacy = f"the differential privacy of {type(optimizer).__name__}"
+    voter.note_own_noise(optimizer, channel)
     if callable(closure := kwargs.get("closure")):
         return args, {**kwargs, "closure": _wrap_closure(optimizer, channel, closure)}
     for index, argument in enumerate(args):

@@ -66,11 +66,14 @@ class MeanVoteChecker:
     ) -> pb.OptimizerDeparture:
         voted = [*watcher.first_norms]
         norm = math.hypot(*(watcher.measure_residual(one) or 0 for one in voted))
+        weight = step_watcher.read_reply_weight(reply, watcher.channel.strategy.weight_key)
         departure = pb.OptimizerDeparture(
             steps=max(one.steps for one in voted),
-            weight=step_watcher.read_reply_weight(reply, watcher.channel.strategy.weight_key),
+            weight=weight,
             has_rounded=norm > 0,
         )
+        if weight is None:
+            departure.findings.append(VoteFinding.NO_WEIGHT.name)
         if _has_personal_weights(voted, reply):
             departure.findings.append(VoteFinding.PERSONAL_WEIGHTS.name)
         self._first_norm = self._first_norm or math.hypot(*watcher.first_norms.values())

@@ -50,12 +50,16 @@ class WatchedParameter:
         key: its shape, and how many of that shape came before it. An app builds its model anew for
             each message, and this key is what stays.
         tensor: the parameter.
+        began_at_zero: whether all its values were 0 before its first step.
         steps: the steps in which it was not frozen.
+        is_in_step: whether a step has begun that has not been counted.
     """
 
     key: str
     tensor: Tensor
+    began_at_zero: bool
     steps: int = 0
+    is_in_step: bool = False
 
 
 class StepWatcher:
@@ -76,10 +80,12 @@ class StepWatcher:
         self._request_shapes = Counter(one.values.shape for one in self.request_arrays)
         self._watched_shapes = Counter[tuple[int, ...]]()
         self._parameters: dict[Tensor, WatchedParameter] = {}
-        self._is_in_step = False
 
     def handle_parameter(self, parameter: WatchedParameter) -> None:
         """Is called before the first step of a parameter's optimizer."""
+
+    def prepare_step(self, parameters: Sequence[WatchedParameter]) -> None:
+        """Is called before a step, with its optimizer's parameters."""
 
     def handle_step(self, parameters: tuple[WatchedParameter, ...]) -> None:
         """Is called right after a step, with those of its parameters that are not frozen."""
@@ -98,8 +104,8 @@ class StepWatcher:
             del _watchers[self.channel]
 
     def open_step(self, optimizer: Optimizer) -> None:
-        """Note an optimizer's new parameters, before its step."""
-        self._is_in_step = True
+        """Note an optimizer's parameters, before its step."""
+        voter.note_own_noise(optimizer, self.channel)
         for tensor in voter.list_parameters(optimizer):
             if tensor in self._parameters or is_lazy(tensor) or tensor.layout != torch.strided:
                 continue
@@ -107,24 +113,28 @@ class StepWatcher:
             number = self._watched_shapes[shape]
             if tensor.numel() and number < MAX_WATCHED_MODELS * max(self._request_shapes[shape], 1):
                 self._watched_shapes[shape] += 1
-                self._parameters[tensor] = WatchedParameter(f"{shape} {number}", tensor)
-                self.handle_parameter(self._parameters[tensor])
+                parameter = WatchedParameter(f"{shape} {number}", tensor, not tensor.any())
+                self._parameters[tensor] = parameter
+                self.handle_parameter(parameter)
+        parameters = self._list_watched(optimizer)
+        for parameter in parameters:
+            parameter.is_in_step = True
+        self.prepare_step(parameters)
 
     def close_step(self, optimizer: Optimizer) -> None:
         """Count a step, but not that of a wrapper or a subclass around a step that has counted."""
-        if not self._is_in_step:
-            return
-        self._is_in_step = False
-        watched = map(self._parameters.get, voter.list_parameters(optimizer))
-        # Master weights get their `grad` by assignment, and need not require one.
-        parameters = tuple(
-            one
-            for one in watched
-            if one and (one.tensor.requires_grad or voter.has_gradient(one.tensor))
-        )
-        for parameter in parameters:
-            parameter.steps += 1
-        self.handle_step(parameters)
+        trained = []
+        for parameter in self._list_watched(optimizer):
+            # Master weights get their `grad` by assignment, and need not require one.
+            is_trained = parameter.tensor.requires_grad or voter.has_gradient(parameter.tensor)
+            if parameter.is_in_step and is_trained:
+                parameter.steps += 1
+                trained.append(parameter)
+            parameter.is_in_step = False
+        self.handle_step(tuple(trained))
+
+    def _list_watched(self, optimizer: Optimizer) -> list[WatchedParameter]:
+        return [*filter(None, map(self._parameters.get, voter.list_parameters(optimizer)))]
 
 
 _watchers: dict[VoteChannel, StepWatcher] = {}
@@ -191,6 +201,9 @@ def name_held_parameters(
             values = view_as_real(parameter.tensor).cpu().to(getattr(torch, dtype.name)).numpy()
             if candidates := names[_fingerprint_array(values)]:
                 held[parameter] = candidates.pop(0)
+    # A parameter that began at zero also equals its change, in a reply that has only differences.
+    if len(held) < len(parameters) <= len(arrays) and all(one.began_at_zero for one in held):
+        return {}
     return held
 
 
@@ -198,8 +211,8 @@ def _fingerprint_array(values: NDArray[Any]) -> tuple[object, ...]:
     return values.shape, values.dtype, zlib.crc32(values.ravel().data)
 
 
-def read_reply_weight(reply: RecordDict, weight_key: str) -> float:
-    """Return the weight that a strategy with this `weighted_by_key` gives a reply; else 1."""
+def read_reply_weight(reply: RecordDict, weight_key: str) -> float | None:
+    """Return the weight that a strategy with this `weighted_by_key` gives a reply, if any."""
     records = reply.metric_records
     if "fitres.num_examples" in records:
         weight_key = OLDER_WEIGHT_KEY
@@ -207,4 +220,4 @@ def read_reply_weight(reply: RecordDict, weight_key: str) -> float:
         weight = record.get(weight_key or DEFAULT_WEIGHT_KEY)
         if isinstance(weight, int | float) and 0 <= weight <= MAX_NODE_WEIGHT:
             return float(weight)
-    return 1.0
+    return None

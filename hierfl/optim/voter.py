@@ -108,6 +108,12 @@ def list_parameters(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
+def note_own_noise(optimizer: Optimizer, channel: VoteChannel) -> None:
+    """Forbid votes if an optimizer adds the noise of differential privacy within its step."""
+    if "noise_multiplier" in vars(optimizer):  # its noise would come after the ballot
+        channel.privacy = f"the differential privacy of {type(optimizer).__name__}"
+
+
 def cast_ballot(
     channel: VoteChannel,
     rule: str,

@@ -138,6 +138,31 @@ class _VotingTensor:
         self.decision = ()
 
 
+class _UndoCheck:
+    """Finds a step with a vote after which the app has gone back to its former weights."""
+
+    def __init__(self) -> None:
+        self.has_found_one = False
+        self._tensors: list[Tensor] = []
+        self._checksum = 0
+        self._has_moved = False
+
+    def note_before(self, tensors: list[Tensor]) -> None:
+        """Note the weights before such a step; the last two tensors stand for all."""
+        self._tensors = tensors[-2:]
+        self._checksum = tensor_bits.compute_checksum(self._tensors)
+
+    def note_after(self) -> None:
+        """Note whether the step and the vote have changed them."""
+        self._has_moved = tensor_bits.compute_checksum(self._tensors) != self._checksum
+
+    def compare_weights(self) -> None:
+        """Set `has_found_one` if, before the next step, they are back."""
+        if self._has_moved:
+            self._has_moved = False
+            self.has_found_one |= tensor_bits.compute_checksum(self._tensors) == self._checksum
+
+
 class WeightVoter(StepWatcher):
     """Votes during one train message, at the times that the facts of the last one suggest.
 
@@ -154,6 +179,11 @@ class WeightVoter(StepWatcher):
         self._step = 0
         self._tensors: dict[WatchedParameter, _VotingTensor] = {}
         self._voted: set[WatchedParameter] = set()
+        self._undo_check = _UndoCheck()
+        # Records without a voting array may differ from node to node.
+        names = {*facts.names.values()}
+        models = {key: one for key, one in request.array_records.items() if names & one.keys()}
+        self.request_arrays = step_watcher.list_float_arrays(RecordDict({**models}))
         self._free_positions = defaultdict(list)  # several records may have the same names
         for position, array in enumerate(self.request_arrays):
             self._free_positions[array.name].append(position)
@@ -187,6 +217,11 @@ class WeightVoter(StepWatcher):
                 self._tensors[parameter] = _VotingTensor(parameter, position, last_step, anchor)
                 return
 
+    def prepare_step(self, parameters: Sequence[WatchedParameter]) -> None:
+        self._undo_check.compare_weights()
+        if self._due_steps and self._step + 1 == self._due_steps[-1]:
+            self._undo_check.note_before([one.tensor for one in parameters if one in self._tensors])
+
     def handle_step(self, parameters: tuple[WatchedParameter, ...]) -> None:
         self._group_by_step.append(self._groups.setdefault(parameters, len(self._groups)))
         if not any(one.key in self._facts.names for one in parameters):
@@ -197,14 +232,14 @@ class WeightVoter(StepWatcher):
             self._due_steps.pop()
             self._vote()
             self._apply_decisions(parameters)
+            self._undo_check.note_after()
 
     def learn_facts(self, reply: RecordDict) -> TrainingFacts:
         """Return what this message has shown, and say if that allows no vote."""
         trained = self.list_trained_parameters()
         held = step_watcher.name_held_parameters(trained, step_watcher.list_float_arrays(reply))
-        facts = TrainingFacts(
-            step_watcher.read_reply_weight(reply, self.channel.strategy.weight_key)
-        )
+        weight = step_watcher.read_reply_weight(reply, self.channel.strategy.weight_key)
+        facts = TrainingFacts(1.0 if weight is None else weight)
         facts.names = {parameter.key: name for parameter, name in held.items()}
         groups = [[one.key for one in group if one in held] for group in self._groups]
         counted = [group for group in self._group_by_step if groups[group]]
@@ -222,6 +257,10 @@ class WeightVoter(StepWatcher):
             self._leave_vote(VoteFinding.FEWER_STEPS_THAN_VOTES)
         elif self._step and self._facts.plan_votes(self._votes) and not self._tensors:
             self._leave_vote(VoteFinding.NOT_FROM_MESSAGE)
+        elif self._undo_check.has_found_one:
+            self._leave_vote(VoteFinding.STEP_UNDONE)
+        elif weight is None:
+            self._leave_vote(VoteFinding.NO_WEIGHT)
         return facts
 
     def _apply_decisions(self, parameters: Sequence[WatchedParameter]) -> None:
@@ -231,6 +270,10 @@ class WeightVoter(StepWatcher):
 
     def _vote(self) -> None:
         """Send a ballot, and wait for the decision; leave if no further vote can gain anything."""
+        seen = {one.key for one in self.list_trained_parameters()}
+        if not self._tensors and seen.issuperset(self._facts.names):
+            self._leave_vote()
+            return
         # A tensor that takes no further step could not take its decision.
         tensors = [
             one

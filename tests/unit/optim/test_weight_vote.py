@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 import torch
-from flwr.app import ConfigRecord
+from flwr.app import ArrayRecord, ConfigRecord
 from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp.strategy import FedAvg
 from torch import nn
@@ -60,7 +60,7 @@ def imitate(names="abc", make_optimizer=make_sgd, **options):
 
 class LoggingSGD(SGD):
     def step(self, closure=None):
-        return super().step(closure)
+        return super().step(SGD([nn.Parameter(torch.ones(2))]).step)  # a step within a step
 
 
 @pytest.mark.parametrize("make_optimizer", [make_sgd, partial(Adam, lr=0.01), LoggingSGD])
@@ -221,6 +221,60 @@ def test_the_run_says_once_why_nothing_votes(train, finding):
     with open_voters(train) as cluster:
         assert_close(cluster.train_model(), cluster.train_model(), rtol=0, atol=0, equal_nan=True)
         assert cluster.take_warnings() == VoteFinding[finding]
+
+
+def test_a_reply_without_a_weight_is_named():
+    with open_voters(train_plainly) as cluster:
+        cluster.grid.note_strategy(FedAvg(weighted_by_key="tokens"))
+        cluster.train_model()
+        assert cluster.take_warnings() == VoteFinding.NO_WEIGHT
+
+
+def test_a_step_that_the_app_undoes_is_named():
+    def train(name, net):
+        for step in range(6):
+            before = copy.deepcopy(net.state_dict())
+            run_steps(net, SGD(net.parameters()), name, [step])
+            net.load_state_dict(before)
+            run_steps(net, SGD(net.parameters()), name, [step])
+        return net.state_dict()
+
+    with open_voters(train) as cluster:
+        cluster.train_model()
+        cluster.train_model()
+        assert cluster.take_warnings() == VoteFinding.STEP_UNDONE
+
+
+def test_the_change_of_a_parameter_that_began_at_zero_is_no_weight():
+    def build():
+        return nn.Sequential(make_net(), nn.LayerNorm(3))
+
+    with open_voters(reply_with_differences, build=build) as cluster:
+        cluster.train_model()
+        assert cluster.take_warnings() == VoteFinding.NOT_IN_REPLY
+
+
+def test_other_records_may_differ_between_the_nodes():
+    with open_voters(train_plainly) as cluster:
+        cluster.train_model()
+        messages = []
+        for name in STEPS:
+            own = ArrayRecord({"shares": torch.ones(ord(name))})
+            messages += cluster.make_messages(name, arrays=cluster.model, own=own)
+        cluster.grid.send_and_receive(messages)
+        assert_close(cluster.results, imitate())
+        assert not cluster.take_warnings()
+
+
+def test_an_optimizer_with_its_own_noise_is_refused():
+    def make_noisy(parameters):
+        optimizer = SGD(parameters)
+        optimizer.noise_multiplier = 1.0
+        return optimizer
+
+    with open_voters(partial(train_plainly, make_optimizer=make_noisy)) as cluster:
+        cluster.train(arrays=cluster.model)
+        assert "differential privacy of SGD" in cluster.errors["a"]
 
 
 def test_privacy_and_votes_at_each_step_are_refused_in_the_first_round():
