@@ -145,6 +145,7 @@ class DecodedReplyRecorder:
         self, grid: Grid, messages: list[Message], digest: Future[bytes], *, pushed: bool = False
     ) -> MessageExchange | None:
         """Return the exchange with the saved replies to messages; None if there are none."""
+        self._journal.skip_unfinished_stages(messages)
         if not self._journal.has_replies(digest):
             return None
         # The grids below check the messages and count the rounds, as they did the first time.

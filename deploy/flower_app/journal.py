@@ -40,6 +40,7 @@ from hierfl.file_names import RunFiles
 from hierfl.flower.edges import node_metrics
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.link import frames
+from hierfl.link.app_messages import SECURE_AGGREGATION_STAGES, begins_secure_aggregation
 from hierfl.link.flower_compat import (
     MessageSerializer,
     content_to_bytes,
@@ -98,6 +99,7 @@ class ReplyJournal:
         unused_folder: the subfolder to which this process has moved files; None: it has moved none.
         recalled: the number of exchanges whose replies `recall_replies` has returned.
         on_recall: called with the note of each such exchange; see `save_replies`.
+        skipped: the number of exchanges that `skip_unfinished_stages` has set aside.
         warn: receives lines for the user, in another thread.
 
     Raises:
@@ -110,6 +112,7 @@ class ReplyJournal:
         self._files = JournalFiles(folder)
         self._has_given_up = False
         self.recalled = 0
+        self.skipped = 0
         self.on_recall: Callable[[bytes], None] = lambda note: None
         self.warn: Callable[[str], None] = log.warning
         self.unused_folder: Path | None = None
@@ -183,6 +186,18 @@ class ReplyJournal:
     def start_hashing(self, messages: Sequence[Message]) -> Future[bytes]:
         """Compute `digest_messages` in the background; do not change the messages meanwhile."""
         return self._executor.submit(digest_messages, messages)
+
+    def skip_unfinished_stages(self, messages: Sequence[Message]) -> None:
+        """If messages begin a round of SecAgg+ that is only partly saved, set that part aside.
+
+        Its later stages need keys that the nodes have only in memory.
+        """
+        if not any(one.has_content() and begins_secure_aggregation(one) for one in messages[:1]):
+            return
+        with self._lock:
+            if not self._files.get_path(self._next_number + SECURE_AGGREGATION_STAGES - 1).exists():
+                self.skipped += self.remaining_exchanges
+                self._set_aside_remaining()
 
     def has_replies(self, request_digest: Future[bytes]) -> bool:
         """Return whether the next saved exchange has the messages with this digest."""

@@ -39,7 +39,7 @@ class ResumeNotice:
 
     def _conclude_replay(self) -> str:
         """Keep the results of rounds that are to be repeated; return the line for the user."""
-        recalled = self._journal.recalled
+        recalled = self._journal.recalled + self._journal.skipped
         current_round = max(1, self._rounds.current_round)
         if recalled < self._saved_exchanges:
             reason = (

@@ -235,6 +235,7 @@ class FlowerAppGrid(LinkGrid):
             call.exchanges.append(exchange := _LiveExchange(self, messages, timeout))
             return exchange
         digest = journal.start_hashing(messages)
+        journal.skip_unfinished_stages(messages)
         saved = journal.recall_replies(digest, messages)
         if saved is not None:
             if pushed:

@@ -7,6 +7,9 @@ from flwr.app import Message
 SECURE_AGGREGATION_KEY = "secaggplus_configs"
 """The record of Flower's SecAgg and SecAgg+, whose mods need the plain arrays."""
 
+SECURE_AGGREGATION_STAGES = 4
+"""The batches of messages in one of their rounds."""
+
 CLIPPING_NORM_KEY = "clipping_norm"
 """The key with which Flower's differential privacy tells nodes to clip their updates."""
 
@@ -28,6 +31,14 @@ def find_server_round(message: Message) -> int | None:
             return number
     group = message.metadata.group_id  # of Flower's older ServerApps
     return int(group) if group.isdecimal() and len(group) < 100 else None
+
+
+def begins_secure_aggregation(message: Message) -> bool:
+    """Whether a message, or a bundle of them, asks nodes to make their keys for SecAgg+."""
+    return any(
+        key.endswith(SECURE_AGGREGATION_KEY) and record.get("stage") == "setup"
+        for key, record in message.content.config_records.items()
+    )
 
 
 def find_privacy_mechanism(message: Message) -> str:

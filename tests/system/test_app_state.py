@@ -10,9 +10,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from tests.released.history import unpack_release
-from tests.system import personal_app
+from tests.system import personal_app, secagg_app
 from tests.system.failover_site import WAIT_S, open_site
 from tests.system.flower_apps import write_app
 from tests.system.harness import hierfl, nodes, started, summary, wait_until
@@ -83,6 +84,24 @@ def test_personal_layers_end_with_the_same_bits_after_kills_and_ctrl_c(tmp_path)
     assert read_results(tmp_path) == undisturbed
     assert summary(out)["faults"]["lost"] == 0
     assert len([*out.rglob("*.state")]) == 2
+
+
+@pytest.mark.slow(cases=None)
+@pytest.mark.parametrize("options", [[], ["--edges=1", "--edge-mode=relay"]])
+def test_an_interrupted_round_of_secure_aggregation_begins_with_new_keys(tmp_path, options):
+    write_app(tmp_path / "app", Path(secagg_app.__file__).read_text())
+    (tmp_path / "hold").touch()
+    with started("flower", "run", "app", "--nodes=3", "--out=run", *options, cwd=tmp_path) as run:
+        wait_until((tmp_path / "held").exists, WAIT_S)
+        run.send_signal(signal.SIGINT)
+        run.communicate(timeout=WAIT_S)
+    (tmp_path / "hold").unlink()
+    done = hierfl("flower", "run", "--resume", "--out=run", cwd=tmp_path, timeout=WAIT_S)
+    assert "continues at round 2" in done.stdout and not done.returncode, done.stdout + done.stderr
+    (model,) = load_file(tmp_path / "run/app-model.safetensors").values()
+    np.testing.assert_allclose(model, 1 + 2 + 3, atol=0.01)
+    states = [file.read_bytes() for file in tmp_path.rglob("*.state")]
+    assert len(states) == 3 and not any(b"secagg" in state for state in states)
 
 
 @pytest.fixture
