@@ -86,8 +86,13 @@ def pop_record(content: RecordDict, key: str, kind: type[R]) -> R:
     record = content.pop(key, None)
     if record is None:
         return kind()
+    return parse_record_text(str(record.get("json", "")), key, kind)
+
+
+def parse_record_text(text: str, key: str, kind: type[R]) -> R:
+    """Return the value in a record's JSON; raise PayloadError, with the key, if it is malformed."""
     try:
-        return validate_json_value(kind, json.loads(str(record["json"])))
+        return validate_json_value(kind, json.loads(text))
     except (KeyError, ValueError, PayloadError, RecursionError):
         raise PayloadError(f"a malformed record {key}") from None
 

@@ -23,9 +23,9 @@ from hierfl.deploy.flower_app.app import (
     route_flower_log_to_node,
 )
 from hierfl.deploy.flower_app.attendance import PLACEMENT_KEY, PlacementNotice, pop_record
-from hierfl.deploy.flower_app.device_state import DeviceStateKeeper
+from hierfl.deploy.flower_app.device_state import DeviceStateKeeper, replace_state
 from hierfl.deploy.flower_app.device_votes import add_vote_mods, enable_votes
-from hierfl.deploy.flower_app.state_records import STAMP_KEY, MessageStamp
+from hierfl.deploy.flower_app.state_records import MessageStamp, read_stamp
 from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges.node_metrics import NODE_METRICS_KEY
 from hierfl.flower.mod import onebit
@@ -79,7 +79,7 @@ class DeviceClientApp(ClientApp):
                 else self._app(message, context)
             )
         except BaseException:
-            context.state = state
+            replace_state(context, state)
             raise
         finally:  # the link's error reply also needs the id that the parent knows
             message.metadata.dst_node_id = node_id_at_parent
@@ -127,17 +127,17 @@ class _DeviceAtParent(ClientApp):
 
     def __call__(self, message: Message, context: Context) -> Message:
         device = self._device
+        # An older edge may pass on its own stamp, the same in all its rounds.
+        stamp = read_stamp(message.content) if self._has_stamps else MessageStamp()
         notice = pop_record(message.content, PLACEMENT_KEY, PlacementNotice)
         last = device.notice
         # An edge that was stopped or cut off must not take the device back to an old round.
-        if notice.placer == last.placer and notice.placement.serial < last.placement.serial:
+        is_stale = notice.placer == last.placer and notice.placement.serial < last.placement.serial
+        if is_stale or (device.state_keeper and device.state_keeper.is_superseded(stamp)):
             return Message(Error(NO_REPLY_ERROR_CODE, "it is at another edge"), reply_to=message)
         device.notice = notice
         device.follow(self._parent)
         device.app.omits_unchanged_arrays = self._omits_unchanged_arrays
-        stamp = pop_record(message.content, STAMP_KEY, MessageStamp)
-        if not self._has_stamps:  # an older edge may pass on its own, the same in all its rounds
-            stamp = MessageStamp()
         if device.state_keeper is None:
             return device.app(message, device.context)
         return device.state_keeper.answer_message(device.app, message, device.context, stamp)

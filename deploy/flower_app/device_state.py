@@ -6,8 +6,9 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
-from flwr.app import Context, Message
+from flwr.app import Context, Message, RecordDict
 
 from hierfl.checkpoint.state import Checkpoint, JsonValue
 from hierfl.checkpoint.store import CheckpointStore
@@ -72,6 +73,12 @@ class DeviceStateKeeper:
         self._current = SerializedState()
         self._is_loaded = not self._versions  # whether `_current` is the last of the versions
         self._problem = ""  # why the state is not on the disk
+        attempts = [one.position[0].attempt for one in self._versions]
+        self._former_attempts = {*attempts}.difference(attempts[-1:])
+
+    def is_superseded(self, stamp: MessageStamp) -> bool:
+        """Return whether a message is from a process of the cloud that another has replaced."""
+        return bool(stamp.position) and stamp.position[0].attempt in self._former_attempts
 
     def answer_message(
         self,
@@ -81,6 +88,7 @@ class DeviceStateKeeper:
         stamp: MessageStamp,
     ) -> Message:
         """Call the app with the state that a stamp asks for; save and report the new state."""
+        self._former_attempts.update(stamp.replayed)
         self._restore_state(context, stamp)
         before = self._last_number
         reply = app(message, context)
@@ -112,7 +120,7 @@ class DeviceStateKeeper:
             return
         self._current = self._load_last_version()
         self._is_loaded = True
-        context.state = self._current.to_records(context.state)
+        replace_state(context, self._current.to_records(context.state))
         # This attempt may change nothing, and a restart must not bring the former one back.
         with suppress(CheckpointError):  # the next write reports a failed disk
             self._checkpoints.remove_after(self._last_number)
@@ -156,6 +164,19 @@ class DeviceStateKeeper:
         if not self._problem:
             log.warning("%s does not save its context.state: %s", self._name, problem)
         self._problem = problem
+
+
+def replace_state(context: Context, records: RecordDict) -> None:
+    """Change a state in place: a client that the app caches may refer to it or its records."""
+    former: dict[str, Any] = dict(context.state)
+    context.state.clear()
+    for name, record in records.items():
+        context.state[name] = record
+        kept = former.get(name)
+        if kept is not record and type(kept) is type(record):
+            # `update` would refuse a list to which the app has appended a value of another type.
+            vars(kept).update(vars(record))
+            context.state[name] = former[name]
 
 
 def _read_version(checkpoint: Checkpoint) -> _StateVersion:

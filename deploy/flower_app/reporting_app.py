@@ -19,10 +19,9 @@ from hierfl.deploy.flower_app.attendance import (
 )
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.state_records import (
-    STAMP_KEY,
-    MessageStamp,
     attach_state_report,
     merge_state_reports,
+    read_stamp,
 )
 from hierfl.deploy.flower_app.state_tracking import StateForwarder
 from hierfl.deploy.flower_app.strategy_state import StrategyStateWatcher
@@ -60,7 +59,7 @@ class ReportingClientApp(ClientApp):
         members = self._grid.exchange_members
         self._exchanges = []
         self._judged_count = 0
-        stamp = pop_record(message.content, STAMP_KEY, MessageStamp)
+        stamp = read_stamp(message.content)
         states = self._grid.state_tracker = StateForwarder(stamp)
         try:
             members.accept_notice(pop_record(message.content, PLACEMENT_KEY, PlacementNotice))

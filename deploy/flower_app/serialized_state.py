@@ -27,6 +27,15 @@ def _stays_in_memory(name: str) -> bool:
     return name == SECAGG_STATE_KEY or name.startswith(ONEBIT_RECORD_KEY)
 
 
+def _tag_numpy_scalars(value: object) -> object:
+    """Keep a scalar's dtype, on which that of its product with an array depends."""
+    if isinstance(value, list):
+        return [*map(_tag_numpy_scalars, value)]
+    if isinstance(value, np.number | np.bool_):
+        return {"scalar": [value.dtype.name, value.item()]}
+    return value
+
+
 @dataclass(frozen=True)
 class SerializedState:
     """The lasting records of a `context.state`; by default, none.
@@ -54,7 +63,7 @@ class SerializedState:
             raise TypeError(f"a record has a value of the type {type(value).__name__}")
 
         records = [
-            (name, kind, [*record.items()])
+            (name, kind, [(key, _tag_numpy_scalars(value)) for key, value in record.items()])
             for name, record in state.items()
             for kind, record_class in _RECORD_CLASSES.items()
             if isinstance(record, record_class) and not _stays_in_memory(name)
@@ -68,6 +77,9 @@ class SerializedState:
         def decode_value(value: dict[str, Any]) -> object:
             if "payload" in value:
                 return self.payloads[value["payload"]]
+            if "scalar" in value:
+                dtype, number = value["scalar"]
+                return np.dtype(dtype).type(number)
             if "array" in value:
                 dtype, shape, stype, data = value["array"]
                 return Array(dtype, tuple(shape), stype, data)

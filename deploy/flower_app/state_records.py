@@ -10,15 +10,19 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple
 
-from flwr.app import Message, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 from pydantic import Field
 
-from hierfl.deploy.flower_app.attendance import make_record
+from hierfl.deploy.flower_app.attendance import PLACEMENT_KEY, make_record, parse_record_text
 from hierfl.protocol.typed_json import JsonCount, StrictText, TupleOf
 from hierfl.telemetry.progress import ReasonField
 
-STAMP_KEY = "hierfl.stamp"
-"""The record with the `MessageStamp` in a parent's messages."""
+STAMP_FIELD = "stamp"
+"""The field with the `MessageStamp`, in the record `PLACEMENT_KEY` of a parent's messages.
+
+A message can be queued before its child's release is known. Earlier releases hide that record from
+the app too, and some of Flower's mods refuse a message with a further one.
+"""
 
 STATE_REPORT_KEY = "hierfl.states"
 """The record with the `StateReport` in a reply. The nodes of an app without state leave it out."""
@@ -66,6 +70,20 @@ class MessageStamp:
             if theirs != own:
                 return theirs.attempt == own.attempt and theirs < own
         return False
+
+
+def add_stamp(content: RecordDict, stamp: MessageStamp) -> RecordDict:
+    """Return a copy of a message's content that has a stamp."""
+    record = ConfigRecord({"json": "{}"})
+    record.update(content.config_records.get(PLACEMENT_KEY, {}))
+    record[STAMP_FIELD] = make_record(stamp)["json"]
+    return RecordDict({**content, PLACEMENT_KEY: record})
+
+
+def read_stamp(content: RecordDict) -> MessageStamp:
+    """Return the stamp of `add_stamp`, or an empty one; raise PayloadError if it is malformed."""
+    text = content.config_records.get(PLACEMENT_KEY, ConfigRecord()).get(STAMP_FIELD, "{}")
+    return parse_record_text(str(text), STAMP_FIELD, MessageStamp)
 
 
 class StateChange(NamedTuple):

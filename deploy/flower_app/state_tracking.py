@@ -11,14 +11,13 @@ from dataclasses import dataclass, field, replace
 
 from flwr.app import Message, RecordDict
 
-from hierfl.deploy.flower_app.attendance import make_record
 from hierfl.deploy.flower_app.state_records import (
-    STAMP_KEY,
     UNKNOWN_VERSION,
     MessageStamp,
     StateChange,
     StateReport,
     TierPosition,
+    add_stamp,
     merge_state_reports,
 )
 from hierfl.link.frames import REVISION_KEEPS_APP_STATE
@@ -67,8 +66,7 @@ class StampedBatch:
     def _stamp_content(self, content: RecordDict, earlier_messages: int) -> RecordDict:
         *above, own = self.stamp.position
         position = (*above, own._replace(earlier_messages=earlier_messages))
-        record = make_record(replace(self.stamp, position=position))
-        return RecordDict({**content, STAMP_KEY: record})
+        return add_stamp(content, replace(self.stamp, position=position))
 
 
 class StateForwarder:
@@ -175,7 +173,7 @@ class StateLedger:
         if not self._is_device(change.node):
             return "has lost the state of its strategy in a restart, and begins with a new one"
         if was_never_saved:
-            return "has lost its context.state: hierfl 0.9.0 and earlier did not save it"
+            return "has lost its context.state, if it had one: hierfl up to 0.9.0 saved none"
         remainder = "an earlier" if change.before else "an empty"
         return (
             f"has lost its context.state, and goes on with {remainder} one: its state folder has "

@@ -17,10 +17,10 @@ from hierfl.deploy.flower_app.attendance import pop_record
 from hierfl.deploy.flower_app.device_state import MAX_BATCHES_KEPT, DeviceStateKeeper
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.state_records import (
-    STAMP_KEY,
     STATE_REPORT_KEY,
     MessageStamp,
     StateReport,
+    read_stamp,
 )
 from hierfl.deploy.flower_app.state_tracking import StateForwarder, StateLedger
 from hierfl.deploy.flower_app.strategy_state import StrategyStateWatcher
@@ -147,6 +147,29 @@ def test_a_message_is_undone_even_if_its_repetition_samples_other_nodes(federati
     assert (federation.seen, federation.lost) == ([1, 4], 0)
 
 
+def test_references_to_the_state_and_its_records_stay_valid(federation):
+    federation.run(add(1), add(2))
+    state = federation.context.state
+    record = state["own"]
+    federation.restart_cloud(forgotten=1)
+    federation.run(lambda _: add(3)(state), lambda _: record["seen"].append(4))
+    federation.restart_device()
+    federation.run(look)
+    assert federation.seen == [1, 3, 4]
+
+
+def test_a_late_message_of_a_replaced_cloud_is_recognized(federation):
+    federation.run(add(1))
+    late = federation.ledger.open_batch().stamp
+    assert not federation.keeper.is_superseded(late)
+    federation.restart_cloud()
+    federation.run(add(2))
+    for _ in range(2):
+        assert federation.keeper.is_superseded(late)
+        assert not federation.keeper.is_superseded(federation.ledger.open_batch().stamp)
+        federation.restart_device()
+
+
 def test_pushed_batches_are_undone_together_and_may_be_pulled_in_any_order(federation):
     federation.run(add(0))
     for _ in range(2):
@@ -170,7 +193,7 @@ def test_two_messages_of_a_batch_both_count_and_an_older_child_gets_no_stamp(fed
     *own, old = batch.stamp_messages([Message(content, one, "train") for one in (1, 1, 2)], roster)
     assert not content and not old.content
     for message in own:
-        federation.ask(pop_record(message.content, STAMP_KEY, MessageStamp), add(1))
+        federation.ask(read_stamp(message.content), add(1))
     federation.ledger.close_batch(batch)
     assert federation.seen == [0, 1, 1]
     assert "not saved below old" in federation.lines[0]
@@ -183,7 +206,8 @@ def test_all_values_come_back_in_their_order_and_are_written_once(federation):
         "metrics": MetricRecord({"nan": float("nan"), "zero": -0.0, "mixed": [0]}),
         "empty": ArrayRecord(),
     }
-    records["metrics"]["mixed"].append(0.1)
+    records["metrics"]["mixed"].extend([0.1, np.float32(0.1)])
+    records["metrics"]["root"] = np.sqrt(2)
     federation.run(lambda state: state.update(records))
     federation.restart_device()
     federation.run(look, look)
