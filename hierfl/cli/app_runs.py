@@ -86,6 +86,8 @@ def load_resumed_topology(
         hint = f"To continue it: {format_resume_command(out)}"
         raise ConfigError("--resume", f"the run in {out} has no Flower app", hint)
     stored = _list_stored_options(config)
+    if isinstance(processes := options.get("--processes"), int):
+        options = {**options, "--processes": min(processes, len(config.tree.devices))}
     changed = [name for name, value in options.items() if value not in (None, stored[name])]
     for key, value in parse_config_overrides(run_config, "--run-config").items():
         if config.app.run_config.get(key) != value:
