@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -104,6 +105,12 @@ def load_resumed_topology(
 
 def resume_app_run(config: Config, out: Path | None, endpoint: HttpEndpoint | None) -> None:
     """Continue a run with the same division of the cores, on which a model's bits can depend."""
+    if config.folder is not None and config.folder.resolve() != Path.cwd():
+        print(
+            f"warning: the run's project is in {config.folder}, but the app's relative paths now "
+            f"begin at {Path.cwd()}",
+            file=sys.stderr,
+        )
     open_page = partial(open_run_state, config, endpoint=endpoint) if endpoint else None
     with create_app_processes(_count_device_processes(config)) as processes:
         run_app_locally(config, processes, out, open_page, resume=True)

@@ -182,6 +182,13 @@ def run(
         process_count = count_usable_cores()
     if process_count and nodes:
         process_count = min(process_count, nodes)
+    if vote and votes_per_round:
+        raise ConfigError(
+            "--vote", "it cannot be combined with --votes-per-round", "Give only one."
+        )
+    if (vote or votes_per_round) and nodes and (process_count or nodes) < nodes:
+        problem = "nodes that share a process train in turn, so they cannot vote"
+        raise ConfigError("--processes", problem, "Leave out this option, or the votes.")
     if resume:
         options = {
             "APP_FOLDER": folder and folder.expanduser().resolve(),

@@ -46,8 +46,8 @@ class TensorTally(ABC):
         "hierfl.optim.vote(optimizer)."
     )
     advice_on_weights = (
-        "all get the same gradients. Load the server's model before training, and keep personal "
-        "layers in an optimizer that does not vote"
+        "all get the same gradients. Load the server's model before training, and for personal "
+        "layers, use --votes-per-round 8 instead"
     )
 
     def __init__(self, layout: Layout) -> None:

@@ -84,5 +84,5 @@ def judge_gradient_votes(departures: Sequence[pb.OptimizerDeparture]) -> Iterato
         if sum(gaps) / 2 > MAX_MISPLACED_WEIGHT:
             yield (
                 "--vote gives each node's steps the same weight, but their numbers do not follow "
-                "the nodes' num-examples. Use --votes-per-round 8 instead, which weights the nodes"
+                "the strategy's weights, such as num-examples. Use --votes-per-round instead"
             )

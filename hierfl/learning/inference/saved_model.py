@@ -51,6 +51,7 @@ from hierfl.quoting import quote_shell_path
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY
 from hierfl.runs.device_models import choose_device_model
 from hierfl.runs.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
+from hierfl.runs.folder import format_resume_command
 from hierfl.runs.model_choice import ModelChoice, choose_model
 from hierfl.runs.model_folder import read_model_folder, read_run_info
 
@@ -288,6 +289,9 @@ def _make_no_model_error(run: Path, config: Config) -> ConfigError:
     """Return the error for a run without a model; it says why there is none."""
     if config.app is not None:
         file = run / RunFiles.APP_WEIGHTS
+        if not (file.is_file() or (run / RunFiles.SUMMARY).exists()):
+            hint = f"If it has stopped, continue it: {format_resume_command(run)}"
+            return ConfigError("RUN", f"{run} has no model: its Flower app has not finished", hint)
         if not file.is_file():
             return ConfigError("RUN", f"{run} has no model: its Flower app has left no arrays here")
         return ConfigError(
