@@ -182,13 +182,7 @@ def run(
         process_count = count_usable_cores()
     if process_count and nodes:
         process_count = min(process_count, nodes)
-    if vote and votes_per_round:
-        raise ConfigError(
-            "--vote", "it cannot be combined with --votes-per-round", "Give only one."
-        )
-    if (vote or votes_per_round) and nodes and (process_count or nodes) < nodes:
-        problem = "nodes that share a process train in turn, so they cannot vote"
-        raise ConfigError("--processes", problem, "Leave out this option, or the votes.")
+    _check_vote_options(vote, votes_per_round, 0 < (process_count or 0) < (nodes or 0))
     if resume:
         options = {
             "APP_FOLDER": folder and folder.expanduser().resolve(),
@@ -228,6 +222,16 @@ def run(
             raise ConfigError("app", "should be a Flower app", "Without one, use `hierfl run`.")
         open_page = partial(open_run_state, config, endpoint=endpoint) if endpoint else None
         run_app_locally(config, processes, out, open_page)
+
+
+def _check_vote_options(vote: bool, votes_per_round: int | None, shares_processes: bool) -> None:
+    """Raise ConfigError in terms of options; the table of conflicts advises to change keys."""
+    if vote and votes_per_round:
+        problem = "it cannot be combined with --votes-per-round"
+        raise ConfigError("--vote", problem, "Give only one.")
+    if (vote or votes_per_round) and shares_processes:
+        problem = "nodes that share a process train in turn, so they cannot vote"
+        raise ConfigError("--processes", problem, "Leave out this option, or the votes.")
 
 
 def _make_pem_option(flag: str, help_text: str) -> Any:

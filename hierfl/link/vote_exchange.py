@@ -339,8 +339,8 @@ class VoteExchange:
         seats = [batch.seats[name] for name in vote.begin()]
         if len(seats) == 1 and not (seats[0].notice or batch.departures):
             seats[0].notice = (
-                f"{seats[0].name} votes alone, since no other node of its parent trains with it, as "
-                "when a strategy samples few nodes. Such a vote gains nothing"
+                f"{seats[0].name} votes alone, since no other node of its parent trains with it, "
+                "as when a strategy samples few nodes. Such a vote gains nothing"
             )
         if len(seats) > 1 and self.per_model_strategy:
             problem = describe_bypassed_strategy(sanitize_peer_message(self.per_model_strategy))
