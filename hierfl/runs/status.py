@@ -193,8 +193,7 @@ def format_status(status: dict[str, Any], now: float | None = None) -> list[str]
         ]
     elif status["state"] != "finished" and status["edges"]:
         output += _describe_staleness(status, now)
-        verb = "was waiting" if status["state"] == "stopped" else "waiting"
-        output += [f"{verb} for {line}" for line in status.get("awaited", ())]
+        output += [f"waiting for {line}" for line in status.get("awaited", ())]
         output += (
             [f"{CLOUD:12} {own}"] if (own := format_node_costs(costs["nodes"].get(CLOUD))) else []
         )
