@@ -19,7 +19,7 @@ VOTES = {"each step": {"vote": True}, "per round": {"votes_per_round": 3}}
 FLAT = [{"name": name} for name in "abcd"]
 ONE_EDGE = [{"name": "east", "devices": [*"abcd"]}]
 TWO_EDGES = [{"name": "east", "devices": [*"ab"]}, {"name": "west", "devices": [*"cd"]}]
-REGION = [{"name": "north", "edges": TWO_EDGES}]
+REGION = [{"name": "north", "edges": TWO_EDGES[:1]}, TWO_EDGES[1]]
 
 CASES = {
     "no edges, own compression": (FLAT, {}, {"compresses": True}),
