@@ -209,7 +209,9 @@ class AppRoundTracker(View):
         """Record restarts, and the voters, failures and traffic that edges and regions report."""
         match event:
             case Listening():
-                self._save_totals()  # so that the next cloud counts a restart, however soon
+                # The run of an earlier release may yet be refused, and must then be unchanged.
+                if not self._totals.earlier or "processes" in self._totals.earlier:
+                    self._save_totals()  # so that the next cloud counts a restart, however soon
                 if self._totals.earlier:
                     self._view.handle(Problem("the cloud has restarted"))
             case EdgeProgress(node, AppTotals() as totals):

@@ -178,7 +178,7 @@ def test_a_resumed_run_of_release_0_9_says_that_its_states_are_lost(tmp_path, tm
     (tmp_path / "hold-3").unlink()
     done = hierfl("run", "--resume", "--out=run", cwd=tmp_path, timeout=WAIT_S)
     assert "the run continues at round" in done.stdout, done.stdout + done.stderr
-    assert done.stdout.count("has lost its context.state: hierfl 0.9.0") == 2
+    assert done.stdout.count("has lost its context.state, if it had one") == 2
     assert summary(tmp_path / "run")["faults"]["lost"] == 2
 
 
