@@ -72,6 +72,7 @@ class DeviceClientApp(ClientApp):
         node_id_at_parent = message.metadata.dst_node_id
         message.metadata.dst_node_id = context.node_id
         state = deepcopy(context.state)  # cheap: the immutable bytes of arrays are not copied
+        objects = dict(context.state)
         try:
             reply = (
                 onebit()(message, context, self._app)
@@ -79,7 +80,7 @@ class DeviceClientApp(ClientApp):
                 else self._app(message, context)
             )
         except BaseException:
-            replace_state(context, state)
+            replace_state(context, state, objects)
             raise
         finally:  # the link's error reply also needs the id that the parent knows
             message.metadata.dst_node_id = node_id_at_parent

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakValueDictionary
 
 from flwr.app import Context, Message, RecordDict
 
@@ -40,11 +41,13 @@ class _StateVersion:
         number: how many messages have changed the state; the `round` of its checkpoint.
         position: that of the message.
         unsaved: the state, if its checkpoint could not be written.
+        objects: the records that have held it in this process, as long as anything refers to them.
     """
 
     number: int
     position: RunPosition
     unsaved: SerializedState | None = None
+    objects: Mapping[str, Any] = field(default_factory=dict)
 
 
 class DeviceStateKeeper:
@@ -96,6 +99,7 @@ class DeviceStateKeeper:
             self._save_state(SerializedState.from_records(context.state), stamp)
         except TypeError as error:
             self._note_problem(str(error))
+        self._note_objects(context)
         is_reported = self._versions or self._problem or stamp.has_states
         if stamp.position and is_reported and isinstance(reply, Message):
             change = StateChange(self._name, before, self._last_number)
@@ -120,10 +124,16 @@ class DeviceStateKeeper:
             return
         self._current = self._load_last_version()
         self._is_loaded = True
-        replace_state(context, self._current.to_records(context.state))
+        objects = versions[-1].objects if versions else {}
+        replace_state(context, self._current.to_records(context.state), objects)
+        self._note_objects(context)
         # This attempt may change nothing, and a restart must not bring the former one back.
         with suppress(CheckpointError):  # the next write reports a failed disk
             self._checkpoints.remove_after(self._last_number)
+
+    def _note_objects(self, context: Context) -> None:
+        if self._versions:
+            self._versions[-1].objects = WeakValueDictionary(dict(context.state))
 
     def _load_last_version(self) -> SerializedState:
         """Return the last state that can be read, and forget the versions after it."""
@@ -166,17 +176,23 @@ class DeviceStateKeeper:
         self._problem = problem
 
 
-def replace_state(context: Context, records: RecordDict) -> None:
-    """Change a state in place: a client that the app caches may refer to it or its records."""
-    former: dict[str, Any] = dict(context.state)
+def replace_state(context: Context, records: RecordDict, objects: Mapping[str, Any]) -> None:
+    """Take a state back in place: a client that the app caches may refer to it or its records.
+
+    Args:
+        context: the app's context.
+        records: a copy of the earlier state.
+        objects: the records that have held it then. The present ones may be other objects, which
+            the app also uses under another name.
+    """
     context.state.clear()
     for name, record in records.items():
         context.state[name] = record
-        kept = former.get(name)
+        kept: Any = objects.get(name)
         if kept is not record and type(kept) is type(record):
             # `update` would refuse a list to which the app has appended a value of another type.
             vars(kept).update(vars(record))
-            context.state[name] = former[name]
+            context.state[name] = kept
 
 
 def _read_version(checkpoint: Checkpoint) -> _StateVersion:

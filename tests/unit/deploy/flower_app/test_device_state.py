@@ -14,6 +14,7 @@ from flwr.serverapp import strategy as newer
 
 from hierfl.checkpoint import store
 from hierfl.deploy.flower_app.attendance import pop_record
+from hierfl.deploy.flower_app.client import DeviceClientApp
 from hierfl.deploy.flower_app.device_state import MAX_BATCHES_KEPT, DeviceStateKeeper
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.state_records import (
@@ -156,6 +157,28 @@ def test_references_to_the_state_and_its_records_stay_valid(federation):
     federation.restart_device()
     federation.run(look)
     assert federation.seen == [1, 3, 4]
+
+
+@pytest.mark.parametrize("cause", ["restart", "exception"])
+def test_going_back_leaves_the_records_of_the_undone_message_alone(federation, cause):
+    def make_earlier():
+        return {"last": MetricRecord({"loss": 3}), "best": MetricRecord({"loss": 1})}
+
+    def fail(message, context):
+        context.state.update(last=newest, best=newest)
+        raise MemoryError
+
+    newest = MetricRecord({"loss": 0})
+    federation.run(lambda state: state.update(make_earlier()))
+    if cause == "restart":
+        federation.run(lambda state: state.update(last=newest, best=newest), add(1))
+        federation.restart_cloud(forgotten=2)
+        federation.run(look)
+    else:
+        with pytest.raises(MemoryError):
+            DeviceClientApp(fail)(Message(RecordDict(), 1, "query"), federation.context)
+    assert dict(federation.context.state) == make_earlier()
+    assert newest["loss"] == 0
 
 
 def test_a_late_message_of_a_replaced_cloud_is_recognized(federation):
