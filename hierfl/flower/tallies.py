@@ -85,6 +85,9 @@ class TensorTally(ABC):
                 return f"{len(shapes[0])} tensors", str(len(shapes[1]))
             if ours != theirs:
                 return f"the shape {list(ours)} for tensor {number}", str(list(theirs))
+        for name, other_name in zip(self._layout.names, other._layout.names, strict=True):
+            if name != other_name:
+                return f"the array {name!r:.80}", f"{other_name!r:.80}"
         return None
 
     @abstractmethod
@@ -146,10 +149,12 @@ class WeightedTally(MeanTally):
     """
 
     description = "the rule of --votes-per-round"
-    advice_on_tensors = "Send all nodes the same model, or leave out --votes-per-round."
+    advice_on_tensors = (
+        "Send all nodes arrays of the same names and shapes, or leave out --votes-per-round."
+    )
     advice_on_weights = (
-        "their changes are averaged. If each node is to have a model of its own, leave out "
-        "--votes-per-round"
+        "changes of the same array are averaged. If each node is to have a model of its own, leave "
+        "out --votes-per-round"
     )
 
     def decide(

@@ -38,6 +38,7 @@ MAX_WATCHED_MODELS = 8
 class NamedArray(NamedTuple):
     """An array of a message; complex numbers are a last axis of length 2."""
 
+    record: str
     name: str
     values: NDArray[Any]
 
@@ -178,13 +179,13 @@ def _close_step(optimizer: Optimizer, *arguments: object) -> None:
 def list_float_arrays(content: RecordDict) -> list[NamedArray]:
     """Return the arrays that could be weights, from all records; real ones are not copied."""
     found = []
-    for record in content.array_records.values():
+    for record_name, record in content.array_records.items():
         for name, array in record.items():
             values = read_floats(array)
             if array.stype == NUMPY_STYPE and read_shape_and_dtype(array)[1].startswith("complex"):
                 values = torch.view_as_real(torch.tensor(array.numpy())).numpy()
             if values is not None:
-                found.append(NamedArray(name, values))
+                found.append(NamedArray(record_name, name, values))
     return found
 
 
@@ -193,7 +194,7 @@ def name_held_parameters(
 ) -> dict[WatchedParameter, str]:
     """Return, for each parameter that equals an array in that array's dtype, the array's name."""
     names = defaultdict(list)
-    for name, values in arrays:
+    for _, name, values in arrays:
         names[_fingerprint_array(values)].append(name)
     held = {}
     for dtype in dict.fromkeys(one.values.dtype for one in arrays):

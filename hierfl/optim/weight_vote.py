@@ -180,10 +180,6 @@ class WeightVoter(StepWatcher):
         self._tensors: dict[WatchedParameter, _VotingTensor] = {}
         self._voted: set[WatchedParameter] = set()
         self._undo_check = _UndoCheck()
-        # Records without a voting array may differ from node to node.
-        names = {*facts.names.values()}
-        models = {key: one for key, one in request.array_records.items() if names & one.keys()}
-        self.request_arrays = step_watcher.list_float_arrays(RecordDict({**models}))
         self._free_positions = defaultdict(list)  # several records may have the same names
         for position, array in enumerate(self.request_arrays):
             self._free_positions[array.name].append(position)
@@ -309,12 +305,21 @@ class WeightVoter(StepWatcher):
         is_last = not due or any(one.last_step < due[-1] for one in tensors)
         ballot = pb.OptimizerBallot(tensors=payloads, weight=self._facts.weight, is_last=is_last)
         if len(due) == self._votes - 1:
-            shapes = tuple(one.values.shape for one in self.request_arrays)
-            ballot.rule = RULE
-            ballot.layout = Layout(tuple(map(str, range(len(shapes)))), shapes).to_json()
-            for array in self.request_arrays:
-                ballot.checksum = zlib.crc32(array.values.ravel().data, ballot.checksum)
+            self._describe_arrays(ballot)
         return pb.Ballot(optimizer=ballot)
+
+    def _describe_arrays(self, ballot: pb.OptimizerBallot) -> None:
+        """List all arrays, so that a position means the same at nodes that train other ones."""
+        arrays = self.request_arrays
+        labels = tuple(f"{one.record}[{one.name!r}]" for one in arrays)
+        ballot.rule = RULE
+        ballot.layout = Layout(labels, tuple(one.values.shape for one in arrays)).to_json()
+        # The values of a record without a voting array may differ from node to node.
+        names = {*self._facts.names.values()}
+        models = {one.record for one in arrays if one.name in names}
+        for array in arrays:
+            if array.record in models:
+                ballot.checksum = zlib.crc32(array.values.ravel().data, ballot.checksum)
 
     def _leave_vote(self, *findings: VoteFinding) -> None:
         self._due_steps = []

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 import torch
-from flwr.app import ArrayRecord, ConfigRecord
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp.strategy import FedAvg
 from torch import nn
@@ -18,14 +18,16 @@ from torch.testing import assert_close
 
 from hierfl.link.vote_warnings import VoteFinding
 from hierfl.optim import vote
-from hierfl.optim.step_watcher import MAX_WATCHED_MODELS
+from hierfl.optim.step_watcher import MAX_WATCHED_MODELS, report_all_steps
 from hierfl.optim.weight_vote import vote_on_weights
 from tests.voting_nodes import (
     LIMIT_S,
+    ModelCluster,
     compute_loss,
     fill_weights,
     imitate_weight_votes,
     make_net,
+    open_cluster,
     open_model_cluster,
     run_steps,
 )
@@ -254,16 +256,46 @@ def test_the_change_of_a_parameter_that_began_at_zero_is_no_weight():
         assert cluster.take_warnings() == VoteFinding.NOT_IN_REPLY
 
 
-def test_other_records_may_differ_between_the_nodes():
+def test_the_values_of_other_records_may_differ_between_the_nodes():
     with open_voters(train_plainly) as cluster:
         cluster.train_model()
         messages = []
         for name in STEPS:
-            own = ArrayRecord({"shares": torch.ones(ord(name))})
+            own = ArrayRecord({"shares": torch.ones(3) * ord(name)})
             messages += cluster.make_messages(name, arrays=cluster.model, own=own)
         cluster.grid.send_and_receive(messages)
         assert_close(cluster.results, imitate())
         assert not cluster.take_warnings()
+
+
+@pytest.mark.parametrize("gets_all_records", [True, False])
+def test_the_arrays_of_different_records_are_never_mixed(gets_all_records):
+    gradients = {"a": 1.0, "b": -1.0}
+
+    def train_own_head(name, message, context):
+        head = nn.Parameter(message.content[name].to_torch_state_dict()[name])
+        head.grad = torch.full((3,), gradients[name])
+        for _ in range(8):
+            SGD([head], 0.5).step()
+        cluster.results[name] = head.tolist()
+        arrays = ArrayRecord({name: head.detach()})
+        metrics = MetricRecord({"num-examples": 1})
+        return Message(RecordDict({name: arrays, "metrics": metrics}), reply_to=message)
+
+    options = {"mods": lambda: [partial(vote_on_weights, VOTES)], "cluster_class": ModelCluster}
+    with report_all_steps(), open_cluster(train_own_head, "ab", **options) as cluster:
+        for _ in range(2):
+            messages = []
+            for name in "ab":
+                sent = "ab" if gets_all_records else name
+                heads = {one: ArrayRecord({one: torch.ones(3)}) for one in sent}
+                messages += cluster.make_messages(name, **heads)
+            replies = [*cluster.grid.send_and_receive(messages)]
+    if gets_all_records:
+        assert not any(one.has_error() for one in replies)
+        assert cluster.results == {"a": [-3] * 3, "b": [5] * 3}
+    else:
+        assert "a['a']" in replies[0].error.reason
 
 
 def test_an_optimizer_with_its_own_noise_is_refused():
