@@ -12,7 +12,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -39,6 +39,7 @@ from hierfl.deploy.flower_app.traffic_totals import (
     CountsByKind,
     ReportedAppTotals,
     StoredTrafficTotals,
+    summarize_votes,
 )
 from hierfl.file_names import RunFiles
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
@@ -295,10 +296,7 @@ class AppRoundTracker(View):
     def _save_totals(self) -> None:
         with self._lock:
             totals = self.count_totals()
-            totals["network_bytes"] = self.count_network_bytes() or {}
             totals["processes"] = dict(self._reported.processes)
-            if (plain := self.count_plain_bytes()) is not None:
-                totals["plain_bytes"] = plain
             self._totals.save(totals)
 
     def observe_replies(self, replies: Iterable[tuple[str, Message]]) -> None:
@@ -390,37 +388,25 @@ class AppRoundTracker(View):
         train_loss = values.pop("train_loss", None)
         lr = values.pop("lr", None)
         missed = drop_unused_names(self._tree, self.missed_rounds, self._round_number)
+        totals = self.count_totals()
         return RoundMetrics(
             round=self._round_number,
             steps=self._round_number * self._edge_rounds,
             wall_s=round(self._last_reply_at - self._started_at, 3),
             figures=self._server_metrics | values,
-            bytes=self.count_payload_bytes(),
-            float32=self.count_float32_bytes(),
-            plain_bytes=self.count_plain_bytes(),
+            bytes=totals["bytes"],
+            float32=totals["float32"],
+            plain_bytes=totals.get("plain_bytes"),
             quorum=dict(self._voters_by_child),
             train_loss=train_loss,
             lr=lr,
             absent=[name for name in absent if name in missed] or None,
             missed_rounds=missed or None,
             away=self._attendance.away or None,
-            network_bytes=self.count_network_bytes(),
+            network_bytes=totals.get("network_bytes"),
             node_costs=self._collect_node_costs() or None,
-            optimizer_votes=self.count_votes(),
+            optimizer_votes=summarize_votes(totals),
         )
-
-    def count_votes(self) -> dict[str, float] | None:
-        """Return `VoteCounts.to_json` for the run so far; None if no optimizer has voted."""
-        totals = self.count_totals()["votes"]
-        votes = VoteCounts(*(totals[one.name] for one in fields(VoteCounts)))
-        return votes.to_json() if votes.steps else None
-
-    def count_network_bytes(self) -> dict[str, int] | None:
-        """Return the IP bytes on the links of each tier so far; None if they are unknown."""
-        if self.network is None:
-            return None
-        totals = self.count_totals()
-        return self.network.count_bytes(totals["bytes"], totals["frames"])
 
     def count_payload_bytes(self) -> dict[str, int]:
         """Return the payload on the links of each tier so far, in bytes."""
@@ -430,13 +416,13 @@ class AppRoundTracker(View):
         """Return the payload bytes on the links of each tier if all numbers had been float32."""
         return self.count_totals()["float32"]
 
-    def count_plain_bytes(self) -> dict[str, int] | None:
+    def _count_plain_bytes(self, links: Iterable[str]) -> dict[str, int] | None:
         """Return the payload by link of the app as it is; None if a part of it is unknown."""
         has_older_edges = bool({*self._counters_by_node} - {*self._reported.latest})
         if self._plain_traffic is None or has_older_edges or self._totals.lacks_plain_bytes:
             return None
         sums = Counter(self._plain_traffic.count_by_link(self._tree)) + self._reported.plain_bytes
-        counts = {link: sums[link] for link in self.count_payload_bytes()}
+        counts = {link: sums[link] for link in links}
         return self._totals.add_earlier("plain_bytes", counts)
 
     def count_message_bytes(self) -> dict[str, int]:
@@ -444,7 +430,10 @@ class AppRoundTracker(View):
         return self.count_totals()["messages"]
 
     def count_totals(self) -> CountsByKind:
-        """Return the whole run's `LinkCounters.count_by_kind`, `cloud_frames` and `votes`."""
+        """Return the whole run's `LinkCounters.count_by_kind`, `cloud_frames` and `votes`.
+
+        It also has `network_bytes` and `plain_bytes`, if they are known.
+        """
         restarts = bool(self._totals.earlier) + self._reported.unseen_restarts
         own = LinkCounters(
             TierTraffic.from_ledger(self._ledger, self._tree),
@@ -462,7 +451,12 @@ class AppRoundTracker(View):
         totals["votes"] = {
             name: count + self._reported.votes[name] for name, count in votes.items()
         }
-        return {kind: self._totals.add_earlier(kind, counts) for kind, counts in totals.items()}
+        totals = {kind: self._totals.add_earlier(kind, counts) for kind, counts in totals.items()}
+        if self.network is not None:
+            totals["network_bytes"] = self.network.count_bytes(totals["bytes"], totals["frames"])
+        if (plain := self._count_plain_bytes(totals["bytes"])) is not None:
+            totals["plain_bytes"] = plain
+        return totals
 
     def count_faults_below(self) -> FaultCounts:
         """Return the sum of the fault counts that edges and regions have reported."""

@@ -55,6 +55,7 @@ from hierfl.deploy.flower_app.server_grid import NodesChanged, ServerAppGrid
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.stored_compression import keep_stored_compression
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
+from hierfl.deploy.flower_app.traffic_totals import summarize_votes
 from hierfl.deploy.flower_app.votes import VoteReporter, set_vote_timeouts
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
@@ -429,16 +430,16 @@ def _build_summary(
         wall_s=wall,
         steps_per_s=round(steps / wall, 3) if wall else 0.0,
         model_sha256="",
-        bytes=rounds.count_payload_bytes(),
-        float32=rounds.count_float32_bytes(),
-        plain_bytes=rounds.count_plain_bytes(),
-        messages=rounds.count_message_bytes(),
+        bytes=totals["bytes"],
+        float32=totals["float32"],
+        plain_bytes=totals.get("plain_bytes"),
+        messages=totals["messages"],
         faults=totals["faults"],
         failures=rounds.failures or None,
         messages_up=totals["cloud_frames"]["up"],
         messages_down=totals["cloud_frames"]["down"],
-        network_bytes=rounds.count_network_bytes(),
+        network_bytes=totals.get("network_bytes"),
         network_estimated=(rounds.network and rounds.network.is_estimate) or None,
         connected_devices=count_connected_devices(devices, joined, rounds.missed_rounds, finished),
-        optimizer_votes=rounds.count_votes(),
+        optimizer_votes=summarize_votes(totals),
     )

@@ -6,19 +6,25 @@ import json
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any
 
 from pydantic import NonNegativeInt, TypeAdapter
 
-from hierfl.link.vote_counts import read_vote_counts
+from hierfl.link.vote_counts import VoteCounts, read_vote_counts
 from hierfl.process.replace_file import replace_file
 from hierfl.runs.strict_json import get_network_bytes
 from hierfl.telemetry.progress import AppTotals
 
 CountsByKind = dict[str, dict[str, NonNegativeInt]]
 """A kind of count, such as `bytes` -> a link or a fault -> its count."""
+
+
+def summarize_votes(totals: CountsByKind) -> dict[str, float] | None:
+    """Return `VoteCounts.to_json` for a run's totals; None if no optimizer has voted."""
+    votes = VoteCounts(*(totals["votes"][one.name] for one in fields(VoteCounts)))
+    return votes.to_json() if votes.steps else None
 
 
 class StoredTrafficTotals:

@@ -336,7 +336,7 @@ def test_totals_count_once_through_repetitions_and_restarts(tmp_path: Path) -> N
             rounds.handle(EdgeProgress("a", VotesCounted((0, 1, 0, 0, 0))))
         rounds.observe_attendance(Message(RecordDict(), 1, "train"), ExchangeAttendance(), "ab")
     assert rounds.count_totals()["votes"]["steps"] == 12
-    assert (rounds.count_plain_bytes() or {})["device_up"] == 120
+    assert rounds.count_totals()["plain_bytes"]["device_up"] == 120
     names = "a", "the cloud", "the cloud", "a"
     assert seen.events == [Problem(f"{name} has restarted") for name in names]
     assert rounds.count_totals()["faults"]["restarts"] == 3, "the link counts the first one"
@@ -349,4 +349,4 @@ def test_an_older_edge_counts_its_votes_but_leaves_the_plain_bytes_unknown(tmp_p
     rounds.observe_attendance(Message(RecordDict(), 1, "train"), ExchangeAttendance(), "ab")
     for cloud in (rounds, start_cloud(tmp_path, Seen())):
         assert cloud.count_totals()["votes"]["steps"] == 4
-        assert cloud.count_plain_bytes() is None
+        assert "plain_bytes" not in cloud.count_totals()
