@@ -99,7 +99,8 @@ class DeviceStateKeeper:
             self._save_state(SerializedState.from_records(context.state), stamp)
         except TypeError as error:
             self._note_problem(str(error))
-        self._note_objects(context)
+        else:
+            self._note_objects(context)
         is_reported = self._versions or self._problem or stamp.has_states
         if stamp.position and is_reported and isinstance(reply, Message):
             change = StateChange(self._name, before, self._last_number)

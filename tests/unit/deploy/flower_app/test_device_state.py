@@ -159,19 +159,24 @@ def test_references_to_the_state_and_its_records_stay_valid(federation):
     assert federation.seen == [1, 3, 4]
 
 
-@pytest.mark.parametrize("cause", ["restart", "exception"])
+@pytest.mark.parametrize("cause", ["restart", "restart after a failed save", "exception"])
 def test_going_back_leaves_the_records_of_the_undone_message_alone(federation, cause):
     def make_earlier():
         return {"last": MetricRecord({"loss": 3}), "best": MetricRecord({"loss": 1})}
 
+    def change(state):
+        state.update(last=newest, best=newest)
+        if "failed save" in cause:
+            add(object())(state)
+
     def fail(message, context):
-        context.state.update(last=newest, best=newest)
+        change(context.state)
         raise MemoryError
 
     newest = MetricRecord({"loss": 0})
     federation.run(lambda state: state.update(make_earlier()))
-    if cause == "restart":
-        federation.run(lambda state: state.update(last=newest, best=newest), add(1))
+    if "restart" in cause:
+        federation.run(change, lambda state: state.update(own=ConfigRecord()))
         federation.restart_cloud(forgotten=2)
         federation.run(look)
     else:
