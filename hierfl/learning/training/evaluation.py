@@ -318,17 +318,20 @@ class BatchEvaluator:
             return self._call_loss_in_training_mode(batch)
         if self._model in _have_evaluation_loss:
             return self._call_loss(batch)
-        with _record_output_types(self._model.module) as output_types:
-            try:
+        output_types: set[type] = set()
+        try:
+            with _record_output_types(self._model.module, output_types):
                 loss = self._call_loss(batch)
-            except Exception as error:
-                if is_lack_of_memory(error):
-                    raise
-                self._needs_training_mode = True
+        except Exception as error:
+            if is_lack_of_memory(error):
+                raise
+            self._needs_training_mode = True
+            # Undoing what the first call has changed may have removed its hook too.
+            with _record_output_types(self._model.module, output_types):
                 loss = self._call_loss_in_training_mode(batch)
-                self._report_training_mode(error, is_detector=len(output_types) > 1)
-            else:
-                _have_evaluation_loss.add(self._model)
+            self._report_training_mode(error, is_detector=len(output_types) > 1)
+        else:
+            _have_evaluation_loss.add(self._model)
         return loss
 
     def _report_training_mode(self, error: Exception, is_detector: bool) -> None:
@@ -364,14 +367,13 @@ class BatchEvaluator:
 
 
 @contextmanager
-def _record_output_types(module: torch.nn.Module) -> Iterator[set[type]]:
-    """Yield a set that gets the types of what a model returns in the block."""
-    types: set[type] = set()
+def _record_output_types(module: torch.nn.Module, types: set[type]) -> Iterator[None]:
+    """Add the types of what a model returns in the block to `types`."""
     if isinstance(module, torch.jit.ScriptModule):  # it takes no hooks
-        yield types
+        yield
         return
     with module.register_forward_hook(lambda _, inputs, outputs: types.add(type(outputs))):
-        yield types
+        yield
 
 
 def _count_networks(task: Task) -> int:

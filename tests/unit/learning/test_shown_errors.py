@@ -47,6 +47,7 @@ class Net(nn.Linear):
         super().__init__(4, 2)
 
     def forward(self, inputs):
+        self.anchors = [torch.ones(1)]  # torchvision's detectors assign theirs in each pass
         outputs = super().forward(inputs)
         return [*outputs] if self.is_detector and not self.training else outputs
 
