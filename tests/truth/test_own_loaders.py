@@ -13,6 +13,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import hierfl
+from hierfl.datastats.data_notes import HARMLESS_NOTE
 from hierfl.errors import HierflError
 from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
@@ -61,6 +62,13 @@ def test_drop_last_is_named_unless_a_test_loader_has_a_full_batch():
     assert "drop_last" in "".join(list_remarks(DataLoader(SAMPLES, drop_last=True)))
     assert "drop_last" in "".join(list_remarks(SAMPLES, DataLoader(SAMPLES, 5, drop_last=True)))
     assert not list_remarks(SAMPLES, DataLoader(SAMPLES, 3, drop_last=True))
+
+
+@pytest.mark.parametrize("drops_last", [False, True])
+def test_a_test_loaders_shuffle_matters_if_it_decides_what_is_dropped(drops_last):
+    (remark,) = list_remarks(SAMPLES, DataLoader(SAMPLES, 3, shuffle=True, drop_last=drops_last))
+    assert "shuffle" in remark
+    assert remark.endswith(HARMLESS_NOTE) != drops_last
 
 
 class SqueezingNet(nn.Linear):

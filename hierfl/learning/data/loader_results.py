@@ -378,6 +378,8 @@ def _describe_unused_settings(
     draws = getattr(sampler, "num_samples", None) if is_random else sampled.count
     is_own = size is not None and not type(sampler).__module__.startswith("torch.")
     has_test_batch = batch_size is None and size is not None and size <= len(sampled.indices)
+    is_shuffled_test = is_random and batch_size is None
+    drops_test_samples = has_test_batch and _drops_last(loader)
     settings = {
         f"batch_size={size} (algorithm.batch_size is {batch_size})": (
             batch_size and size not in (None, batch_size)
@@ -389,12 +391,15 @@ def _describe_unused_settings(
         "the sampler's repetitions": sampled.repeats,
         "the sampler's order": is_own and sampled.listed not in (None, sampled.indices),
         "drop_last": _drops_last(loader) and not has_test_batch,
+        "shuffle (drop_last leaves out the end of the data set)": (
+            is_shuffled_test and drops_test_samples
+        ),
         f"{type(loader).__name__}.__iter__": (
             type(loader).__iter__ is not torch_data.DataLoader.__iter__
         ),
     }
     harmless = {
-        "shuffle": is_random and batch_size is None,
+        "shuffle": is_shuffled_test and not drops_test_samples,
         **{name: getattr(loader, name, None) for name in _PROCESS_SETTINGS},
         "prefetch_factor": loader.prefetch_factor not in (None, 2),
         "in_order": not getattr(loader, "in_order", True),
