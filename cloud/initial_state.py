@@ -44,6 +44,7 @@ from hierfl.learning.training.setup import (
     build_environment_fingerprint,
     prepare_evaluation_samples,
     prepare_initial_model,
+    separate_cloud_task,
 )
 from hierfl.learning.training.shared_classes import (
     adopt_classes,
@@ -206,6 +207,7 @@ class CloudInitialState:
         needs_former = config.repeat and config.start_from and config.start_from.exists()
         if resumed_run and not needs_former:
             config = config.model_copy(update={"start_from": None})
+        data = separate_cloud_task(config, data)
         start = prepare_initial_model(config, data, facts, enrol is not None and stored is None)
         model = start.model
         facts = start.facts

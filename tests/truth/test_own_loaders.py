@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 from torch.nn import functional
-from torch.utils.data import DataLoader, RandomSampler, TensorDataset
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset, default_collate
 
 import hierfl
 from hierfl.datastats.data_notes import HARMLESS_NOTE
@@ -69,6 +69,42 @@ def test_a_test_loaders_shuffle_matters_if_it_decides_what_is_dropped(drops_last
     (remark,) = list_remarks(SAMPLES, DataLoader(SAMPLES, 3, shuffle=True, drop_last=drops_last))
     assert "shuffle" in remark
     assert remark.endswith(HARMLESS_NOTE) != drops_last
+
+
+class LateShift(hierfl.Classification):
+    """Shifts its test inputs by a number that only `build` sets."""
+
+    shift = 0.0
+
+    def load(self, node):
+        data = own_code.load("classes")
+        if node.role == "device":
+            return hierfl.Data(data.train.dataset)
+        return hierfl.Data(None, DataLoader(data.test.dataset, 16, collate_fn=self.collate))
+
+    def collate(self, samples):
+        inputs, classes = default_collate(samples)
+        return inputs + self.shift, classes
+
+    def build(self, facts):
+        self.shift = 3.0
+        return nn.Linear(6, 3)
+
+
+def test_the_clouds_test_loader_sees_what_build_has_set(tmp_path):
+    topology = hierfl.Topology(
+        task=f"{__name__}:LateShift",
+        data={"partition": {"kind": "own"}, "standardize": "none"},
+        algorithm={"rounds": 1},
+        edges=[{"name": "east", "devices": 1}],
+        device="cpu",
+    )
+    run = hierfl.run(topology, runtime="memory", out=tmp_path)
+    net = nn.Linear(6, 3)
+    net.load_state_dict(load_file(tmp_path / "model.safetensors"))
+    inputs, classes = default_collate([*own_code.load("classes").test.dataset])
+    expected = functional.cross_entropy(net(inputs + 3.0), classes).item()
+    assert run.summary["loss"] == pytest.approx(expected, rel=1e-5)
 
 
 class SqueezingNet(nn.Linear):

@@ -22,6 +22,7 @@ from hierfl.learning.training.setup import (
     make_trainer,
     prepare_evaluation_samples,
     prepare_initial_model,
+    separate_cloud_task,
 )
 from hierfl.learning.training.shared_data import make_shared_data_trainers
 from hierfl.learning.training.task_device import move_model_and_task
@@ -72,6 +73,7 @@ def train_references(
     evaluate = config.evaluate.model_copy(update={"at": "devices" if at_devices else None})
     plain = {"privacy": None, "faults": Faults(), "personal": (), "evaluate": evaluate}
     config = config.model_copy(update=plain)
+    data = {**data, CLOUD: separate_cloud_task(config, data[CLOUD])}
     initial = prepare_initial_model(config, data[CLOUD], facts, config.data.is_own)
     names = config.tree.devices
     if config.data.is_own:

@@ -326,8 +326,7 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
             loaded = replace(loaded, logged_remarks=logged)
             data_warnings = [*noted, *loaded.data.remarks, *filter(None, left_out)]
             remarks = tuple(f"{node.name}: {line}" for line in data_warnings)
-            # A transform may use the tensors of `task`, so only a copy may move to a GPU.
-            return replace(loaded, task=copy(task), remarks=restrict_remarks(config, name, remarks))
+            return replace(loaded, remarks=restrict_remarks(config, name, remarks))
     except UserCodeError as error:
         if config.data.root is None or node.root.is_dir():
             raise

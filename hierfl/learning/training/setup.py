@@ -272,6 +272,17 @@ def build_initial_model(config: Config, data: NodeData, facts: Facts) -> FlatMod
     return prepare_initial_model(config, data, facts, can_change_facts=False).model
 
 
+def separate_cloud_task(config: Config, data: NodeData) -> NodeData:
+    """Return the cloud's data with a task that `prepare_initial_model` may move to a GPU.
+
+    A loader may call a method of the task that has loaded it, and needs its tensors on the host.
+    The copy precedes `build`, whose hooks write to the task that has registered them.
+    """
+    if select_compute_device(config, CLOUD).type == "cpu":
+        return data
+    return replace(data, task=copy(data.task))
+
+
 def prepare_initial_model(
     config: Config, data: NodeData, facts: Facts, can_change_facts: bool
 ) -> InitialModel:
