@@ -147,8 +147,9 @@ def test_a_model_that_does_not_fit_is_one_error_and_no_file(disk: Disk) -> None:
     done = hierfl("run", *TINY, *MEMORY, "--set", "algorithm.rounds=1", "--out", str(out))
     assert done.returncode == 1
     one_error(done.stderr, f"cannot write {out}/model.safetensors: {FULL}", "Free some space")
-    kept = [".lock", "baseline.json", "config.yaml", "facts.json", "metrics.jsonl"]
+    kept = [".lock", "baseline.json", "config.yaml", "facts.json", "logs", "metrics.jsonl"]
     assert sorted(path.name for path in out.iterdir()) == kept
+    assert [path.name for path in (out / "logs").iterdir()] == ["failure.txt"]
 
 
 @pytest.mark.slow
