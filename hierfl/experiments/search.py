@@ -196,7 +196,9 @@ def run_tuning(
             )
             trial_overrides = [*fixed, *point, f"algorithm.rounds={rounds}"]
             trials.append(make_trial(topology, trial_overrides, folder, setting))
-        for progress, trial, time_left in run_trials(trials, jobs, processes, hosts):
+        # These runs leave out the test set, and try bad settings, on purpose.
+        finished = run_trials(trials, jobs, processes, hosts, prints_warnings=False)
+        for progress, trial, time_left in finished:
             print(
                 f"  {progress}  {' '.join(_format_overrides(trial.setting))}{time_left}", flush=True
             )
