@@ -93,7 +93,7 @@ def test_validate_and_run_warn_about_an_outvoted_class(tmp_path, caplog):
     write_logs(tmp_path, {"a": 0, "b": 0, "c": 40})
     topology = make_topology(tmp_path)
     (warning,) = perform_dry_run(make_config(topology)).data_warnings
-    assert WARNING in warning and "name: ef-lion" in warning
+    assert WARNING in warning and "the algorithm ef-lion" in warning
     run(topology, out=tmp_path / "run")
     assert WARNING in caplog.text
 
