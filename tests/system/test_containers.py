@@ -217,6 +217,13 @@ def check_that_the_advice_classifies_a_picture(project, side):
     assert int(row.split(",")[1]) in range(10)
 
 
+def check_that_doctor_has_the_keys(project, service):
+    command = f"docker compose run --rm --no-deps {service} doctor /topology.yaml --name {service}"
+    command += " --set edges.0.address=east:9400"
+    output = project.engine.run_in_shell(command, project.folder)
+    assert re.search(f"ok +TLS of {service}", output)
+
+
 def check_output_of_the_tutorial(output, number=0):
     """Numbers are not compared: they depend on the CPU, and on the nodes that were killed."""
     page = (ROOT / "docs/tutorial-containers.md").read_text()
@@ -551,6 +558,7 @@ def test_own_certificates_need_no_chown_and_can_be_revoked(project, tmp_path):
         assert project.read_privileges("a") == (1000, 0)
         assert project.execute("a", "ls", "/certs").split() == ["a.crt", "a.key", "ca.crt"]
         project.engine("stop", project.find_id("b"))  # or the engine would start it again itself
+        check_that_doctor_has_the_keys(project, "a")
         emptied = project.folder / "certs/revoked/new"  # editors replace the file
         emptied.write_text("# nobody\n")
         emptied.replace(emptied.with_name("revoked"))
