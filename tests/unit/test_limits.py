@@ -10,7 +10,9 @@ import sys
 import threading
 import zipfile
 import zlib
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
+from multiprocessing import get_context
 from pathlib import Path
 
 import numpy as np
@@ -204,7 +206,7 @@ def test_an_array_that_does_not_fit_names_its_file(tmp_path, size, message):
         read_npz(Npz(), tmp_path)
 
 
-@pytest.mark.some(2)
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("side", "message"),
     [(13_000, "limit of 120,000,000"), (50_000, "limit of 120,000,000"), (10_000, "enough memory")],
@@ -217,8 +219,16 @@ def test_a_picture_that_does_not_fit_names_its_file(tmp_path, side, message):
     header = chunk(b"IHDR", struct.pack(">IIBBBBB", side, side, 8, 2, 0, 0, 0))
     file = tmp_path / "big.png"
     file.write_bytes(b"\x89PNG\r\n\x1a\n" + header + chunk(b"IDAT", zlib.compress(bytes(100))))
-    with little_memory(), pytest.raises(DataError, match=f"big.png: .*{message}"):
+    # After other tests, this process may have a free heap in which the picture fits.
+    with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
+        assert re.search(f"big.png: .*{message}", pool.submit(refuse_picture, file).result())
+
+
+def refuse_picture(file):
+    """Return the error about a picture that is read with little memory."""
+    with little_memory(), pytest.raises(DataError) as refusal:
         read_image(file)
+    return str(refusal.value)
 
 
 @pytest.mark.parametrize("in_region", [False, True])
