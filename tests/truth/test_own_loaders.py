@@ -71,6 +71,11 @@ def test_a_test_loaders_shuffle_matters_if_it_decides_what_is_dropped(drops_last
     assert remark.endswith(HARMLESS_NOTE) != drops_last
 
 
+def test_shuffle_and_drop_last_are_harmless_if_all_test_batches_are_full():
+    (remark,) = list_remarks(SAMPLES, DataLoader(SAMPLES, 2, shuffle=True, drop_last=True))
+    assert remark.endswith(HARMLESS_NOTE)
+
+
 class LateShift(hierfl.Classification):
     """Shifts its test inputs by a number that only `build` sets."""
 

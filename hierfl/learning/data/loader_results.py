@@ -379,7 +379,8 @@ def _describe_unused_settings(
     is_own = size is not None and not type(sampler).__module__.startswith("torch.")
     has_test_batch = batch_size is None and size is not None and size <= len(sampled.indices)
     is_shuffled_test = is_random and batch_size is None
-    drops_test_samples = has_test_batch and _drops_last(loader)
+    has_short_batch = bool(size and len(sampled.indices) % size)
+    drops_test_samples = has_test_batch and has_short_batch and _drops_last(loader)
     settings = {
         f"batch_size={size} (algorithm.batch_size is {batch_size})": (
             batch_size and size not in (None, batch_size)
