@@ -27,6 +27,7 @@ COMMITS = (
     "d4f9bb24",
     "ce81d056",
     "d77c58e0",
+    "f0fd1e17",
 )
 """The releases from 0.1.0 on, in their order; the second and third are both 0.2.0."""
 
