@@ -44,6 +44,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - cloud-certs:/certs:ro
     - cloud-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -64,6 +65,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - east-certs:/certs:ro
     - east-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -83,6 +85,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - east-0-certs:/certs:ro
     - east-0-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -102,6 +105,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - east-1-certs:/certs:ro
     - east-1-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -121,6 +125,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - east-2-certs:/certs:ro
     - east-2-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -140,6 +145,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - west-certs:/certs:ro
     - west-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -159,6 +165,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - west-0-certs:/certs:ro
     - west-0-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -178,6 +185,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - west-1-certs:/certs:ro
     - west-1-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -197,6 +205,7 @@ services:
     - ./examples/demo.yaml:/topology.yaml:ro
     - west-2-certs:/certs:ro
     - west-2-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully

@@ -7,6 +7,7 @@
 x-node: &node
   image: ${HIERFL_IMAGE:-hierfl}
   restart: on-failure:10
+  shm_size: 8g  # for the workers of a DataLoader; Docker's default is 64 MB
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true", "label=disable"]
 

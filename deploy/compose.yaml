@@ -38,6 +38,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - cloud-certs:/certs:ro
     - cloud-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -56,6 +57,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - east-certs:/certs:ro
     - east-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -74,6 +76,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - east-0-certs:/certs:ro
     - east-0-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -92,6 +95,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - east-1-certs:/certs:ro
     - east-1-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -110,6 +114,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - east-2-certs:/certs:ro
     - east-2-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -128,6 +133,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - west-certs:/certs:ro
     - west-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -146,6 +152,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - west-0-certs:/certs:ro
     - west-0-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -164,6 +171,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - west-1-certs:/certs:ro
     - west-1-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -182,6 +190,7 @@ services:
     - ../examples/demo.yaml:/topology.yaml:ro
     - west-2-certs:/certs:ro
     - west-2-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully

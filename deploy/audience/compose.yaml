@@ -47,6 +47,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - cloud-certs:/certs:ro
     - cloud-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -67,6 +68,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - east-certs:/certs:ro
     - east-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -86,6 +88,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - east-0-certs:/certs:ro
     - east-0-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -105,6 +108,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - east-1-certs:/certs:ro
     - east-1-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -124,6 +128,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - east-2-certs:/certs:ro
     - east-2-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -143,6 +148,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - west-certs:/certs:ro
     - west-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -162,6 +168,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - west-0-certs:/certs:ro
     - west-0-state:/state
+    shm_size: 8g
     environment:
       HIERFL_UPLINK: '*'
       HIERFL_COMPOSE: '{"name": "audience", "has_later_nodes": true}'
@@ -185,6 +192,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - west-1-certs:/certs:ro
     - west-1-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -204,6 +212,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - west-2-certs:/certs:ro
     - west-2-state:/state
+    shm_size: 8g
     depends_on:
       setup:
         condition: service_completed_successfully
@@ -223,6 +232,7 @@ services:
     - ../../examples/audience.yaml:/topology.yaml:ro
     - east-3-certs:/certs:ro
     - east-3-state:/state
+    shm_size: 8g
     profiles: [later]
     depends_on:
       setup:

@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,13 @@ from hierfl.deploy.containers.compose_yaml import FlowStyleList, dump_compose_ya
 from hierfl.deploy.containers.fixed_settings import hash_fixed_settings
 from hierfl.deploy.containers.limits import build_service_limits
 from hierfl.deploy.containers.mounts import format_mount_source
-from hierfl.deploy.containers.node_service import BOARD_NETWORK, build_node_service
+from hierfl.deploy.containers.networks import (
+    add_host_aliases,
+    build_networks,
+    iter_mdns_remarks,
+    iter_subnet_remarks,
+)
+from hierfl.deploy.containers.node_service import build_node_service
 from hierfl.deploy.containers.project import (
     DATA_VOLUME,
     MAX_LATER_CONTAINERS,
@@ -42,6 +49,7 @@ from hierfl.quoting import (
     format_yaml_comment,
 )
 from hierfl.redaction import hide_option_secrets
+from hierfl.tls.authority import check_certificate_names
 from hierfl.units import join_names
 
 IMAGE_NAME = "hierfl"
@@ -72,6 +80,7 @@ def render_compose_file(
     cpus: Sequence[str] = (),
     memory: Sequence[str] = (),
     project_name: str = "",
+    subnet: str | None = None,
     report: Callable[[str], None] = lambda line: None,
 ) -> str:
     """Return the text of a Docker Compose file that runs a topology's nodes in containers.
@@ -88,6 +97,7 @@ def render_compose_file(
         memory: limits of their memory.
         project_name: the name of the Compose project, with which the names of its containers,
             networks and volumes begin; "": the topology and the folder name them.
+        subnet: the addresses of the nodes' networks, such as 10.200.0.0/16; see `build_networks`.
         report: receives what the user must know about this file, one line each.
 
     Raises:
@@ -99,6 +109,8 @@ def render_compose_file(
     if config.app is not None:
         read_topology_app(config, runs_here=False)  # raises if Flower would refuse the app
     project = ComposeProject(config, topology, overrides)
+    if project.creates_certs:
+        check_certificate_names(config)
     image = f"${{HIERFL_IMAGE:-{IMAGE_NAME}}}" if build is None else IMAGE_NAME
     prefix = project_name or make_container_prefix(config.name)
     services = _build_services(project, image, prefix, build_service_limits(project, cpus, memory))
@@ -114,13 +126,17 @@ def render_compose_file(
         _add_image_build(services, build)
         arguments += ["--build", format_path_argument(build)]
     if internet:
-        for name, role in project.roles.items():
-            if role in INTERNET_NETWORKS:
-                services[name]["networks"].append(INTERNET_NETWORKS[role])
+        _connect_to_internet(services, project)
         arguments.append("--internet")
     arguments += [word for text in cpus for word in ("--cpus", text)]
     arguments += [word for text in memory for word in ("--memory", text)]
-    remarks = [*_iter_remarks(project)]
+    remarks = [*_iter_remarks(project), *iter_mdns_remarks(config)]
+    add_host_aliases(services, config.tree.children)
+    networks = build_networks(services, config.tree.children, prefix, subnet)
+    if subnet is None:
+        remarks += iter_subnet_remarks(networks)
+    else:
+        arguments += ["--subnet", subnet]
     file = format_file_name(project_name)
     if project_name:
         _check_project_name(project_name)
@@ -141,7 +157,7 @@ def render_compose_file(
     tree = {
         **({"name": project_name} if project_name else {}),  # Compose 1 refuses this key
         "services": services,
-        "networks": _list_networks(services),
+        "networks": networks,
         "volumes": {name: {} for name in _iter_volume_names(project)},
     }
     return "".join(map(format_yaml_comment, header)) + dump_compose_yaml(tree)
@@ -213,11 +229,22 @@ def _publish_page(cloud: dict[str, Any], page: str) -> None:
     """Change the cloud's service so that it serves the live page at an address of the host."""
     if not is_address(page) or not (port := split_address(page)[1]):
         raise ConfigError(f"--page {page}", "needs an address with a port, such as 127.0.0.1:8080")
-    # Engines publish ports only at IP addresses.
     published = f"127.0.0.1:{port}" if split_address(page)[0].lower() == "localhost" else page
+    try:
+        ip_address(split_address(published)[0])
+    except ValueError:
+        problem = "engines publish ports only at IP addresses, and take no names"
+        hint = f"Give an address of the containers' host, or 0.0.0.0:{port} for all of them."
+        raise ConfigError(f"--page {page}", problem, hint) from None
     cloud["command"] += ["--published-at", published, "--page", f"0.0.0.0:{port}"]
     cloud["networks"].append(PAGE_NETWORK)
     cloud["ports"] = FlowStyleList([f"{published}:{port}"])
+
+
+def _connect_to_internet(services: dict[str, dict[str, Any]], project: ComposeProject) -> None:
+    for name, role in project.roles.items():
+        if role in INTERNET_NETWORKS:
+            services[name]["networks"].append(INTERNET_NETWORKS[role])
 
 
 def _add_image_build(services: dict[str, dict[str, Any]], repository: Path) -> None:
@@ -233,13 +260,6 @@ def _add_image_build(services: dict[str, dict[str, Any]], repository: Path) -> N
     first["pull_policy"] = "build"  # an image of this name may be from another version
     for service in others:
         service["pull_policy"] = "never"
-
-
-def _list_networks(services: dict[str, dict[str, Any]]) -> dict[str, dict[str, bool]]:
-    """Return the networks that the services use; those of nodes have no way out."""
-    names = [name for service in services.values() for name in service.get("networks", ())]
-    external = (PAGE_NETWORK, BOARD_NETWORK, DOWNLOAD_NETWORK, *INTERNET_NETWORKS.values())
-    return {name: {} if name in external else {"internal": True} for name in names}
 
 
 def _iter_volume_names(project: ComposeProject) -> Iterator[str]:

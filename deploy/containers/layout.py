@@ -1,4 +1,4 @@
-"""The paths and volumes on which a compose file and the commands in its containers agree."""
+"""The paths, volumes and ports on which a compose file and the commands in its containers agree."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ DATA_PATH = "/data"
 
 STATE_PATH = "/state"
 """A node's checkpoints and results. In the setup container: those of the cloud, read-only."""
+
+LINK_PORT = 9400
+"""The port at which each parent listens for its children."""
 
 LATER_PROFILE = "later"
 """The Compose profile of the nodes that `least` leaves out; `up` starts them only by name."""

@@ -9,6 +9,7 @@ from typing import Any
 from hierfl.config.validators import make_unknown_node_error
 from hierfl.deploy.containers.project import ComposeProject
 from hierfl.errors import ConfigError
+from hierfl.process.container_advice import SHARED_MEMORY_SIZE
 
 MIN_CPUS = 0.01
 """The lowest quota that Linux takes: 1 ms in Docker's period of 100 ms."""
@@ -30,12 +31,15 @@ def build_service_limits(
     Raises:
         ConfigError: if a value is wrong, or a name is not that of a container.
     """
-    limits: dict[str, dict[str, Any]] = {name: {} for name in project.roles}
+    limits: dict[str, dict[str, Any]] = {
+        name: {"shm_size": SHARED_MEMORY_SIZE} for name in project.roles
+    }
     for name, cores in _assign_values(project, "--cpus", cpus, _parse_cores).items():
         limits[name]["cpus"] = cores
     for name, size in _assign_values(project, "--memory", memory, _parse_size).items():
         # Without the second key, a container may use as much again of the host's swap.
         limits[name] |= {"mem_limit": size, "memswap_limit": size}
+        limits[name]["shm_size"] = size  # shared memory counts as the container's memory
     return limits
 
 

@@ -1,7 +1,7 @@
 """Builds the compose service of a node: its command, networks, mounts and capabilities.
 
-A parent listens on all addresses of its container, and its children reach it by its name. Each
-network connects one parent with its children only, so a device cannot reach the cloud.
+A parent listens on all addresses of its container, and its children reach it by its host name.
+Each network connects one parent with its children only, so a device cannot reach the cloud.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from hierfl.config.paths import find_model_description
 from hierfl.config.yaml_dialect import format_inline_value, quote_yaml_string
 from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.compose_yaml import FlowStyleList
+from hierfl.deploy.containers.layout import LINK_PORT
 from hierfl.deploy.containers.mounts import format_mount_source, format_topology_path
+from hierfl.deploy.containers.networks import make_host_name
 from hierfl.deploy.containers.packages import IMPORT_FOLDER_NAME
 from hierfl.deploy.containers.project import ComposeProject
 from hierfl.deploy.containers.start import NODE_HOME
@@ -33,7 +35,6 @@ from hierfl.tls.revocation import REVOCATION_FILE_NAME
 BOARD_NETWORK = "_boards"
 """The network through which real boards reach their gateways; no node can have this name."""
 
-LINK_PORT = 9400
 GATEWAY_PORT = 9401
 MAX_RESTARTS = 10
 """The limit of restarts per container, since a misconfigured node would fail forever."""
@@ -133,7 +134,8 @@ class _NodeServiceBuilder:
     def _set_addresses(self, parents: list[str]) -> None:
         tree = self._config.tree
         # The cloud connects to nobody, but its advice names the addresses of all parents.
-        hosts = {name: name for name in (tree.children if self._name == CLOUD else parents)}
+        names = tree.children if self._name == CLOUD else parents
+        hosts = {name: make_host_name(name) for name in names}
         if self._role != "device":
             hosts[self._name] = "0.0.0.0"
         for name, host in hosts.items():
@@ -144,7 +146,8 @@ class _NodeServiceBuilder:
         tree = self._config.tree
         if self._name in list_boards(tree):
             edge = tree.parent_of(self._name)
-            self._settings[f"{tree.key_of(edge)}.gateway.address"] = f"{edge}:{GATEWAY_PORT}"
+            address = f"{make_host_name(edge)}:{GATEWAY_PORT}"
+            self._settings[f"{tree.key_of(edge)}.gateway.address"] = address
         if self._role != "edge" or (gateway := tree.find(self._name).node.gateway) is None:
             return
         key = f"{tree.key_of(self._name)}.gateway"
@@ -291,8 +294,10 @@ class _NodeServiceBuilder:
         for key, value in links[0].model_dump(exclude_none=True).items():
             self._start_options += [f"--{key}", str(value)]
         self._capabilities.append("NET_ADMIN")
-        is_device = self._role == "device"
-        uplink = ALL_INTERFACES if is_device else self._config.tree.parent_of(self._name)
+        if self._role == "device":
+            uplink = ALL_INTERFACES
+        else:
+            uplink = make_host_name(self._config.tree.parent_of(self._name))
         self._environment[UPLINK_VARIABLE] = uplink
 
     def _add_mount(self, formatted_source: str, target: str | PurePosixPath) -> None:

@@ -21,7 +21,7 @@ from hierfl.errors import ConfigError, RunFailed
 from hierfl.process.commands import run_command
 
 UPLINK_VARIABLE = "HIERFL_UPLINK"
-"""The environment variable of containers with a shaped link: the name of the node's parent, or
+"""The environment variable of containers with a shaped link: the parent's host name, or
 `ALL_INTERFACES`. Without it nothing is changed, which protects the interfaces of a real machine."""
 
 ALL_INTERFACES = "*"

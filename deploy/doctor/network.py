@@ -16,6 +16,7 @@ from hierfl.config.addresses import is_mdns_name, split_address
 from hierfl.deploy.doctor.finding import DoctorFinding, make_failure, make_ok, make_warning
 from hierfl.link.options import choose_proxy
 from hierfl.link.proxy import HTTPS_PROXY_PROBLEM, HttpProxy, parse_proxy_url
+from hierfl.process.container_advice import find_mdns_advice
 
 HOSTS_FILE = Path("/etc/hosts")
 
@@ -46,7 +47,8 @@ def check_host_name(host: str, listens: bool) -> DoctorFinding | None:
         return make_failure(
             subject,
             f"does not resolve here ({error.strerror}).",
-            "Correct it in the topology, or add it to DNS or to /etc/hosts of this machine."
+            find_mdns_advice(host)
+            or "Correct it in the topology, or add it to DNS or to /etc/hosts of this machine."
             + _describe_hosts_template(),
         )
     addresses = list(dict.fromkeys(str(entry[4][0]) for entry in found))

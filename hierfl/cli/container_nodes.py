@@ -1,4 +1,4 @@
-"""Adapts the commands of nodes to a container, whose user types Compose's commands instead."""
+"""Adapts the commands of nodes to a container, whose user types Docker's commands instead."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NoReturn
@@ -14,7 +14,13 @@ from typing import Any, NoReturn
 from hierfl.errors import CheckpointMismatchError, ConfigError, PeerRefused, RunFailed, format_error
 from hierfl.file_names import RunFiles
 from hierfl.process.compose_origin import ORIGIN_VARIABLE, ComposeOrigin
-from hierfl.process.container_advice import NODE_VARIABLE, OUTDATED_FILE_ADVICE, is_in_container
+from hierfl.process.container_advice import (
+    COMPOSE_NODE,
+    NODE_VARIABLE,
+    OUTDATED_FILE_ADVICE,
+    is_in_compose,
+    is_in_container,
+)
 
 
 def adapt_to_container(command: Callable[..., None]) -> Callable[..., None]:
@@ -25,12 +31,16 @@ def adapt_to_container(command: Callable[..., None]) -> Callable[..., None]:
         if not is_in_container() or options.get("launched"):
             command(**options)
             return
+        uses_compose = is_in_compose() or _is_compose_command(options["topology"], options["sets"])
         if os.getpid() == 1:
-            _enter_memory_watch(options.get("name") or options["names"][0])
+            _enter_memory_watch(options.get("name") or options["names"][0], uses_compose)
+        is_first_process = NODE_VARIABLE not in os.environ  # others follow with `repeat`
+        os.environ[NODE_VARIABLE] = COMPOSE_NODE if uses_compose else "docker run"
+        if not uses_compose:  # the user has typed the node's options, so the usual advice applies
+            command(**options)
+            return
         from hierfl.deploy.containers.changes import check_project_unchanged
 
-        is_first_process = NODE_VARIABLE not in os.environ  # others follow with `repeat`
-        os.environ[NODE_VARIABLE] = "1"
         with _wait_if_outdated(), _give_compose_advice(options.get("out")):
             if is_first_process:
                 check_project_unchanged(options["topology"], options["sets"])
@@ -42,29 +52,41 @@ def adapt_to_container(command: Callable[..., None]) -> Callable[..., None]:
 def describe_resuming(out: Path | None) -> str:
     """Return how to resume the cloud's run, with {out} in place of its folder."""
     if out is not None and is_in_container():
-        return "start the containers again"
+        return "start the containers again" if is_in_compose() else "start this container again"
     return "run the same command with --out {out}"
 
 
 def describe_new_run(folder: Path) -> str:
-    """Return the end of the message that a run is finished: in a container, how to train again."""
-    if not is_in_container():
+    """Return the end of the message that a run is finished: with Compose, how to train again."""
+    if not is_in_compose():
         return ""
     from hierfl.deploy.containers.changes import format_restart_commands
 
     return f"; to copy it and train again:\n{format_restart_commands(folder)}"
 
 
-def _enter_memory_watch(name: str) -> NoReturn:
+def _is_compose_command(topology: Path, overrides: Sequence[str]) -> bool:
+    """Return whether a node has the arguments that `hierfl compose` writes.
+
+    Files of 0.8.0 and before set no `ORIGIN_VARIABLE`, so nothing else tells of them.
+    """
+    from hierfl.deploy.containers import layout
+
+    paths = (Path(layout.TOPOLOGY_PATH), Path(layout.SETTINGS_PATH, layout.SETTINGS_FILE_NAME))
+    return topology in paths and any(text.endswith(f":{layout.LINK_PORT}") for text in overrides)
+
+
+def _enter_memory_watch(name: str, uses_compose: bool) -> NoReturn:
     """Replace this process by `memory_watch`, which runs the same command as its child."""
     from hierfl.process import memory_watch
     from hierfl.process.resources import find_memory_events, read_memory_limit
 
     limit = read_memory_limit()
+    option = f"hierfl compose --memory {name}=SIZE" if uses_compose else "docker run --memory SIZE"
     error = RunFailed(
         f"{name} was killed: out of memory; its container has "
         + (f"a limit of {limit >> 20}M" if limit else "no limit"),
-        (f"Raise it with `hierfl compose --memory {name}=SIZE`" if limit else "Give Docker more")
+        (f"Raise it with `{option}`" if limit else "Give Docker more")
         + ", or use a smaller model or algorithm.batch_size.",
     )
     watch = [memory_watch.__file__, str(find_memory_events() or ""), format_error(error)]

@@ -14,7 +14,7 @@ import grpc
 
 from hierfl.config.addresses import is_loopback, is_mdns_name, split_address
 from hierfl.errors import ConfigError, LinkError
-from hierfl.link.host_names import needs_lookup
+from hierfl.link.host_names import describe_failed_lookup, needs_lookup
 from hierfl.process.log_throttle import RepeatedLineFilter
 
 log = logging.getLogger(__name__)
@@ -114,7 +114,7 @@ def _find_bind_error(address: str) -> str | None:
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except (OSError, UnicodeError) as error:  # UnicodeError: a label that is too long
-        return f"{host} does not resolve ({getattr(error, 'strerror', None) or error})"
+        return describe_failed_lookup(host, error)
     reason = None
     for family, kind, protocol, _, socket_address in candidates:
         try:

@@ -14,6 +14,7 @@ from urllib.parse import quote
 import grpc
 
 from hierfl.config.addresses import is_address, is_loopback, split_address
+from hierfl.process.container_advice import find_mdns_advice
 
 
 class NameNotResolved(grpc.RpcError):  # type: ignore[misc]
@@ -55,13 +56,20 @@ def resolve_target(address: str) -> str:
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:  # UnicodeError: a label that is too long
-        reason = getattr(error, "strerror", None) or error
-        raise NameNotResolved(f"{host} does not resolve ({reason})") from None
+        raise NameNotResolved(describe_failed_lookup(host, error)) from None
     if all(entry[0] == socket.AF_INET for entry in found):
         return "ipv4:" + ",".join(f"{entry[4][0]}:{port}" for entry in found)
     # A target has one family, so IPv4 addresses are mapped to IPv6; gRPC maps them back.
     hosts = (_format_as_ipv6(entry[4]) for entry in found)
     return "ipv6:" + ",".join(f"[{quote(one, safe=':')}]:{port}" for one in hosts)
+
+
+def describe_failed_lookup(host: str, error: Exception) -> str:
+    """Return why a host name has no address, with the remedy if a container is the cause."""
+    text = f"{host} does not resolve ({getattr(error, 'strerror', None) or error})"
+    if advice := find_mdns_advice(host):
+        return f"{text}. {advice.removesuffix('.')}"  # callers go on with the sentence
+    return text
 
 
 def _format_as_ipv6(socket_address: tuple[object, ...]) -> str:

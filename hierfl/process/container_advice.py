@@ -1,14 +1,29 @@
-"""Advice for the errors that the mounts of a container cause in the user's code."""
+"""Advice for errors that a container causes by its mounts, shared memory or lack of mDNS.
+
+The remedy depends on who has started the container: Compose, or the user with `docker run`.
+"""
 
 from __future__ import annotations
 
 import errno
 import os
+import re
+import socket
 
 from hierfl.errors import HierflError
+from hierfl.process.compose_origin import ORIGIN_VARIABLE
 
 NODE_VARIABLE = "HIERFL_CONTAINER_NODE"
 """Set in the processes of a container that runs a node, and not a command such as `init`."""
+
+COMPOSE_NODE = "compose"
+"""The value of `NODE_VARIABLE` if a file of `hierfl compose` has started the node."""
+
+SHARED_MEMORY_SIZE = "8g"
+"""The size of a node's /dev/shm, in which a DataLoader's workers hand over their batches.
+
+Docker's default is 64 MB. The size is only a limit: what is not used takes no memory.
+"""
 
 WRITING_ADVICE = (
     "In a node's container, data and code are read-only, and the user is 1000.\n"
@@ -20,8 +35,35 @@ OUTDATED_FILE_ADVICE = (
     "have changed, repeat the command `hierfl compose` in that file's first line."
 )
 
+_COMPOSE_ADVICE = {
+    "writing": WRITING_ADVICE,
+    "missing": OUTDATED_FILE_ADVICE,
+    "shared memory": (
+        "A loader's workers need more shared memory than this container has. Use fewer workers,\n"
+        "or raise the service's `shm_size`; `hierfl compose --memory NAME=SIZE` sets it too."
+    ),
+}
+
+_DOCKER_RUN_ADVICE = {
+    "writing": (
+        "A container writes as user 1000, or as the user of `docker run -u`. Write to /tmp, or to\n"
+        "a folder that this user may change, and that is mounted without :ro."
+    ),
+    "missing": (
+        "A container has only the packages of its image, and the folders that `docker run -v`\n"
+        "mounts. See `hierfl docs containers`."
+    ),
+    "shared memory": (
+        "A loader's workers need more shared memory than this container has. Use fewer workers,\n"
+        f"or start it with `docker run --shm-size {SHARED_MEMORY_SIZE}`."
+    ),
+}
+
 # Libraries in C, such as PyTorch's and SQLite, raise errors that have a text but no errno.
 _READ_ONLY_TEXTS = (os.strerror(errno.EROFS), "readonly database", "unable to open database file")
+_SHARED_MEMORY_TEXTS = ("out of shared memory", "file </torch_")
+
+_MDNS_NAME_PATTERN = re.compile(r"""(^|[\s'"@=]|//)[\w-]+\.local\.?($|[\s'":/])""", re.IGNORECASE)
 
 
 def is_in_container() -> bool:
@@ -29,16 +71,48 @@ def is_in_container() -> bool:
     return bool(os.environ.get("HIERFL_CONTAINER"))
 
 
+def is_in_compose() -> bool:
+    """Return whether a file of `hierfl compose` has started this container."""
+    return ORIGIN_VARIABLE in os.environ or os.environ.get(NODE_VARIABLE) == COMPOSE_NODE
+
+
+def has_mdns_name(text: str) -> bool:
+    """Return whether a text, such as a URL, a command or a message, has a host name of mDNS.
+
+    >>> has_mdns_name("curl http://nas.local:80/"), has_mdns_name("~/.local/bin/a.local.sh")
+    (True, False)
+    """
+    return _MDNS_NAME_PATTERN.search(text) is not None
+
+
+def find_mdns_advice(text: str) -> str:
+    """Return a sentence on a .local name in a text; "" if there is none, or no container."""
+    if not (is_in_container() and has_mdns_name(text)):
+        return ""
+    remedy = "use the machine's IP address"
+    if not is_in_compose():
+        remedy += ", or `docker run --add-host NAME:ADDRESS`"
+    return f"A container has no mDNS, which names that end in .local need: {remedy}."
+
+
 def find_container_advice(error: BaseException) -> str:
     """Return advice on an error or one of its causes; "" if there is none, or no container."""
+    if not is_in_container():
+        return ""
+    advice = _COMPOSE_ADVICE if is_in_compose() else _DOCKER_RUN_ADVICE
     is_node = NODE_VARIABLE in os.environ
-    for cause in _list_causes(error) if is_in_container() else ():
+    causes = _list_causes(error)
+    for cause in causes:
+        if any(text in str(cause) for text in _SHARED_MEMORY_TEXTS):
+            return advice["shared memory"]
         if any(text in str(cause) for text in _READ_ONLY_TEXTS):
-            return WRITING_ADVICE
+            return advice["writing"]
         if is_node and os.strerror(errno.EACCES) in str(cause):
-            return WRITING_ADVICE
+            return advice["writing"]
         if is_node and isinstance(cause, ImportError | FileNotFoundError):
-            return OUTDATED_FILE_ADVICE
+            return advice["missing"]
+        if isinstance(cause, socket.gaierror):  # it lacks the name, which a later error may have
+            return find_mdns_advice(" ".join(map(str, causes)))
     return ""
 
 

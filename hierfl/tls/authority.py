@@ -113,6 +113,11 @@ def make_certificates(
         raise ConfigError("--out", f"{error.filename or folder}: {error.strerror}") from None
 
 
+def check_certificate_names(config: Config) -> None:
+    """Raise ConfigError if `make_certificates` would refuse the name of a topology's node."""
+    _check_distinct_names([*_list_subjects(config)])
+
+
 def describe_certificates(infos: list[CertificateInfo], folder: Path, revoked: Path) -> list[str]:
     """Return the output of `hierfl certs`: each certificate's state, and which files to copy."""
     now = datetime.now(UTC)

@@ -64,6 +64,18 @@ def build():
     print("the model has", humanize.apnumber(1), "layer")
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
 """
+LOADER_WITH_WORKERS = """
+import torch
+from torch.utils.data import DataLoader
+
+def load(root):
+    # Each batch takes 77 MB of shared memory.
+    photos = DataLoader([torch.ones(3, 224, 224)] * 256, 128, num_workers=2, timeout=300)
+    assert sum(len(batch) for batch in photos) == 256
+    rows = torch.randn(200, 20, generator=torch.Generator().manual_seed(0))
+    labels = (rows[:, 0] > 0).long()
+    return (rows[:150], labels[:150]), (rows[150:], labels[150:])
+"""
 WASTEFUL_LOADER = """
 import sys
 import torch
@@ -499,6 +511,62 @@ def test_small_machines_and_a_loader_that_writes(project):
             project.engine("cp", f"demo-{name}:/state", str(project.folder / name))
             (record,) = (project.folder / name).glob("*/*.threads")
             assert int(record.read_text()) == threads
+
+
+@with_engines(DOCKER, DOCKER_1)
+def test_parents_named_like_addresses_and_a_loader_with_workers(project):
+    """The edge finds the interface for its link by the region's name. TLS verifies both names."""
+    tree = yaml.safe_load(TINY_TOPOLOGY) | {
+        "data": {"dataset": "loading:load"},
+        "edges": [{"name": "0x10", "edges": [{"name": "101", "devices": ["7"]}]}],
+        "links": {"nodes": {"101": {"up": "100mbit"}}},
+    }
+    (project.folder / "topology.yaml").write_text(yaml.safe_dump(tree))
+    (project.folder / "loading.py").write_text(LOADER_WITH_WORKERS)
+    project.engine.run_in_shell("hierfl compose topology.yaml > compose.yaml", project.folder)
+    with project.remove_afterwards():
+        project.type("docker compose up -d")
+        project.wait_for_exit("cloud", "0x10", "101", "7")
+        assert "link: up 100mbit" in project.read_log("101")
+        assert "round 3/3" in project.read_log("cloud")
+
+
+@with_engines(DOCKER)
+def test_more_networks_than_dockers_pools_have(project):
+    """Only the nodes of one edge are started, since each needs PyTorch's memory."""
+    edges = [{"name": f"site-{number}", "devices": 1} for number in range(32)]
+    tree = yaml.safe_load(TINY_TOPOLOGY) | {"edges": edges}
+    (project.folder / "topology.yaml").write_text(yaml.safe_dump(tree))
+    project.engine.run_in_shell("hierfl compose topology.yaml > compose.yaml", project.folder)
+    with project.remove_afterwards():
+        project.engine.run_in_shell("docker compose create", project.folder)
+        project.engine.run_in_shell("docker compose up -d cloud site-31 site-31-0", project.folder)
+        wait_for(lambda: project.can_connect("site-31-0", "site-31"))
+        cloud = project.list_addresses("cloud")["cloud"]
+        assert project.can_connect("site-31", cloud)
+        assert not project.can_connect("site-31-0", cloud)
+
+
+@with_engines(DOCKER)
+def test_a_node_of_docker_run_gets_advice_for_docker_run(project):
+    """The containers have no network, so the name is asked of nobody."""
+    tree = yaml.safe_load(TINY_TOPOLOGY) | {"security": {"insecure": True}}
+    tree["edges"][0]["address"] = "hub.local:4701"
+    (project.folder / "topology.yaml").write_text(yaml.safe_dump(tree))
+    (project.folder / "loading.py").write_text(WASTEFUL_LOADER)
+
+    def fail(arguments):
+        run = 'docker run --rm --network none -m 512m --memory-swap 512m -v "$PWD:/site" -w /site'
+        output = project.engine.run_in_shell(f"{run} hierfl {arguments}", project.folder, True)
+        assert "compose" not in output
+        return output
+
+    device = "device topology.yaml --state /state --name"
+    assert "--add-host" in fail("doctor topology.yaml --name a")
+    assert "--add-host" in fail(f"{device} a --set quorum.round_timeout=1")
+    assert "docker run -v" in fail(f"{device} a --set data.dataset=absent:load")
+    wasteful = "--set data.dataset=loading:load --set edges.0.devices=[pi-1]"
+    assert "docker run --memory" in fail(f"{device} pi-1 {wasteful}")
 
 
 @with_engines(DOCKER, PODMAN)

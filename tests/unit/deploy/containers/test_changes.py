@@ -1,5 +1,6 @@
 """What the containers say when the topology no longer fits their compose file or their volumes."""
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -183,13 +184,29 @@ def test_a_file_of_an_earlier_release_is_checked_by_its_containers(capsys):
 
 @pytest.mark.medium
 def test_the_cloud_of_such_a_file_advises_no_option(hierfl, monkeypatch):
+    monkeypatch.setattr(layout, "TOPOLOGY_PATH", "tree.yaml")
+    message = start_cloud_with_other_model(hierfl, monkeypatch)
+    assert "docker compose down -v" in message
+    assert "--out" not in message
+
+
+@pytest.mark.medium
+def test_a_cloud_of_docker_run_is_advised_to_change_its_options(hierfl, monkeypatch):
+    message = start_cloud_with_other_model(hierfl, monkeypatch)
+    assert "--out" in message
+    assert not re.search(r"\bcompose\b", message, re.IGNORECASE)
+
+
+def start_cloud_with_other_model(hierfl, monkeypatch):
+    """Return the error of a cloud whose container has no variable of a compose file."""
     store_run()
     monkeypatch.setenv("HIERFL_CONTAINER", "1")
     monkeypatch.setenv(NODE_VARIABLE, "1")
-    result = hierfl("cloud", "tree.yaml", "--set", "model=mlp", "--out", "state/demo")
+    options = ["--set", "model=mlp", "--set", "cloud.address=[::1]:9400", "--out", "state/demo"]
+    result = hierfl("cloud", "tree.yaml", *options)
     assert result.code == 2
-    assert "docker compose down -v" in result.err
-    assert "--out" not in result.err
+    assert 'model is "mlp"' in result.err
+    return result.err
 
 
 def test_the_advised_command_has_the_user_s_image_and_no_removed_node(compose, monkeypatch):

@@ -62,6 +62,7 @@ def test_the_file_for_flowers_engine_holds_the_demo_and_no_more_than_each_needs(
         assert {Path(f).stem for f in held if f.endswith(".crt")} == {"ca", name}
         assert f"{name}-state:/state" in service["volumes"]
         assert service["restart"].startswith("on-failure")
+        assert service["shm_size"] == "8g"
     assert set(tree["networks"]) == {"cloud", "east", "west"}
     assert all(network == {"internal": True} for network in tree["networks"].values())
 

@@ -14,7 +14,7 @@ from hierfl.errors import ConfigError, DataError
 from hierfl.link import channel_options
 from hierfl.link.responder import log_failure
 from hierfl.process import core_shares, memory_watch
-from hierfl.process.container_advice import NODE_VARIABLE, add_container_advice
+from hierfl.process.container_advice import COMPOSE_NODE, NODE_VARIABLE, add_container_advice
 from hierfl.process.resources import find_memory_events, read_memory_limit
 
 
@@ -34,6 +34,7 @@ def test_a_limit_by_name_wins_over_that_of_all_devices(render):
     assert collect("cpus") == {"a": 2, "b": 0.5, "box": 0.5}
     assert collect("mem_limit") == {"cloud": "1536m", "a": "512m", "b": "512m", "box": "512m"}
     assert collect("memswap_limit") == collect("mem_limit")
+    assert collect("shm_size") == {"e": "8g", **collect("mem_limit")}
 
 
 @pytest.mark.parametrize(
@@ -108,20 +109,28 @@ def test_only_a_kill_that_linux_counts_is_blamed_on_memory(tmp_path, kills, said
     assert (done.returncode, done.stderr) == (137, said)
 
 
+@pytest.mark.parametrize("starter", [COMPOSE_NODE, "docker run"])
 @pytest.mark.parametrize(
-    ("cause", "advice"),
+    ("cause", "compose_advice", "run_advice"),
     [
-        (OSError(errno.EROFS, os.strerror(errno.EROFS), "/data/cache"), "Write to /state"),
-        (OSError(errno.EACCES, os.strerror(errno.EACCES), "cache"), "Write to /state"),
-        (ModuleNotFoundError("No module named 'layers'"), "hierfl compose"),
+        (OSError(errno.EROFS, os.strerror(errno.EROFS), "/data/cache"), "Write to /state", ":ro"),
+        (OSError(errno.EACCES, os.strerror(errno.EACCES), "cache"), "Write to /state", "run -u"),
+        (ModuleNotFoundError("No module named 'layers'"), "hierfl compose", "docker run -v"),
+        (RuntimeError("unable to write to file </torch_9_1_0>"), "shm_size", "--shm-size"),
+        (RuntimeError("dataloader's workers are out of shared memory"), "shm_size", "--shm-size"),
     ],
 )
-def test_errors_of_mounts_get_advice_only_in_containers(monkeypatch, caplog, cause, advice):
+def test_errors_of_mounts_get_advice_only_in_containers(
+    monkeypatch, caplog, starter, cause, compose_advice, run_advice
+):
+    advice = compose_advice if starter == COMPOSE_NODE else run_advice
     with pytest.raises(DataError) as caught:
         raise DataError("the loader failed") from cause
     assert add_container_advice(caught.value).hint is None
     monkeypatch.setenv("HIERFL_CONTAINER", "1")
-    monkeypatch.setenv(NODE_VARIABLE, "1")
+    monkeypatch.setenv(NODE_VARIABLE, starter)
     log_failure(caught.value, "a message")
     assert advice in caplog.text
-    assert advice in add_container_advice(caught.value).hint
+    hint = add_container_advice(caught.value).hint
+    assert advice in hint
+    assert starter == COMPOSE_NODE or "compose" not in hint
