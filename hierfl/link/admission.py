@@ -17,10 +17,12 @@ import grpc.aio
 from hierfl.config.digest import ConfigDigest, describe_digest_difference, describe_model_difference
 from hierfl.config.environment import EnvironmentFingerprint, suggest_difference_fix
 from hierfl.config.kept_settings import DERIVED_KEYS
+from hierfl.config.option_groups import fold_alike
 from hierfl.errors import LinkError
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import HEARTBEAT_S, MAX_CALL_BYTES, compute_ping_intervals
+from hierfl.link.frames import MAX_HELLO_BYTES
 from hierfl.link.joining import FreeNamePool
 from hierfl.link.network_meter import UP, ConnectionMeter, NetworkMeter
 from hierfl.link.roster import ChildRecord, ChildRoster
@@ -46,9 +48,6 @@ R = TypeVar("R", pb.EnrolRequest, pb.Waiting, pb.ModelRequest)
 
 MAX_PEER_NAME_CHARS = 64
 """The maximum number of characters of an unknown peer's name that are accepted or shown."""
-
-MAX_HELLO_BYTES = 1 << 20
-"""The maximum size of a hello, which holds fingerprints of keys and of each edge's devices."""
 
 REFUSAL_DELAY_S = 0.25
 """Seconds before a refusal is sent.
@@ -139,6 +138,11 @@ class AdmissionPolicy:
     assign_name: Callable[[str], str] | None = field(default=None, kw_only=True)
     _warnings: LogThrottle = field(default_factory=LogThrottle)
     _refusals: LogThrottle = field(default_factory=LogThrottle)
+
+    @property
+    def fingerprint_bytes(self) -> int:
+        """The size of the parent's fingerprints; those in a child's hello are about as long."""
+        return len(self.plan) + len(self.model) + len(self.common)
 
     # -- streams ---------------------------------------------------------------------------------
 
@@ -325,8 +329,10 @@ class AdmissionPolicy:
             )
         if not self.common:
             return
-        cloud = EnvironmentFingerprint.from_text(self.common)
-        child = EnvironmentFingerprint.from_text(hello.common)
+        cloud, child = fold_alike(
+            EnvironmentFingerprint.from_text(self.common),
+            EnvironmentFingerprint.from_text(hello.common),
+        )
         warning = cloud.describe_package_differences(child, hello.name)
         if difference := cloud.describe_difference(child, hello.name):
             if not cloud.tolerant or cloud.format_missing_settings(child):

@@ -253,6 +253,7 @@ class LinkClient:
         connection = self._connection_pool.get_connection(connector, self._max_frame)
         hello = frames.encode_hello(
             **connector.hello_fields,
+            max_bytes=self._max_frame,
             run=self.run_id,
             model=self._model,
             round=round_,

@@ -9,6 +9,7 @@ from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message as ProtobufMessage
 
+from hierfl.config.option_groups import shorten_fingerprint
 from hierfl.errors import LinkError, ParentFailed, RunAlreadyFinished
 from hierfl.link import link_pb2 as pb
 from hierfl.link.deflate import FrameInflater
@@ -79,6 +80,12 @@ BETWEEN_RUNS = "the run has ended or was interrupted without this node"
 MAX_FRAMING_BYTES = 64 * 1024
 """The maximum size of a frame without its payload; real frames are far smaller."""
 
+MAX_HELLO_BYTES = 1 << 20
+"""The maximum size of a hello, which holds fingerprints of keys and of each edge's devices."""
+
+GREETING_RESERVE_BYTES = 2048
+"""What a hello or a welcome needs besides its fingerprints: names, numbers and a certificate."""
+
 MESSAGE_FRAME_KINDS = ("message", "long_message")
 """The kinds of frames that contain a Flower message."""
 
@@ -104,9 +111,18 @@ def compute_frame_limit(payload: int) -> int:
     return payload + MAX_FRAMING_BYTES
 
 
-def build_hello(name: str, **fields: Any) -> pb.Hello:
-    """Return the `Hello` with which a child identifies itself in each call to its parent."""
-    return pb.Hello(name=name, protocol=PROTOCOL_VERSION, revision=PROTOCOL_REVISION, **fields)
+def build_hello(name: str, *, max_bytes: int = MAX_FRAMING_BYTES, **fields: Any) -> pb.Hello:
+    """Return the `Hello` with which a child identifies itself in each call to its parent.
+
+    Args:
+        name: the child's name.
+        max_bytes: the longest frame that the parent accepts; `common` is shortened to fit.
+        fields: the other fields of the message.
+    """
+    hello = pb.Hello(name=name, protocol=PROTOCOL_VERSION, revision=PROTOCOL_REVISION, **fields)
+    used = len(hello.plan) + len(hello.model) + GREETING_RESERVE_BYTES
+    hello.common = shorten_fingerprint(hello.common, min(max_bytes, MAX_HELLO_BYTES) - used)
+    return hello
 
 
 def encode_hello(name: str, **fields: Any) -> bytes:

@@ -17,12 +17,13 @@ from typing import Unpack
 
 import grpc
 
+from hierfl.config.option_groups import shorten_fingerprint
 from hierfl.errors import LinkError, RunFailed
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import REFUSAL_DELAY_S, AdmissionRefused, CallContext
 from hierfl.link.base_grid import BaseGrid, MessageBatch
-from hierfl.link.channel_options import MAX_FRAME_BYTES
+from hierfl.link.channel_options import MAX_CALL_BYTES, MAX_FRAME_BYTES
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.flower_patches import patch_strategy_start
 from hierfl.link.frames import FrameOutbox, WireFrame
@@ -89,6 +90,7 @@ class LinkGrid(BaseGrid, StreamHandler):
         self._abort_reason = ""
         self._throttle = LogThrottle()
         self._make_welcome: Callable[..., bytes] = lambda **fields: b""
+        self._common_fits_frame = True
         self._methods: dict[str, grpc.RpcMethodHandler] = {}
         self._continues_runs = False
         self._is_review_queued = False
@@ -130,6 +132,9 @@ class LinkGrid(BaseGrid, StreamHandler):
     ) -> str:
         """Like `open`, but leave Flower unpatched; for hierfl's own cloud and edges."""
         run = run or uuid.uuid4().hex
+        common = shorten_fingerprint(common, MAX_CALL_BYTES // 2)  # a probe's verdict has it too
+        welcome_bytes = len(model) + len(common) + frames.GREETING_RESERVE_BYTES
+        self._common_fits_frame = not common or welcome_bytes <= max_frame
         self._make_welcome = partial(
             frames.encode_welcome, run=run, model=model, max_frame=max_frame, common=common
         )
@@ -327,14 +332,17 @@ class LinkGrid(BaseGrid, StreamHandler):
 
     def welcome(self, child: ChildRecord, hello: pb.Hello, outbox: FrameOutbox) -> None:
         asks_usage = self.roster.usage.is_open
-        run = {"run": hello.run} if self._continues_runs and hello.run else {}
+        replaced = {"run": hello.run} if self._continues_runs and hello.run else {}
+        if hello.model and not self._common_fits_frame:
+            # Only edges read the field. They have no model, and so no limit that depends on it.
+            replaced["common"] = ""
         outbox.put_nowait(
             self._make_welcome(
                 node_id=child.node_id,
                 inflates=hello.inflates,
                 asks_usage=asks_usage,
                 holds_votes=self.holds_votes and hello.may_vote,
-                **run,
+                **replaced,
             )
         )
         # The request in flight, or its reply, may have been lost with the previous stream.

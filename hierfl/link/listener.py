@@ -167,11 +167,12 @@ class ParentListener:
             methods: the gRPC handlers of the phase.
             run: handles the children's streams, or chooses a goodbye for them; None: streams are
                 not served.
-            limit: the longest message that is accepted, in bytes.
+            limit: the longest message that is accepted, in bytes, besides a hello's fingerprints.
 
         Raises:
             LinkError: if the address cannot be bound now.
         """
+        limit += self.admission.fingerprint_bytes  # they grow with the tree and the user's code
         decline_wait = grpc.unary_unary_rpc_method_handler(self._decline_wait)
         methods = {frames.WAIT_METHOD: decline_wait, **methods}
         if run is not None:

@@ -17,6 +17,7 @@ import grpc.aio
 
 from hierfl.errors import LinkError
 from hierfl.link.channel_options import MAX_CALL_BYTES
+from hierfl.link.frames import MAX_FRAMING_BYTES
 from hierfl.link.pieces import EMPTY_PIECE, RECEIPT, MessagePacer, MessageTooLong
 
 PACED_METADATA = ("hierfl-paced", "yes")
@@ -166,7 +167,8 @@ def call_paced(
         grpc.RpcError: if the call fails.
         LinkError: if the parent violates the protocol.
     """
-    pacer = MessagePacer(MAX_CALL_BYTES)
+    # During a run, gRPC refuses a piece that is longer than a frame, and the model may be tiny.
+    pacer = MessagePacer(MAX_CALL_BYTES, max_piece=MAX_FRAMING_BYTES // 2)
     pieces = pacer.split(request)
     outbox = SimpleQueue[bytes | None]()
 

@@ -52,13 +52,15 @@ class MessagePacer:
 
     Args:
         limit: the longest message that is accepted, in bytes.
+        max_piece: the most bytes of a message that are sent in one piece.
 
     Attributes:
         owed_receipts: how many receipts the caller has yet to send; it counts them down.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, max_piece: int = MAX_BATCH_BYTES) -> None:
         self.owed_receipts = 0
+        self._max_piece = max_piece
         self._limit = limit
         self._partial = BytesIO()
         self._batch_limit = FIRST_BATCH_BYTES
@@ -79,7 +81,7 @@ class MessagePacer:
             if not self._batch_size:
                 self._batch_began_at = time.monotonic()
             room = max(self._batch_limit - self._batch_size, MIN_BATCH_BYTES)
-            end = min(start + room, len(message))
+            end = min(start + min(room, self._max_piece), len(message))
             self._batch_size += end - start
             flags = IS_LAST if end == len(message) else 0
             if self._batch_size >= self._batch_limit:
