@@ -197,7 +197,7 @@ class ModelEvaluator:
 
     def _compute_metrics(self, samples: SampleSet) -> tuple[EvaluationSums, Figures]:
         # In one turn: a device of this process may share a list that `compute` reads and empties.
-        size = choose_evaluation_batch_size(self._config.algorithm.batch_size)
+        size = choose_evaluation_batch_size(self._config.algorithm.min_batch_size)
         sums = compute_evaluation_sums(self._task, self._model, samples, size)
         return sums, compute_metrics_from_devices(self._task, sums)
 

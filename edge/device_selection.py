@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from hierfl.config import Config
-from hierfl.config.quantities import parse_bit_rate, parse_delay_us, resolve_gradient_time_s
+from hierfl.config.quantities import parse_bit_rate, parse_delay_us
 from hierfl.errors import CheckpointError, ConfigError
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.numerics.rng import make_keyed_generator
@@ -128,7 +128,7 @@ class DeviceSelector:
         link = self._config.links.of("device", name)
         return CandidateDevice(
             name,
-            gradient_s=resolve_gradient_time_s(self._config.speeds, name),
+            gradient_s=self._config.gradient_time_of(name),
             up=parse_bit_rate(link.up) if link.up else None,
             down=parse_bit_rate(link.down) if link.down else None,
             delay_s=parse_delay_us(link.delay) / 1e6 if link.delay else 0.0,

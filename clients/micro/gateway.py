@@ -192,7 +192,7 @@ class BoardSession:
             if not self._deliver_edge_model():
                 raise
             return
-        trainer = BoardTrainer(self._config, self._request, facts, data)
+        trainer = BoardTrainer(self._config, self._request, facts, data, self._name)
         store = CheckpointStore(self._state_folder, self._name, shared_config_values(self._config))
         device = BoardDevice(self._name, self._config, trainer, store)
 
@@ -287,7 +287,7 @@ class BoardSession:
             if data is None and self._stored_checksum is not None:
                 log.warning("%s keeps its model: it has no rows for a new threshold", self._name)
                 return False
-        trainer = BoardTrainer(self._config, self._request, facts, data)
+        trainer = BoardTrainer(self._config, self._request, facts, data, self._name)
         trainer.model.weights[:] = weights
         self._store_model(trainer)
         self._connection.end()

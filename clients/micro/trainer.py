@@ -67,6 +67,7 @@ class BoardTrainer:
         request: the way to the board.
         facts: the summary of all nodes' data.
         data: the summary of the board's rows; None if it only receives a trained model.
+        name: the board's name, which selects its batch size.
 
     Attributes:
         model: the gateway's copy of the weights.
@@ -78,7 +79,12 @@ class BoardTrainer:
     """
 
     def __init__(
-        self, config: Config, request: BoardRequest, facts: Facts, data: BoardData | None = None
+        self,
+        config: Config,
+        request: BoardRequest,
+        facts: Facts,
+        data: BoardData | None = None,
+        name: str = "",
     ) -> None:
         check_model_fits(config, facts)
         sizes = list_layer_sizes(config, facts)
@@ -86,6 +92,7 @@ class BoardTrainer:
         self.examples = data.facts.examples if data else 0
         self.has_final_model = False
         self._config = config
+        self._batch_size = min(config.algorithm.batch_size_of(name), self.examples)
         self._request = request
         self._facts = facts
         self._data = data
@@ -204,10 +211,12 @@ class BoardTrainer:
                 flags |= StepFlags.HAS_ZERO_SIGNS
             if is_opposite:
                 flags |= StepFlags.INVERTS_ZERO_SIGNS
-        batch = min(settings.batch_size, self.examples)
         first, stride = draw_minibatch(at, self.examples)
         turn %= PATTERN_COORDINATES
-        return _STEP_HEADER.pack(at.lr, decay, factor, batch, first, stride, turn, flags) + rest
+        header = _STEP_HEADER.pack(
+            at.lr, decay, factor, self._batch_size, first, stride, turn, flags
+        )
+        return header + rest
 
     def _exchange_scales(self, means: np.ndarray) -> bytes:
         """Return the scales' payload; tell the board what the edge will decode from it."""

@@ -67,6 +67,7 @@ class DiscoverySettings:
 
 
 _YAML_VALUED_KEYS = (
+    "algorithm.batch_size",
     "algorithm.options",
     "algorithm.lr_factors",
     "data.augment",
@@ -131,6 +132,8 @@ def check_run_config(run_config: Mapping[str, RunConfigValue]) -> None:
     for key in _KEYS_WITH_NODE_NAMES:
         tree.pop(find_name_in_use(tree, key), None)
     tree.get("data", {}).pop("homes", None)
+    if isinstance(tree.get("algorithm", {}).get("batch_size"), dict):
+        del tree["algorithm"]["batch_size"]
     make_config(tree | {"edges": [{"name": "edge", "devices": ["device"]}]}, _CONFIG_SOURCE_NAME)
 
 

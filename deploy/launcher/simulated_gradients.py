@@ -28,7 +28,9 @@ class GradientTimer:
         self._device = device
         self._host = host
         self._record_busy = record_busy
-        self._gradient_s = resolve_gradient_time_s(config.speeds, device.start.node)
+        name = device.start.node
+        batch_size = min(config.algorithm.batch_size_of(name), device.replica.trainer.examples)
+        self._gradient_s = resolve_gradient_time_s(config.speeds, name, batch_size)
         self._can_rest = config.algorithm.participation < 1 or bool(config.algorithm.selection)
         self._recorded_gradients = 0
         self._waited_gradients = 0

@@ -266,6 +266,8 @@ CONFLICTS: dict[str, list[Conflict]] = {
             f.SELECTION, f.SECURE_SUM, "an edge would choose with whom a device shares masks"
         ),
         _impossible(f.GRADIENT_CLIP, f.NOISE, "`privacy.clip` takes its place"),
+        _impossible(f.DEVICE_BATCH_SIZES, f.NOISE, "`privacy.sample_rate` draws the minibatches"),
+        _not_built(f.SAMPLE_SPEEDS, f.NOISE, "the size of a private minibatch is random"),
     ],
     "Devices that move": [
         *_list_conflicts_of_moves(f.FAILOVER),

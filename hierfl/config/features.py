@@ -16,6 +16,7 @@ from unicodedata import normalize
 from hierfl.config import boards
 from hierfl.config.data_section import Own
 from hierfl.config.dotted_keys import find_key_section
+from hierfl.config.sections import DEFAULT_BATCH_SIZE
 from hierfl.config.types import get_spec_name
 from hierfl.limits import MIN_MASKED_BALLOTS
 
@@ -629,6 +630,16 @@ SECURE_SUM = Feature(
     "`privacy.kind: secure-sum`", lambda setup: setup.config.is_masked, _remove_secure_sum
 )
 NOISE = _make_feature("`privacy.epsilon`", lambda c: c.is_noisy, {"privacy": None})
+DEVICE_BATCH_SIZES = _make_feature(
+    "`algorithm.batch_size` by device",
+    lambda c: isinstance(c.algorithm.batch_size, dict),
+    {"algorithm.batch_size": DEFAULT_BATCH_SIZE},
+)
+SAMPLE_SPEEDS = _make_feature(
+    "`speeds` with a time for each sample",
+    lambda c: c.has_sample_speeds,
+    {"speeds": {}},
+)
 NOISE_WITHOUT_METRICS = _make_feature(
     "`privacy.epsilon` for `segmentation` or a task of your own",
     lambda c: c.is_noisy and c.task not in TASKS_WITH_NOISY_METRICS,

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
+V = TypeVar("V")
 
 _RATE_PATTERN = re.compile(r"([0-9]{1,18}(?:\.[0-9]+)?)(bit|kbit|mbit|gbit)")
 _DELAY_PATTERN = re.compile(r"([0-9]{1,18}(?:\.[0-9]+)?)(us|ms|s)")
@@ -100,6 +101,7 @@ DEFAULT_GRADIENT_TIME_S = 0.01
 """The simulated seconds per gradient of a device for which `speeds` gives no time."""
 
 _FACTOR_PATTERN = re.compile(r"([0-9]{1,6}(?:\.[0-9]+)?)x")
+_PER_SAMPLE_PATTERN = re.compile(r"(?:([^ +]+) *\+ *)?([^ +]+)/sample")
 _BENCH_OUTPUT_PATTERN = re.compile(
     r"^(?:gradient +)?([0-9.]+) ms(?:, [0-9.]+ a second)?$", re.MULTILINE
 )
@@ -111,14 +113,18 @@ class GradientSpeed(NamedTuple):
     Attributes:
         amount: the seconds per gradient, or a factor for that time; larger is slower.
         is_factor: whether `amount` is a factor.
+        sample_s: the seconds that each sample of the minibatch adds to `amount`.
     """
 
     amount: float
     is_factor: bool = False
+    sample_s: float = 0.0
 
 
 def parse_speed(value: object) -> GradientSpeed:
     """Parse a value of `speeds`: a time, a factor, or the output of `hierfl device --bench`.
+
+    A time may have a part that grows with the minibatch: `20ms + 0.5ms/sample`.
 
     Raises:
         ValueError: for any other value, also a number without a unit, which could be a time or a
@@ -132,41 +138,61 @@ def parse_speed(value: object) -> GradientSpeed:
         return GradientSpeed(float(factor[1]), is_factor=True)
     printed = _BENCH_OUTPUT_PATTERN.findall(text)
     try:
+        if parts := _PER_SAMPLE_PATTERN.fullmatch(text):
+            fixed_s = parse_duration_s(parts[1] or "0s")
+            return GradientSpeed(fixed_s, sample_s=parse_duration_s(parts[2]))
         return GradientSpeed(parse_duration_s(f"{printed[0]}ms" if len(printed) == 1 else text))
     except ValueError:
         raise ValueError(
-            "should be the time of a gradient, such as 40ms or 1.5s, or a factor of it, such as 4x"
+            "should be the time of a gradient, such as 40ms or 20ms + 0.5ms/sample, or a factor of "
+            "it, such as 4x"
         ) from None
 
 
-def resolve_gradient_time_s(speeds: Mapping[str, str], device: str) -> float:
-    """Return the seconds that a device needs for one gradient, according to `speeds`.
+def resolve_gradient_time_s(speeds: Mapping[str, str], device: str, batch_size: int = 1) -> float:
+    """Return the seconds that a device needs for the gradient of `batch_size` samples.
 
-    The key that is the device's name wins, or else the longest matching pattern. A factor
-    multiplies the time that the device would have without that key.
+    The key of `speeds` that is the device's name wins, or else the longest matching pattern. A
+    factor multiplies the time that the device would have without that key.
 
     Raises:
         ValueError: if two patterns of the same length give it different speeds.
 
     >>> resolve_gradient_time_s({"pi-3": "2x", "pi-*": "40ms", "*": "1s"}, "pi-3")
     0.08
+    >>> resolve_gradient_time_s({"*": "1s + 250ms/sample"}, "pi-3", batch_size=8)
+    3.0
     """
-
-    def rank(key: str) -> tuple[bool, int]:
-        return key == device, len(key)
-
-    keys = sorted((key for key in speeds if fnmatchcase(device, key)), key=rank)
     factor = 1.0
-    while keys:
-        key = keys.pop()
-        speed = parse_speed(speeds[key])
-        while keys and rank(keys[-1]) == rank(key):
-            if parse_speed(speeds[other := keys.pop()]) != speed:
-                raise ValueError(f"{other} and {key} both match {device}: give it a key of its own")
+    for speed in iter_device_values(speeds, device, parse_speed):
         if not speed.is_factor:
-            return factor * speed.amount
+            return factor * (speed.amount + batch_size * speed.sample_s)
         factor *= speed.amount
     return factor * DEFAULT_GRADIENT_TIME_S
+
+
+def iter_device_values(
+    values: Mapping[str, V], device: str, parse: Callable[[V], T]
+) -> Iterator[T]:
+    """Yield the parsed values whose keys match a device: its name, then patterns, longest first.
+
+    Raises:
+        ValueError: on reaching two patterns of the same length whose values differ.
+
+    >>> [*iter_device_values({"*": "48", "pi-3": "7", "pi-*": "21", "nuc": "96"}, "pi-3", int)]
+    [7, 21, 48]
+    """
+    if device in values:
+        yield parse(values[device])
+    keys = sorted((key for key in values if key != device and fnmatchcase(device, key)), key=len)
+    while keys:
+        key = keys.pop()
+        value = parse(values[key])
+        while keys and len(keys[-1]) == len(key):
+            other = keys.pop()
+            if parse(values[other]) != value:
+                raise ValueError(f"{other} and {key} both match {device}: give it a key of its own")
+        yield value
 
 
 def lookup_by_node_pattern(values: Mapping[str, T], name: str) -> T | None:

@@ -31,7 +31,7 @@ from hierfl.config.formats import (
 )
 from hierfl.config.former_keys import FormerConfigKeys, move_former_keys_last
 from hierfl.config.nodes import Cloud, Edge
-from hierfl.config.quantities import resolve_gradient_time_s
+from hierfl.config.quantities import parse_speed, resolve_gradient_time_s
 from hierfl.config.sections import (
     Algorithm,
     App,
@@ -113,8 +113,8 @@ class Config(FormerConfigKeys):
         task: a built-in task, or your own, `module:class`.
         model: a built-in model, or your own, `module:function`; with options: `{mlp: {hidden:
             [64]}}`.
-        start_from: the initial model: a run folder, or a safetensors or PyTorch file; null: the
-            model is initialized from the seed.
+        start_from: the initial model: a run folder, a folder of repeated runs, a model folder, or a
+            safetensors or PyTorch file; null: the model is initialized from the seed.
         start_matching: with `position`, `start_from` and `repeat` take a model's tensors as they
             are; null: they match columns, words and classes by name, and keep the predictions.
         personal: name patterns of the parameters that each device trains and keeps for itself, such
@@ -160,8 +160,8 @@ class Config(FormerConfigKeys):
         nodes_csv: whether nodes report their time, bytes and energy for nodes.csv; null: they do,
             unless the topology has both `repeat` and `local_steps` above 1, as for metered links.
         speeds: the time that a device needs for one gradient, by name or pattern, such as `{pi-*:
-            40ms, pi-3: 2x}`. If set, `runtime: memory` simulates the run's duration from these
-            times and `links`.
+            40ms, pi-3: 2x}`; `20ms + 0.5ms/sample` grows with the device's batch size. If set,
+            `runtime: memory` simulates the run's duration from these times and `links`.
         include_files: the files besides code that go to nodes and into exported models, as patterns
             of .gitignore that start at the folder of your modules or app: `[study/words.txt]`;
             null: all in your packages or app. Keys and nodes' data never do. `hierfl validate
@@ -234,6 +234,7 @@ class Config(FormerConfigKeys):
     def _check_consistency(self, info: ValidationInfo) -> Config:
         _check_tree(self)
         _check_named_nodes(self)
+        _check_batch_sizes(self)
         check_board_names(self.tree)
         if (info.context or {}).get(CHECKS_CONFLICTS, True):
             check_key_conflicts(self)
@@ -324,6 +325,11 @@ class Config(FormerConfigKeys):
         return self.runtime == "memory" and bool(self.speeds)
 
     @property
+    def has_sample_speeds(self) -> bool:
+        """Whether a time in `speeds` grows with the batch size."""
+        return any(parse_speed(speed).sample_s for speed in self.speeds.values())
+
+    @property
     def is_masked(self) -> bool:
         """Whether edges get only the sums of their devices' ballots."""
         return self.privacy is not None and self.privacy.kind == "secure-sum"
@@ -376,6 +382,16 @@ class Config(FormerConfigKeys):
     def threads_of(self, name: str) -> ThreadCount | None:
         """Return a node's value of `threads`; None if the key does not cover the node."""
         return self.threads.get(name) if isinstance(self.threads, dict) else self.threads
+
+    def gradient_time_of(self, device: str) -> float:
+        """Return the seconds of a device's gradient by `speeds`, at the device's batch size."""
+        return resolve_gradient_time_s(self.speeds, device, self.algorithm.batch_size_of(device))
+
+    @property
+    def unmatched_batch_patterns(self) -> list[str]:
+        """The names and patterns in `algorithm.batch_size` that match no device."""
+        sizes = self.algorithm.batch_size
+        return [] if isinstance(sizes, int) else _find_unmatched_patterns(sizes, self.tree.devices)
 
     def quorum_of(self, parent: str) -> float:
         """Return the share of a parent's children that must answer in a step or a round."""
@@ -522,6 +538,23 @@ def _check_named_nodes(config: Config) -> None:
             raise make_validation_error(f"speeds: {error}") from None
 
 
+def _check_batch_sizes(config: Config) -> None:
+    """Check that each device has one batch size and, unless devices may join, each key a device."""
+    if isinstance(config.algorithm.batch_size, int):
+        return
+    tree = config.tree
+    if not tree.later:
+        unmatched = [
+            (f"algorithm.batch_size.{key}", key) for key in config.unmatched_batch_patterns
+        ]
+        check_names_known("device", unmatched, tree.devices)
+    for device in tree.devices:
+        try:
+            config.algorithm.batch_size_of(device)
+        except ValueError as error:
+            raise make_validation_error(f"algorithm.batch_size: {error}") from None
+
+
 def _pair_keys_with_names(
     section: str, lists: Iterable[tuple[str, Iterable[str]]]
 ) -> list[tuple[str, str]]:
@@ -530,4 +563,9 @@ def _pair_keys_with_names(
 
 
 def _find_unmatched_patterns(patterns: Iterable[str], names: list[str]) -> list[str]:
-    return [key for key in patterns if not any(fnmatchcase(name, key) for name in names)]
+    known = set(names)  # so that a key for each of many devices needs no search
+    return [
+        key
+        for key in patterns
+        if key not in known and not any(fnmatchcase(name, key) for name in names)
+    ]

@@ -15,10 +15,11 @@ from pydantic import (
 
 from hierfl.config.dotted_keys import flatten_to_dotted_keys
 from hierfl.config.former_keys import FormerAlgorithmKeys, FormerLossKeys
-from hierfl.config.quantities import parse_duration_s
+from hierfl.config.quantities import iter_device_values, parse_duration_s
 from hierfl.config.types import (
     MAX_WATTS,
     Address,
+    BatchSizeSetting,
     BitRateText,
     Bool,
     ConfigPath,
@@ -121,6 +122,8 @@ SCHEDULES = ("cosine", "constant", "linear", "step")
 MAX_STEPS_PER_ROUND = 65535
 """The maximum number of steps that an edge takes in one round."""
 
+DEFAULT_BATCH_SIZE = 64
+
 
 def _validate_schedule(name: str) -> str:
     if ":" not in name and name not in SCHEDULES:
@@ -141,7 +144,9 @@ class Algorithm(FormerAlgorithmKeys):
         schedule: how the learning rate falls: `cosine`, `linear`, `step`, `constant`, or a function
             of your own, `module:function`.
         momentum: beta in the moving average m = beta m + (1 - beta) g of the gradients g.
-        batch_size: the number of samples in a device's minibatch.
+        batch_size: the number of samples in a device's minibatch: one number, or numbers by name or
+            pattern, such as `{"*": 48, east-0: 8, west-*: 24}`. A device's name wins, or else the
+            longest matching pattern; a device without either has 64.
         edge_steps: the number of steps (votes at an edge) in a round.
         round_time: a duration, such as 10s, that replaces `edge_steps`: each edge takes as many
             steps as fit into it, at least one, and its report is normalized by the number of steps.
@@ -168,7 +173,7 @@ class Algorithm(FormerAlgorithmKeys):
     adapt_lr: Bool | None = None
     schedule: Annotated[NonEmptyText, AfterValidator(_validate_schedule)] = "cosine"
     momentum: Annotated[Float, Field(ge=0, lt=1)] = 0.9
-    batch_size: Annotated[Int, Field(ge=1)] = 64
+    batch_size: BatchSizeSetting = DEFAULT_BATCH_SIZE
     edge_steps: Annotated[Int, Field(ge=1, le=MAX_STEPS_PER_ROUND)] = 15
     round_time: DurationText | None = None
     rounds: Annotated[Int, Field(ge=1)] = 40
@@ -181,6 +186,24 @@ class Algorithm(FormerAlgorithmKeys):
     warmup: Annotated[Int, Field(ge=0)] = 0
     lr_factors: dict[NonEmptyText, Annotated[Float, Field(gt=0)]] = Field(default_factory=dict)
     options: dict[str, OptionValue] = Field(default_factory=dict)
+
+    def batch_size_of(self, device: str) -> int:
+        """Return the number of samples in a device's minibatch, if the device has that many.
+
+        >>> sizes = Algorithm(batch_size={"pi-*": 21, "pi-0": 7})
+        >>> [sizes.batch_size_of(device) for device in ("pi-0", "pi-1", "laptop")]
+        [7, 21, 64]
+        """
+        if isinstance(self.batch_size, int):
+            return self.batch_size
+        return next(iter_device_values(self.batch_size, device, int), DEFAULT_BATCH_SIZE)
+
+    @property
+    def min_batch_size(self) -> int:
+        """The smallest number in `batch_size`, for work that belongs to no single device."""
+        if isinstance(self.batch_size, int):
+            return self.batch_size
+        return min(self.batch_size.values())
 
     @property
     def samples_devices(self) -> bool:

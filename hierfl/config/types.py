@@ -20,6 +20,7 @@ from pydantic import (
     PlainValidator,
     Strict,
     StringConstraints,
+    TypeAdapter,
 )
 
 from hierfl.config.addresses import check_url, split_address
@@ -144,6 +145,22 @@ ThreadCount = int | Literal["auto"]
 
 ThreadsSetting = Annotated[ThreadCount | dict[str, ThreadCount], BeforeValidator(_validate_threads)]
 """One number of threads for all nodes, or a number for each node by name."""
+
+
+_BatchSize = Annotated[int, Field(ge=1), Strict(), AfterValidator(_validate_int64)]
+_BatchSizesByDevice = Annotated[dict[NonEmptyText, _BatchSize], AfterValidator(check_not_empty)]
+
+
+def _validate_batch_sizes(value: Any) -> Any:
+    """Validate a value as a mapping or as a number alone, so that it has one error and not two."""
+    kind: Any = _BatchSizesByDevice if isinstance(value, dict) else _BatchSize
+    return TypeAdapter(kind).validate_python(value)
+
+
+BatchSizeSetting = Annotated[
+    _BatchSize | _BatchSizesByDevice, BeforeValidator(_validate_batch_sizes)
+]
+"""One batch size for all devices, or batch sizes by name or pattern."""
 
 
 def get_spec_name(spec: str | dict[str, dict[str, Any]]) -> str:

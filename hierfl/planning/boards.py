@@ -139,7 +139,8 @@ def describe_boards(config: Config, facts: Facts) -> Iterator[str]:
             f"boards {join_names(gateway.devices)}: {heap}{stated} of heap without TLS, "
             f"{flash} of flash beside their rows"
         )
-    step_s = estimate_step_s(sizes, config.algorithm.batch_size)
+    batch_size = max(map(config.algorithm.batch_size_of, list_boards(config.tree)))
+    step_s = estimate_step_s(sizes, batch_size)
     minutes = math.ceil(config.algorithm.rounds * _estimate_round_s(config, step_s) / 60)
     yield (
         f"with MicroPython on a Pico W, a step takes about {step_s:.2f} s, and the run "

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 
 from hierfl.config import Config
-from hierfl.config.quantities import resolve_gradient_time_s
 from hierfl.numerics.client_sampling import count_participants
 
 
@@ -16,7 +15,7 @@ def compute_gradient_waits_s(config: Config) -> dict[str, float]:
     waits for the gradients of the others that are drawn for the round.
     """
     tree = config.tree
-    own = {name: resolve_gradient_time_s(config.speeds, name) for name in tree.devices}
+    own = {name: config.gradient_time_of(name) for name in tree.devices}
     sizes = {edge: len(devices) for edge, devices in tree.clusters.items()}
     drawn = {
         edge: count_participants(config.algorithm.participation, size)

@@ -47,6 +47,7 @@ from hierfl.planning.simulation_notes import describe_simulation_gaps
 from hierfl.planning.traits import find_class_traits, find_instance_traits
 from hierfl.protocol.evaluation_sums import MAX_EVALUATION_BYTES as MAX_METRICS_BYTES
 from hierfl.tls.policy import refuse_plain_text_exposure
+from hierfl.units import join_names
 
 PLACEHOLDER_LAYOUT = Layout(("any",), ((8,),))
 """The layout with which a configuration is checked before its model is known."""
@@ -360,6 +361,11 @@ def collect_config_notes(config: Config, steepness: float) -> list[str]:
     if config.speeds and not config.is_simulated and config.algorithm.selection is None:
         lines.append("speeds: ignored, as processes run in real time; runtime: memory simulates it")
     lines += describe_simulation_gaps(config)
+    if unmatched := config.unmatched_batch_patterns:
+        lines.append(
+            f"algorithm.batch_size: no device matches {join_names(unmatched)}; a device that joins "
+            "takes a free name of the topology, and the batch size for that name"
+        )
     if config.is_masked and config.data.is_own:
         lines.append("weights: equal, as devices do not reveal their number of samples")
     try:

@@ -22,6 +22,11 @@ def describe_simulation_gaps(config: Config) -> list[str]:
         return notes
     if config.channel is not None:
         notes.append(CHANNEL_NOTE)
+    if isinstance(config.algorithm.batch_size, dict) and not config.has_sample_speeds:
+        notes.append(
+            "speeds: each time is taken for the device's own batch size, and does not follow that "
+            "size; a time such as 20ms + 0.5ms/sample does"
+        )
     if config.meter:
         notes.append("meter: ignored, as a simulated run takes its power from watts")
     return notes

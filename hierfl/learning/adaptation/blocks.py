@@ -75,7 +75,7 @@ def is_thin_evidence(samples: SampleSet, groups: np.ndarray | None) -> bool:
 
 def evaluate_blocks(task: Task, model: FlatModel, blocks: Sequence[SampleBlock]) -> BlockSums:
     """Return the sums of a model's metrics on each block."""
-    batch_size = choose_evaluation_batch_size(task.config.algorithm.batch_size)
+    batch_size = choose_evaluation_batch_size(task.config.algorithm.min_batch_size)
     results = [compute_metric_sums(task, model, block.samples, batch_size) for block in blocks]
     if results and has_own_method(task, "compute"):  # which may need what is left out below
         check_summable(results[0])

@@ -210,7 +210,8 @@ class CandidateTrainer:
         return True
 
     def _iter_stages(self, purpose: str, samples: SampleSet, steps: int) -> Iterator[int]:
-        trainer = DeviceTrainer(self._task, self._model, samples, self._config.algorithm.batch_size)
+        batch_size = self._config.algorithm.batch_size_of(self._name)
+        trainer = DeviceTrainer(self._task, self._model, samples, batch_size)
         rng = make_keyed_generator(self._config.seed, self._name, 0, 0, purpose)
         return train_locally(trainer, steps, rng, self._count_step)
 

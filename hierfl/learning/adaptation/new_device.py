@@ -41,6 +41,7 @@ def make_new_device_config(config: Config, data: Path, overrides: Sequence[str])
     """
     tree = config.model_dump(mode="json", include=_LEARNING_KEYS)
     tree["edges"] = [{"name": "edge", "devices": [NEW_DEVICE]}]
+    tree["algorithm"]["batch_size"] = config.algorithm.batch_size_of(NEW_DEVICE)
     tree["data"] |= {
         "root": str((data if data.is_dir() else data.parent).absolute()),
         "partition": {"kind": "own"},

@@ -202,6 +202,16 @@ def _load_user_dataset(config: Config, name: str, node: Node, root: Path | None)
     return Data(*loaded)
 
 
+def choose_loader_batch_size(config: Config, node: Node) -> int:
+    """Return the batch size that a node's call of the user's loader stands for.
+
+    Each process loads a common data set under another name, and all must get the same samples.
+    """
+    if config.data.is_own and node.role == "device":
+        return config.algorithm.batch_size_of(node.name)
+    return config.algorithm.min_batch_size
+
+
 def _offer_flower_arguments(config: Config, name: str, node: Node) -> dict[str, int]:
     """Return the arguments of a Flower app's `load_data` that the user's function declares.
 
@@ -220,7 +230,9 @@ def _offer_flower_arguments(config: Config, name: str, node: Node) -> dict[str, 
             f"{name} has no parameter {min(unknown)!r}",
             f"It has {', '.join(parameters) or 'none'}.",
         )
-    offered = {"batch_size": config.algorithm.batch_size} if "batch_size" in required else {}
+    offered = (
+        {"batch_size": choose_loader_batch_size(config, node)} if "batch_size" in required else {}
+    )
     if config.data.is_own:
         # Data that are evaluated elsewhere than on a device are not divided.
         devices = config.tree.devices if node.name in config.tree.devices else (node.name,)

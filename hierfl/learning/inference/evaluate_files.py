@@ -85,7 +85,7 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
                 write(add_alarms(scores, threshold), "")
     if not targets:
         return {}
-    batch_size = choose_evaluation_batch_size(run.config.algorithm.batch_size)
+    batch_size = choose_evaluation_batch_size(run.config.algorithm.min_batch_size)
     return evaluate_model(run.task, model, samples.drop_short_batch(), batch_size)
 
 

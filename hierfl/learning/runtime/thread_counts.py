@@ -27,10 +27,17 @@ def choose_threads(config: Config, name: str, max_auto: float = math.inf) -> int
     return int(min(count_node_cores(config, name), max_auto)) if setting == "auto" else setting
 
 
-def count_useful_threads(config: Config, module: nn.Module, facts: Facts) -> int:
-    """Return how many threads a model's parameters, also frozen ones, and a minibatch keep busy."""
+def count_useful_threads(
+    config: Config, module: nn.Module, facts: Facts, device: str | None = None
+) -> int:
+    """Return how many threads a model's parameters, also frozen ones, and a minibatch keep busy.
+
+    The minibatch is that of `device`; None: the smallest one.
+    """
+    algorithm = config.algorithm
+    batch_size = algorithm.min_batch_size if device is None else algorithm.batch_size_of(device)
     values = sum(parameter.numel() for parameter in module.parameters())
-    values += config.algorithm.batch_size * math.prod(facts.shape or ())
+    values += batch_size * math.prod(facts.shape or ())
     return max(1, values // VALUES_PER_THREAD)
 
 

@@ -35,6 +35,7 @@ from hierfl.learning.data.constant_features import (
     remove_rounding_variance,
 )
 from hierfl.learning.data.dataset_classes import add_numbering, match_dataset_classes
+from hierfl.learning.data.datasets import choose_loader_batch_size
 from hierfl.learning.data.fingerprints import hash_samples
 from hierfl.learning.data.identities import Hashes, is_augmented
 from hierfl.learning.data.image_tensors import is_channels_last
@@ -289,12 +290,7 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         with guard_user_code(loader_name):
             given = data
             if is_user_reference(loader_name):
-                form = choose_sample_form(task)
-                is_trained = not only_evaluates or data.test is not None
-                size = config.algorithm.batch_size if is_trained else None
-                data = convert_loader_results(data, form, size, has_own_method(task, "loss"))
-                unused = _describe_unused_parts(config, data)
-                data = replace(data, remarks=(*data.remarks, *unused))
+                data = _convert_user_data(config, task, node, data, only_evaluates)
             data, classes = read_dataset_classes(config, task, given, data)
             folders = [
                 split for split in (data.train, data.test) if isinstance(split, ImageFolderDataset)
@@ -337,6 +333,19 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         raise DataError(f"{error_prefix}: {error.message}", error.hint) from error
     except OSError as error:  # of a reader; those of the user's code are UserCodeErrors
         raise DataError(f"{error_prefix}: {error}") from error
+
+
+def _convert_user_data(
+    config: Config, task: Task, node: Node, data: Data, only_evaluates: bool
+) -> Data:
+    """Return the result of a user's loader as samples, with remarks on what is not used."""
+    is_trained = not only_evaluates or data.test is not None
+    size = choose_loader_batch_size(config, node) if is_trained else None
+    has_own_loss = has_own_method(task, "loss")
+    data = convert_loader_results(data, choose_sample_form(task), size, has_own_loss)
+    if config.data.short_test_batch == "evaluated":  # a run that 0.9.0 began
+        data = replace(data, test_drop_last=False)
+    return replace(data, remarks=(*data.remarks, *_describe_unused_parts(config, data)))
 
 
 def _is_empty(data: object) -> bool:

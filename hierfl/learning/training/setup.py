@@ -379,7 +379,7 @@ def make_trainer(
     else:
         kind = attack_class or DeviceTrainer
         test = prepare_evaluation_samples(config, data, facts)
-        trainer = kind(data.task, model, samples, config.algorithm.batch_size, test)
+        trainer = kind(data.task, model, samples, config.algorithm.batch_size_of(name), test)
         trainer.clip = config.algorithm.clip
     trainer.held_out = trainer.test or prepare_evaluation_samples(config, data, facts)
     trainer.held_out_groups = data.held_out_groups
@@ -387,7 +387,8 @@ def make_trainer(
     trainer.profile = data.facts.profile if data.facts else None
     move_model_and_task(model, data.task, select_compute_device(config, name), data.data)
     try_moved_task(data.task, partial(_check_trainer, config, name, trainer))
-    model.threads = choose_threads(config, name, count_useful_threads(config, model.module, facts))
+    useful_threads = count_useful_threads(config, model.module, facts, name)
+    model.threads = choose_threads(config, name, useful_threads)
     return trainer
 
 

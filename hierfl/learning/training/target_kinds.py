@@ -89,7 +89,7 @@ def find_needed_dtype(
         return None
     if isinstance(task, Classification) and targets[0].numel() > 1:  # several labels
         return targets.dtype
-    batch = _read_first_batch(prepared, task.config.algorithm.batch_size)
+    batch = _read_first_batch(prepared, task.config.algorithm.min_batch_size)
     if accepts_batch(task, facts, batch):
         return None
     restored = replace_sample_parts(batch, (batch[0], batch[1].to(targets.dtype), *batch[2:]))
