@@ -234,7 +234,7 @@ class NetworkUse(_message.Message):
     def __init__(self, counts: _Optional[_Iterable[int]] = ..., is_partial: _Optional[bool] = ...) -> None: ...
 
 class Usage(_message.Message):
-    __slots__ = ("compute_s", "held_s", "cpu_s", "memory", "celsius", "throttled", "watts", "core_watts", "shares_process")
+    __slots__ = ("compute_s", "held_s", "cpu_s", "memory", "celsius", "throttled", "watts", "core_watts", "shares_process", "step_s")
     COMPUTE_S_FIELD_NUMBER: _ClassVar[int]
     HELD_S_FIELD_NUMBER: _ClassVar[int]
     CPU_S_FIELD_NUMBER: _ClassVar[int]
@@ -244,6 +244,7 @@ class Usage(_message.Message):
     WATTS_FIELD_NUMBER: _ClassVar[int]
     CORE_WATTS_FIELD_NUMBER: _ClassVar[int]
     SHARES_PROCESS_FIELD_NUMBER: _ClassVar[int]
+    STEP_S_FIELD_NUMBER: _ClassVar[int]
     compute_s: float
     held_s: float
     cpu_s: float
@@ -253,7 +254,8 @@ class Usage(_message.Message):
     watts: float
     core_watts: float
     shares_process: bool
-    def __init__(self, compute_s: _Optional[float] = ..., held_s: _Optional[float] = ..., cpu_s: _Optional[float] = ..., memory: _Optional[int] = ..., celsius: _Optional[float] = ..., throttled: _Optional[str] = ..., watts: _Optional[float] = ..., core_watts: _Optional[float] = ..., shares_process: _Optional[bool] = ...) -> None: ...
+    step_s: float
+    def __init__(self, compute_s: _Optional[float] = ..., held_s: _Optional[float] = ..., cpu_s: _Optional[float] = ..., memory: _Optional[int] = ..., celsius: _Optional[float] = ..., throttled: _Optional[str] = ..., watts: _Optional[float] = ..., core_watts: _Optional[float] = ..., shares_process: _Optional[bool] = ..., step_s: _Optional[float] = ...) -> None: ...
 
 class UsageBelow(_message.Message):
     __slots__ = ("nodes",)

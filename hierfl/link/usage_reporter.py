@@ -10,6 +10,7 @@ from typing import ParamSpec, TypeVar
 
 from hierfl.link import link_pb2 as pb
 from hierfl.link.usage_ledger import UsageLedger, WorkClock
+from hierfl.process.own_time import OwnTimer
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -52,6 +53,8 @@ class UsageReporter:
         self._below = below
         self._clock = below.clock if below else WorkClock()
         self._step_s = 0.0
+        self._own_step_s = 0.0  # without waits for a CPU, since the last reply to a message
+        self._steps = 0  # likewise
         self._process_step_s = 0.0  # at the last answer to a step
         self._cpu_s: float | None = None  # at the last reply, or else at the first request
 
@@ -71,11 +74,13 @@ class UsageReporter:
     def time_step(self, function: Callable[P, T], *args: P.args, **named: P.kwargs) -> T:
         """Call a function that answers or prepares a step, and count its time."""
         self._start_cpu_time()
+        timer = OwnTimer()
         started_at = time.monotonic()
         try:
             return function(*args, **named)
         finally:
             seconds = time.monotonic() - started_at
+            self._own_step_s += timer.read_seconds()
             self._step_s += seconds
             self._process.step_s += seconds
 
@@ -83,6 +88,7 @@ class UsageReporter:
         """Return the usage for the answer to a step."""
         usage = pb.Usage(compute_s=self._step_s, cpu_s=self._take_cpu_seconds())
         self._step_s = 0.0
+        self._steps += 1
         if self._process.node_count > 1:
             # The devices compute in turn, and their answers leave together.
             usage.held_s = self._process.step_s - self._process_step_s
@@ -98,6 +104,10 @@ class UsageReporter:
         self._step_s = 0.0
         usage.cpu_s = self._take_cpu_seconds()
         usage.shares_process = self._process.node_count > 1
+        if self._steps:
+            usage.step_s = self._own_step_s / self._steps
+            self._own_step_s = 0.0
+            self._steps = 0
         return usage
 
     def take_frames_below(self) -> Iterator[bytes]:
