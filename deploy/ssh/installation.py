@@ -8,6 +8,9 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
+
 from hierfl.config.requirements import format_hierfl_requirement
 from hierfl.deploy.ssh.desired_state import iter_folder_entries, pack_tar_archive
 from hierfl.deploy.ssh.inventory import HostPaths
@@ -24,7 +27,13 @@ _DOWNLOAD_PATTERN = re.compile(r"\s*(?:Collecting|Downloading) (?:\S*/)?(\S+(?: 
 _CONNECTION_ERROR_PATTERN = re.compile(
     r"WARNING: .*Retrying|Could not fetch URL|is not a trusted or secure host"
 )
-_NO_VERSIONS_PATTERN = re.compile(r"have no matching distributions .*\n\s*(\S+)")
+_NO_VERSIONS_PATTERN = re.compile(
+    r"(?:have no matching distributions .*\n|No matching distribution found for)\s*(\S+)"
+)
+_CONFLICT_TITLE = "The conflict is caused by:"
+_CONFLICT_LINE_PATTERN = re.compile(
+    r"^ +(?:\S+ \S+ depends on|The user requested(?: \(constraint\))?) ([^;\n]+)", re.MULTILINE
+)
 
 
 class PipOutput:
@@ -38,6 +47,7 @@ class PipOutput:
         self.activity = "preparing the venv"
         self._tail = deque[str](maxlen=LOG_TAIL_LINES)
         self._connection_error = ""
+        self._wheel_folders = ""
 
     def add_line(self, line: str) -> None:
         """Take a line of venv or pip."""
@@ -47,6 +57,8 @@ class PipOutput:
         elif line.startswith("Installing collected packages:"):
             self.activity = f"unpacking {format_count(line.count(',') + 1, 'package')}"
             self._connection_error = ""
+        elif line.startswith("Looking in links: "):
+            self._wheel_folders = line.removeprefix("Looking in links: ")
         elif _CONNECTION_ERROR_PATTERN.search(line):
             self.activity = "waiting for the package index"
             self._connection_error = line.strip()
@@ -63,12 +75,43 @@ class PipOutput:
                 "it the key `python` with an interpreter that has hierfl.",
             )
         output = "\n".join([*self._tail, error.message])
-        if missing := _NO_VERSIONS_PATTERN.search(output):
+        missing = _find_missing_package(output)
+        if missing and self._wheel_folders:
             return RunFailed(
-                f"pip's package index has no suitable version of {missing[1]}, or is out of reach",
+                f"pip finds no {missing} for this host in {self._wheel_folders}",
+                "Add its wheel there, for the host's Python and CPU. After an upgrade or with a\n"
+                "new extra, collect all wheels again: see `hierfl docs raspberry-pi`.",
+            )
+        if missing:
+            return RunFailed(
+                f"pip's package index has no suitable version of {missing}, or is out of reach",
                 "Check the host's internet access, its /etc/pip.conf and its version of Python.",
             )
         return make_script_error(output) if self._tail else error
+
+
+def _find_missing_package(output: str) -> str:
+    """Return the requirement for which pip has found no file; "" if it failed for another reason.
+
+    pip also calls it a conflict if a pinned version suits every requirement, but is not to be had.
+    """
+    if missing := _NO_VERSIONS_PATTERN.findall(output):
+        return str(missing[-1])
+    _, title, conflict = output.rpartition(_CONFLICT_TITLE)
+    lines = _CONFLICT_LINE_PATTERN.findall(conflict) if title else []
+    try:
+        requirements = [Requirement(re.sub(",? and ", ",", line)) for line in lines]
+    except InvalidRequirement:
+        return ""
+    if len({canonicalize_name(requirement.name) for requirement in requirements}) != 1:
+        return ""
+    clauses = [clause for requirement in requirements for clause in requirement.specifier]
+    for pin in clauses:
+        if pin.operator != "==" or "*" in pin.version:
+            continue
+        if all(clause.contains(pin.version, prereleases=True) for clause in clauses):
+            return f"{requirements[0].name}=={pin.version}"
+    return ""
 
 
 def install_package(

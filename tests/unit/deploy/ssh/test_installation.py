@@ -14,6 +14,9 @@ from hierfl.errors import RunFailed
 
 RETRY = "WARNING: Retrying (Retry(total=0)) after connection broken by 'NewConnectionError'"
 CONFLICT = "ERROR: Cannot install hierfl because these versions have conflicting dependencies."
+CAUSE = [CONFLICT, "The conflict is caused by:", "    hierfl[a] 1.0 depends on click<8.5 and >=8.3"]
+PIN = "    The user requested (constraint) click=="
+LINKS = "Looking in links: /opt/wheels"
 
 
 def test_progress_is_shown_while_pip_is_silent(monkeypatch) -> None:
@@ -36,6 +39,10 @@ def test_progress_is_shown_while_pip_is_silent(monkeypatch) -> None:
         ([RETRY, CONFLICT], "pip cannot reach its package index"),
         ([RETRY, "Collecting numpy", CONFLICT], CONFLICT),
         ([CONFLICT, "some have no matching distributions available:", " click"], "pip's package"),
+        ([LINKS, *CAUSE, f"{PIN}8.4.2"], "pip finds no click==8.4.2 for this host in /opt/wheels"),
+        ([LINKS, *CAUSE, f"{PIN}8.1.0"], CONFLICT),
+        ([*CAUSE, f"{PIN}8.4.2"], "pip's package index has no suitable version of click==8.4.2"),
+        ([LINKS, "ERROR: No matching distribution found for onnx>=1"], "pip finds no onnx>=1 "),
         (["ERROR: OSError: [Errno 28] No space left on device"], "its disk is full"),
     ],
 )
