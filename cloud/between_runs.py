@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 
 from hierfl.cloud.notify import open_notifier
 from hierfl.cloud.status import CHECK_INTERVAL_S, StatusFileWriter
@@ -17,6 +18,7 @@ from hierfl.process.periodic import PeriodicThread
 from hierfl.rounds import between_runs
 from hierfl.runs.old_runs import delete_old_runs
 from hierfl.runs.repeated import POLL_S, NextRun, find_last_model
+from hierfl.runs.run_request import read_run_request
 from hierfl.telemetry.progress import DevicesAttached
 
 
@@ -50,7 +52,10 @@ def wait_for_next_run(next_run: NextRun) -> ExpectedNodes:
         if next_run.schedule is not None:
             seconds_left = next_run.schedule.compute_seconds_left(time.time())
             waiting.pause_server.announce_next_run(seconds_left)
-        next_run.wait_until_due(waiting.count_new_rows)
+        next_run.wait_until_due(
+            waiting.count_new_rows, lambda: read_run_request(last.parent) is not None
+        )
+        state.pause(replace(next_run, schedule=None, min_new_rows=0).description)
         return _wait_for_clusters(config, waiting, began)
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
+from pathlib import Path
 from typing import Any
 
+from hierfl.errors import RunFailed
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.metric_keys import (
     LINE_KEYS,
@@ -14,6 +16,7 @@ from hierfl.runs.metric_keys import (
     PREFIXED_NAMES,
     SUMMARY_KEYS,
     get_line_metrics,
+    get_summary_metrics,
 )
 from hierfl.runs.strict_json import nan_to_none
 from hierfl.units import format_metric
@@ -222,6 +225,28 @@ class Summary:
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""
         return _flatten_to_json(asdict(self), SUMMARY_KEYS)
+
+
+def rebuild_summary(record: Mapping[str, Any], file: Path) -> Summary:
+    """Return the `Summary` whose `to_json` gave a record.
+
+    Raises:
+        RunFailed: if the record lacks a key.
+    """
+    metrics = get_summary_metrics(record)
+    values = {
+        field.name: record[field.name]
+        for field in fields(Summary)
+        # A metric stands at the top level if the summary has no value of that name.
+        if field.name in record and record[field.name] != metrics.get(field.name, ...)
+    }
+    values["figures"] = metrics
+    try:
+        if "worst" in values:
+            values["worst"] = Worst(**values["worst"])
+        return Summary(**values)
+    except TypeError:
+        raise RunFailed(f"{file} is incomplete, so the run cannot be shown") from None
 
 
 def figures_in(line: Mapping[str, Any]) -> dict[str, float | None]:

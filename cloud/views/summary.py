@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 
 from hierfl.cloud.metrics import Figures, Summary, Worst, figures_text, worst_text
@@ -49,18 +50,22 @@ def format_metrics(metrics: Figures, worst: Worst | None = None) -> str:
 
 
 def format_summary_lines(
-    summary: Summary, folder: Path, config: Config | None = None
+    summary: Summary, folder: Path, config: Config | None = None, next_steps: Sequence[str] = ()
 ) -> Iterator[str]:
     """Yield a run's summary: four questions with their answers, the model's hash and the folder.
 
-    Scripts read the last two lines.
+    Scripts read the last two lines. For a reader on another machine, `next_steps` replaces the
+    commands that use the folder, and the folder's line is left out.
     """
     record = parse_adaptation_record(summary.adaptation)
     answers = {
         "How good is the model?": _describe_quality(summary, folder, record),
         "Did federating help?": _describe_benefit(summary, config, record),
         "What did it cost?": _describe_cost(summary, config),
-        "What next?": _suggest_commands(summary, folder, config, record),
+        "What next?": chain(
+            next_steps or _suggest_commands(summary, folder, config, record),
+            filter(None, [summary.algorithm_advice]),
+        ),
     }
     yield ""
     for question, lines in answers.items():
@@ -68,7 +73,8 @@ def format_summary_lines(
         yield from (f"  {line}" for line in lines)
     yield ""
     yield f"model {summary.model_sha256}"
-    yield f"results: {folder}"
+    if not next_steps:
+        yield f"results: {folder}"
 
 
 def _describe_quality(
@@ -182,8 +188,6 @@ def _suggest_commands(
         yield f"Use it in Python: hierfl.load_model({str(run)!r}{option}).{call}"
     yield f"See charts and details: {folder / RunFiles.REPORT}"
     yield from suggest_copying_results(run)
-    if summary.algorithm_advice:
-        yield summary.algorithm_advice
 
 
 def format_traffic_lines(summary: Summary) -> list[str]:

@@ -1,12 +1,10 @@
-"""Runs an action on all hosts in parallel; a host that fails does not stop the others."""
+"""Shows what each host of a federation should have, and installs it there."""
 
 from __future__ import annotations
 
 import shlex
 import sys
-import threading
-from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -19,6 +17,7 @@ from hierfl.config.reach import EdgeReach
 from hierfl.config.requirements import find_requirements, format_hierfl_requirement
 from hierfl.deploy.flower_app.app import read_topology_app
 from hierfl.deploy.ssh.apply import apply_desired_state
+from hierfl.deploy.ssh.deployment import UNKNOWN_ARGUMENTS, Deployment
 from hierfl.deploy.ssh.desired_state import DesiredHostState, EncoderFiles, TopologyFileCache
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost, read_inventory
@@ -28,27 +27,24 @@ from hierfl.deploy.ssh.package import (
     prepare_install_package,
     read_tested_versions,
 )
-from hierfl.deploy.ssh.ssh import RemoteShell, RetryPolicy
+from hierfl.deploy.ssh.side_by_side import PasswordPrompt
+from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.deploy.ssh.status import show_status
 from hierfl.deploy.ssh.systemctl import (
     ACTION_BY_VERB,
     HostAction,
-    fetch_absent_nodes,
-    report_unit_status,
 )
 from hierfl.deploy.ssh.units import (
     SYSTEMD_UNIT_FOLDER,
-    get_cloud_run_folder,
     list_host_nodes,
     list_host_units,
 )
 from hierfl.deploy.ssh.versions import HostVersions
-from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
+from hierfl.errors import ConfigError
 from hierfl.learning.models.network_files import plan_network_copy
 from hierfl.quoting import escape_unprintable
 from hierfl.tls.policy import load_revocation_list, refuse_plain_text_exposure
 from hierfl.units import format_bytes, format_count
-
-MAX_PARALLEL_HOSTS = 32
 
 LINKS_WARNING = "`links` is ignored on hosts, whose real links apply; --testbed netns limits links"
 
@@ -66,6 +62,8 @@ class HostFleet:
         topology: the file of `config`.
         hosts: the machines, if they are not exactly as in `file`.
         code: their files, if `config` is not the topology as the user wrote it.
+        ask_password: see `Deployment`.
+        arguments: see `Deployment`.
 
     Attributes:
         versions_file: the file that locks the versions of the user's dependencies.
@@ -82,6 +80,9 @@ class HostFleet:
         topology: Path | None = None,
         hosts: HostInventory | None = None,
         code: HostCode | None = None,
+        *,
+        ask_password: PasswordPrompt | None = None,
+        arguments: Sequence[str] = UNKNOWN_ARGUMENTS,
     ) -> None:
         refuse_plain_text_exposure(config)
         hosts = hosts or read_inventory(file, config)
@@ -96,14 +97,8 @@ class HostFleet:
         self._config = config
         self.versions_file = file.parent / ".hierfl" / f"{file.stem}-versions.json"
         self._code = code or HostCode(config, hosts, [file, topology])
-        self._hosts = self._compute_desired_states(
-            {
-                RemoteShell(
-                    host, hosts.ssh_config, password, RetryPolicy(hosts.reconnect_timeout)
-                ): host
-                for host in hosts.hosts
-            }
-        )
+        self._deployment = Deployment(config, hosts, password, ask_password, arguments)
+        self._hosts = self._compute_desired_states(self._deployment.hosts)
         self._unplaced_nodes = [node for node in config.tree.names if node not in machines]
 
     @property
@@ -220,71 +215,19 @@ class HostFleet:
             ConfigError: if there is no such verb.
             RunFailed: if it failed on some hosts.
         """
-        if verb not in ACTION_BY_VERB:
-            raise ConfigError(
-                verb, f"is not {', '.join(ACTION_BY_VERB)}", "Give one topology file."
-            )
-        self._run_on_all_hosts(
-            partial(report_unit_status, absent=self._fetch_absent_nodes())
-            if verb == "status"
-            else ACTION_BY_VERB[verb]
-        )
         if verb == "status":
-            self._print_app_folder()
-
-    def _fetch_absent_nodes(self) -> dict[str, str]:
-        """Ask the cloud's host which nodes are absent from the run; return node -> description."""
-        for remote, desired in self._hosts.items():
-            if CLOUD in desired.host.nodes:
-                try:
-                    runs = get_cloud_run_folder(self._config, desired.host)
-                    return fetch_absent_nodes(
-                        remote, runs, lambda line: print(escape_unprintable(line))
-                    )
-                except HierflError:  # reported later, when this host's units are queried
-                    break
-                except KeyboardInterrupt:
-                    remote.close()
-                    raise
-        return {}
+            show_status(self._deployment)
+        elif verb in ACTION_BY_VERB:
+            self._run_on_all_hosts(ACTION_BY_VERB[verb])
+        else:
+            raise ConfigError(
+                verb, f"is not {', '.join(ACTION_BY_VERB)} or status", "Give one topology file."
+            )
 
     def _run_on_all_hosts(self, action: HostAction) -> None:
-        width = max(len(one.host.name) for one in self._hosts.values())
-        print_lock = threading.Lock()
-
-        def run_on_host(remote: RemoteShell, desired: DesiredHostState) -> str | None:
-            name = desired.host.name
-
-            def report(line: str) -> None:
-                with print_lock:
-                    print(f"{name:{width}}  {escape_unprintable(line)}", flush=True)
-
-            try:
-                action(remote, desired, report)
-            except HierflError as error:
-                if not remote.closed:  # after Ctrl-C, the error is only a consequence
-                    with print_lock:
-                        print(f"{name}: {format_error(error)}", file=sys.stderr, flush=True)
-                return name
-            return None
-
-        with ThreadPoolExecutor(MAX_PARALLEL_HOSTS) as pool:
-            try:
-                failed = [
-                    name
-                    for name in pool.map(run_on_host, self._hosts, self._hosts.values())
-                    if name
-                ]
-            except KeyboardInterrupt:
-                # Leaving the pool waits for its threads, so their ssh processes are ended first.
-                for remote in self._hosts:
-                    remote.close()
-                raise
-        if failed:
-            raise RunFailed(
-                f"{len(failed)} of {len(self._hosts)} hosts failed: {', '.join(failed)}",
-                "Repeat the command when the errors above are corrected.",
-            )
+        self._deployment.run_on_hosts(
+            lambda remote, _, report: action(remote, self._hosts[remote], report)
+        )
 
     def _prepare_package(
         self, wheel: Path | None, constraints: Path | None
@@ -309,15 +252,12 @@ class HostFleet:
             print(escape_unprintable(line), flush=True)
 
     def _print_app_folder(self) -> None:
-        """Print where a ServerApp saves its files, and a command that fetches them."""
-        for remote, desired in self._hosts.items():
-            host = desired.host
+        """Print where a ServerApp saves its files, and the command that fetches them."""
+        for host in self._deployment.hosts.values():
             if self._config.app is not None and CLOUD in host.nodes:
-                sudo = "" if host.destination.startswith("root@") else "sudo "
                 folder = f"{host.paths.work}/{CLOUD}"
                 print(f"The ServerApp saves its files in {folder} on {host.name}. To fetch them:")
-                # Not scp, which would follow the link to the host's data.
-                print(f"  {remote} {sudo}tar -cf - -C {host.paths.work} {CLOUD} | tar -xf -")
+                print(f"  {self._deployment.format_fetch_command()}")
 
     def _warn_of_unused_keys(self) -> None:
         if has_link_limits(self._config):

@@ -96,6 +96,16 @@ class HostPaths(ConfigSection):
         return f"{self.state}/data"
 
     @property
+    def nodes(self) -> str:
+        """The state folder of the host's edges and devices, with their models."""
+        return f"{self.state}/nodes"
+
+    @property
+    def runs(self) -> str:
+        """The folder above the cloud's run folders."""
+        return f"{self.state}/runs"
+
+    @property
     def work(self) -> str:
         """The folder with a writable working folder for each node of a Flower app."""
         return f"{self.state}/work"

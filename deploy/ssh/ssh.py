@@ -9,6 +9,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 from hierfl.deploy.ssh.inventory import RECONNECT_TIMEOUT_S, InventoryHost
@@ -32,10 +33,18 @@ SSH_FAILURE_EXIT_CODE = 255
 """The exit code of ssh if ssh itself fails, not the command."""
 
 LOGIN_SEMAPHORE = threading.Semaphore(8)
-"""Limits concurrent logins, since sshd rejects more than 10 at a time (MaxStartups).
+"""Limits concurrent logins once an sshd has dropped one, as it does beyond 10 (MaxStartups).
 
-The limit is shared by all hosts, because behind a jump host all logins go to the same sshd.
+The limit is shared by all hosts, because behind a jump host all logins go to the same sshd. It does
+not apply from the start, or machines that are switched off would make the others wait.
 """
+
+LOGIN_WAS_DROPPED = threading.Event()
+
+LOGIN_DROPPED_PATTERN = re.compile(
+    r"\A(?!.*open failed).*(kex_exchange_identification|Connection (closed|reset) by)", re.DOTALL
+)
+"""The errors of an sshd with too many logins; "open failed" is a jump host's absent target."""
 
 LOGIN_REJECTED_PATTERN = re.compile(
     rb"Permission denied|Host key verification failed|Too many authentication failures"
@@ -60,6 +69,10 @@ class HostUnreachable(RunFailed):
     """ssh could not log in to a host, or has lost its connection."""
 
 
+class SudoRefused(RunFailed):
+    """sudo has not run a script, because it wants a password, or another one."""
+
+
 class RetryPolicy:
     """The one rule by which calls to a host are repeated when ssh fails.
 
@@ -70,11 +83,17 @@ class RetryPolicy:
     Args:
         timeout_s: `reconnect_timeout` of the hosts file.
         warn: gets the rest of a sentence about the host when it stops answering.
+        waits_for_boot: whether a host that has never answered may be starting. If not, only a login
+            that a busy sshd has dropped is repeated.
     """
 
     def __init__(
-        self, timeout_s: float = RECONNECT_TIMEOUT_S, warn: Callable[[str], None] | None = None
+        self,
+        timeout_s: float = RECONNECT_TIMEOUT_S,
+        warn: Callable[[str], None] | None = None,
+        waits_for_boot: bool = True,
     ) -> None:
+        self._waits_for_boot = waits_for_boot
         self._timeout_s = timeout_s
         self._warn = warn
         self._has_answered = False
@@ -95,6 +114,7 @@ class RetryPolicy:
             self._failures >= len(RETRY_DELAYS_S)
             or self._waited_s >= FIRST_CONTACT_S
             or LOGIN_REJECTED_PATTERN.search(error.message.encode())
+            or not (self._waits_for_boot or LOGIN_DROPPED_PATTERN.search(error.message))
         ):
             return None
         if self._warn and not self._failures:
@@ -140,6 +160,10 @@ class RemoteShell:
         ssh_config: ssh's configuration; None: the user's own.
         password: the password for sudo, if sudo asks for one.
         retries: shared by all shells of this host; None: a policy with the defaults.
+
+    Attributes:
+        name: the host's name.
+        password: the password for sudo, which can be replaced after `SudoRefused`.
     """
 
     def __init__(
@@ -149,8 +173,9 @@ class RemoteShell:
         password: str = "",
         retries: RetryPolicy | None = None,
     ) -> None:
+        self.name = host.name
         self.retries = retries or RetryPolicy()
-        self._password = password
+        self.password = password
         options = [] if ssh_config is None else ["-F", str(ssh_config)]
         if host.port is not None:
             options += ["-p", str(host.port)]
@@ -195,33 +220,44 @@ class RemoteShell:
 
         Raises:
             HostUnreachable: if the host cannot be reached, and `retries` has given up.
+            SudoRefused: if sudo wants another password; the script has not begun then.
             RunFailed: if the script fails.
         """
         # The script may be too long for an argument, so it is sent on standard input before `data`.
         # sudo drops SSH_CONNECTION from the environment, and its umask may hide files from nodes.
         script = f"set -e\numask 022\nSSH_CONNECTION=$1\n{script}\n"
         body = script.encode(errors="surrogateescape")
-        quoted = shlex.quote(f'eval "$(head -c {len(body)})"') + ' sh "$SSH_CONNECTION"'
+        # A zero byte among the errors marks the end of what sudo says, in whatever language.
+        as_root = f'printf "\\000" >&2; eval "$(head -c {len(body)})"'
+        quoted = shlex.quote(as_root) + ' sh "$SSH_CONNECTION"'
         # The first line of the input is the password, which sudo reads only if it wants one.
         with_password = f"exec sudo -S -p '' sh -c {quoted}"
-        without_password = f'echo "$told" >&2; echo "{SUDO_HINT}" >&2; exit 1'
+        without_password = 'echo "$told" >&2; exit $code'
         become = (
             f'if [ "$(id -u)" = 0 ]; then read -r _; exec sh -c {quoted}; fi; '
-            f"if told=$(sudo -n true 2>&1); then read -r _; exec sudo -n sh -c {quoted}; fi; "
-            + (with_password if self._password else without_password)
+            "told=$(sudo -n true 2>&1); code=$?; "
+            f"if [ $code = 0 ]; then read -r _; exec sudo -n sh -c {quoted}; fi; "
+            + (with_password if self.password else without_password)
         )
         while True:
             begin = time.monotonic()
-            pieces = _iter_input(f"{self._password}\n".encode() + body, data)
+            pieces = _iter_input(f"{self.password}\n".encode() + body, data)
             has_begun, code, stdout, stderr = self._run_command(become, pieces, sink)
+            before_script, is_root, script_errors = stderr.partition(b"\0")
+            stderr = script_errors if is_root else before_script
             output = (stderr.strip() or stdout.strip()).decode(errors="replace").splitlines()
             text = "\n".join(output[-LOG_TAIL_LINES:]) or f"ended with {describe_exit_code(code)}"
             if code != SSH_FAILURE_EXIT_CODE and not self.closed:
                 self.retries.note_answer()
+                if code and has_begun and not is_root:
+                    # sudo refuses with the code 1; a shell that does not find it has another.
+                    raise (SudoRefused if code == 1 else RunFailed)(f"{text}\n{SUDO_HINT}")
                 if code:
                     raise make_script_error(text)
                 return stdout.decode(errors="replace")
             error = HostUnreachable(f"cannot be reached: {text}", f"Check that `{self}` works.")
+            if not has_begun and LOGIN_DROPPED_PATTERN.search(text):
+                LOGIN_WAS_DROPPED.set()
             if self.closed or (has_begun and on_retry is None):
                 raise error
             delay = self.retries.choose_delay(error, time.monotonic() - begin)
@@ -240,7 +276,7 @@ class RemoteShell:
         """
         with_mark = f"printf '\\000'; {command}"
         arguments = ["ssh", *SSH_OPTIONS, *self._arguments, f"sh -c {shlex.quote(with_mark)}"]
-        with LOGIN_SEMAPHORE:
+        with LOGIN_SEMAPHORE if LOGIN_WAS_DROPPED.is_set() else nullcontext():
             process = self._start_ssh(arguments)
             assert process.stdout is not None
             for _ in range(MAX_OUTPUT_BYTES):

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
 from hierfl.deploy.ssh.apply import LineReporter
 from hierfl.deploy.ssh.desired_state import DesiredHostState
-from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.file_names import RunFiles
-from hierfl.runs.metric_keys import drop_shared_metrics
-from hierfl.runs.result_warnings import describe_worse_model
-from hierfl.runs.status import describe_absent_nodes, parse_status
-from hierfl.runs.strict_json import parse_summary
+from hierfl.deploy.ssh.survey import survey_host
 
 HostAction = Callable[[RemoteShell, DesiredHostState, LineReporter], None]
 
@@ -34,45 +29,13 @@ def _start_or_stop_units(
 
 
 def report_unit_status(
-    remote: RemoteShell,
-    desired: DesiredHostState,
-    report: LineReporter,
-    absent: Mapping[str, str] | None = None,
+    remote: RemoteShell, desired: DesiredHostState, report: LineReporter
 ) -> None:
-    """Report the state of each unit on a host, and which of its nodes are `absent` from the run."""
-    properties = "--property=ActiveState --property=SubState --property=Result"
-    script = [
-        f"echo {unit.name} $(systemctl show {properties} --value {unit.service})"
-        for unit in desired.units
-    ]
-    nodes = {unit.name: unit.identities for unit in desired.units}
+    """Report the state of each unit on a host."""
+    states = survey_host(remote, desired.host, desired.units).units
     width = max((len(unit.name) for unit in desired.units), default=0)
-    for line in remote.run_as_root("\n".join(script)).splitlines():
-        name, result, active, sub = (*line.split(), "", "", "")[:4]
-        failed = f", {result}" if active == "failed" else ""
-        report(f"{name:{width}}  {active} ({sub}{failed})")
-        for node in nodes.get(name, ()):
-            if absent and node in absent:
-                report(f"{name:{width}}  {node} is {absent[node]}")
-
-
-def fetch_absent_nodes(remote: RemoteShell, runs: str, report: LineReporter) -> dict[str, str]:
-    """Return node -> description for the nodes that are absent from the cloud's latest run.
-
-    Args:
-        remote: the cloud's host.
-        runs: the cloud's run folder there.
-        report: receives a line if the latest run's model is worse than that of the run before.
-    """
-    files = (RunFiles.STATUS, RunFiles.PAUSE, RunFiles.SUMMARY)
-    script = build_script_call("read_latest_run.sh", runs, *files)
-    texts = (*remote.run_as_root(script).split("\n"), "", "")
-    run = parse_status(texts[0])
-    pause = parse_status(texts[1])
-    results = parse_summary(texts[2].encode())
-    if worse := drop_shared_metrics(results or {}).get("worse_than_former"):
-        report(f"the last run: {describe_worse_model(worse)}")
-    return describe_absent_nodes(run or {"edges": []}, pause)
+    for unit, state in states.items():
+        report(f"{unit.name:{width}}  {state.describe()}")
 
 
 def report_unit_logs(remote: RemoteShell, desired: DesiredHostState, report: LineReporter) -> None:
@@ -86,6 +49,5 @@ def report_unit_logs(remote: RemoteShell, desired: DesiredHostState, report: Lin
 ACTION_BY_VERB: dict[str, HostAction] = {
     "start": partial(_start_or_stop_units, "start"),
     "stop": partial(_start_or_stop_units, "stop"),
-    "status": report_unit_status,
     "logs": report_unit_logs,
 }

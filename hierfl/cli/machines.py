@@ -1,4 +1,4 @@
-"""The commands `hierfl certs`, `doctor`, `compose`, `deploy`, `clean` and `testbed`."""
+"""The commands `hierfl certs`, `doctor`, `compose`, `clean` and `testbed`."""
 
 from __future__ import annotations
 
@@ -16,16 +16,12 @@ import typer
 from hierfl.cli.on_hosts import AskSudoOption, ask_sudo_password
 from hierfl.cli.options import OverridesOption, TopologyArgument, make_out_option
 from hierfl.cli.run_context import load_resolved_config
-from hierfl.deprecation import warn_of_former_name
-from hierfl.errors import ConfigError
 from hierfl.process.flower_log import silence_flower_log
 
 testbed = typer.Typer(
     help="Cut or restore a link of a running testbed (`hierfl run --testbed`).",
     no_args_is_help=True,
 )
-
-DEPLOY_VERBS = ("start", "stop", "status", "logs")
 
 NodeArgument = Annotated[
     str,
@@ -154,6 +150,13 @@ def compose(
             help="Name the containers, networks and volumes, for a second copy on one host.",
         ),
     ] = None,
+    subnet: Annotated[
+        str | None,
+        typer.Option(
+            metavar="CIDR",
+            help="Take the addresses of the nodes' networks from this range: 10.200.0.0/16.",
+        ),
+    ] = None,
 ) -> None:
     """Print the compose file that runs a topology in containers, one per node.
 
@@ -179,6 +182,7 @@ def compose(
         cpus=cpus,
         memory=memory,
         project_name=project_name or "",
+        subnet=subnet,
         report=report,
     )
     if any(hide_option_secrets(option) != option for option in sets):
@@ -192,79 +196,6 @@ def _make_output_private() -> None:
     with suppress(OSError, ValueError):
         if sys.platform != "win32" and stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             os.fchmod(sys.stdout.fileno(), 0o600)
-
-
-def deploy(
-    words: Annotated[
-        list[str],
-        typer.Argument(
-            metavar="[start|stop|status|logs] TOPOLOGY",
-            help="An optional action on the installed nodes, then the topology file (YAML).",
-        ),
-    ],
-    hosts: Annotated[
-        Path, typer.Option(help="The file that lists the machines and the nodes of each (YAML).")
-    ],
-    sets: OverridesOption = [],  # noqa: B006
-    apply: Annotated[
-        bool,
-        typer.Option("--apply", help="Apply the changes over ssh. Without this, only show them."),
-    ] = False,
-    units: Annotated[
-        bool, typer.Option("--units", help="Show all files, and the text of the systemd units.")
-    ] = False,
-    do: Annotated[
-        str | None,
-        typer.Option(hidden=True, help="Deprecated: give the action as the first argument."),
-    ] = None,
-    wheel: Annotated[
-        Path | None,
-        typer.Option(help="The wheel of hierfl to install. Default: the running version."),
-    ] = None,
-    constraints: Annotated[
-        Path | None,
-        typer.Option(help="The constraints file for pip. Default: the running version's."),
-    ] = None,
-    ask_sudo: AskSudoOption = False,
-) -> None:
-    """Install a federation on machines over ssh, as systemd services.
-
-    Each machine gets the package, the configuration, and the certificates
-    and units of its own nodes. Only what differs is changed.
-
-    Example: hierfl deploy topology.yaml --hosts hosts.yaml --units
-
-    Example: hierfl deploy topology.yaml --hosts hosts.yaml --apply
-
-    Example: hierfl deploy status topology.yaml --hosts hosts.yaml
-    """
-    # The action may stand before or after the file: sorting moves actions to the end.
-    topology, *verb = sorted(words, key=DEPLOY_VERBS.__contains__)
-    if len(verb) + (do is not None) > 1 or not {*verb} <= {*DEPLOY_VERBS}:
-        raise ConfigError(
-            "",
-            f"expected a topology file, got {' '.join(words)}",
-            f"The actions on installed nodes are {', '.join(DEPLOY_VERBS)}.",
-        )
-    if do is not None:
-        warn_of_former_name(f"hierfl deploy --do {do}", f"hierfl deploy {do}")
-        verb.append(do)
-    from hierfl.deploy.ssh.fleet import HostFleet
-
-    config = load_resolved_config(Path(topology), sets)
-    contacts_hosts = apply or verb
-    if units and contacts_hosts:
-        raise ConfigError("--units", "only applies to the preview without --apply")
-    if apply and verb:
-        raise ConfigError("--apply", f"cannot be combined with {verb[0]}", "Run two commands.")
-    password = ask_sudo_password() if ask_sudo and contacts_hosts else ""
-    fleet = HostFleet(config, hosts, password, Path(topology))
-    if verb:
-        fleet.run_verb(verb[0])
-    elif apply:
-        fleet.apply_to_hosts(wheel, constraints)
-    else:
-        fleet.print_desired_state(wheel, constraints, units)
 
 
 def clean(

@@ -22,6 +22,7 @@ from hierfl.cli import (
     adaptation,
     boards,
     containers,
+    deployments,
     experiments,
     federation,
     flower,
@@ -40,6 +41,7 @@ from hierfl.process.container_advice import add_container_advice
 from hierfl.process.file_limits import get_open_file_limit, raise_open_file_limit
 from hierfl.process.held_warnings import hold_warnings
 from hierfl.process.interrupts import INTERRUPTED_EXIT_CODE, install_interrupt_handlers
+from hierfl.process.service_advice import add_service_advice
 from hierfl.process.teardown import run_and_exit
 from hierfl.quoting import format_shell_command
 from hierfl.redaction import hide_option_secrets
@@ -90,9 +92,18 @@ class BasicCommandsGroup(TyperGroup):
         ctx.meta[__name__] = "--all" in args  # `--help` before it ends the parsing
         return super().parse_args(ctx, args)
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] == "deploy" and not ctx.resilient_parsing:
+            args = deployments.select_deploy_command(args[1:])
+        return super().resolve_command(ctx, args)
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         names = super().list_commands(ctx)
-        if ctx.resilient_parsing or ctx.meta.get(__name__):  # a shell completes all names
+        if ctx.resilient_parsing:  # a shell completes all names of one word
+            return [name for name in names if " " not in name]
+        if ctx.meta.get(__name__):
             return names
         return [name for name in names if name in BASIC_COMMANDS]
 
@@ -136,7 +147,7 @@ PANEL_BY_COMMAND: dict[Callable[..., None], str] = {
     experiments.assign: EXPERIMENTS_PANEL,
     machines.certs: MACHINES_PANEL,
     machines.doctor: MACHINES_PANEL,
-    machines.deploy: MACHINES_PANEL,
+    deployments.deploy: MACHINES_PANEL,
     machines.clean: MACHINES_PANEL,
     machines.compose: MACHINES_PANEL,
     boards.micro: MACHINES_PANEL,
@@ -145,6 +156,9 @@ PANEL_BY_COMMAND: dict[Callable[..., None], str] = {
 }
 for each, panel in PANEL_BY_COMMAND.items():
     app.command(each.__name__.rstrip("_"), rich_help_panel=panel)(each)
+# `hierfl deploy TOPOLOGY` is a command itself, so its actions cannot be the commands of a group.
+for action, function in deployments.COMMAND_BY_ACTION.items():
+    app.command(f"deploy {action}", rich_help_panel=MACHINES_PANEL)(function)
 app.add_typer(flower.flower, name="flower", rich_help_panel=FLOWER_PANEL)
 app.add_typer(project.data_sets, name="data", rich_help_panel=START_PANEL)
 app.add_typer(containers.container, name="container", rich_help_panel=MACHINES_PANEL)
@@ -380,5 +394,9 @@ def _find_option_value(option: str, arguments: Sequence[str]) -> str:
 def _report_error(error: HierflError) -> int:
     if error.message:
         with suppress(OSError):  # standard error may be a log file on a full disk
-            print(format_error(add_container_advice(error)), file=sys.stderr, flush=True)
+            print(
+                format_error(add_service_advice(add_container_advice(error))),
+                file=sys.stderr,
+                flush=True,
+            )
     return error.exit_code

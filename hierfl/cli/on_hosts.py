@@ -22,12 +22,17 @@ HostsOption = Annotated[
     typer.Option(help="Run on the machines of this file over ssh, and fetch the results."),
 ]
 AskSudoOption = Annotated[
-    bool, typer.Option("--ask-sudo", help="Ask for the sudo password of the machines.")
+    bool,
+    typer.Option(
+        "--ask-sudo", help="Ask for the machines' sudo password first, or read it from a pipe."
+    ),
 ]
 
 
 def ask_sudo_password() -> str:
-    """Ask for the password that sudo wants on the machines."""
+    """Ask for the password that sudo wants on the machines; a file or pipe gives its first line."""
+    if not sys.stdin.isatty() and (line := sys.stdin.readline()):
+        return line.rstrip("\r\n")
     return str(typer.prompt("Password for sudo on the machines", hide_input=True, err=True))
 
 

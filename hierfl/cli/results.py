@@ -47,6 +47,7 @@ def report(
 ) -> None:
     """Write a report of one or several runs as one HTML file.
 
+    A folder of runs that follow each other stands for all of these runs.
     Given the CSV files of a script's `nodes_csv`, it draws their timelines in ./report.html.
 
     Example: hierfl report runs/first runs/second -o comparison.html
@@ -58,7 +59,7 @@ def report(
     if all(path.suffix == ".csv" and path.is_file() for path in runs):
         text = render_script_report(runs)
     else:
-        text = render_report(load_run_results(runs))
+        text = render_report(load_run_results([*chain.from_iterable(map(_list_folder_runs, runs))]))
         if out is None and len(runs) == 1:
             file = runs[0] / RunFiles.REPORT
     try:
@@ -68,6 +69,15 @@ def report(
             "--out", f"cannot write {file}: {error.strerror}", "Give another file with --out."
         ) from None
     print(f"report: {file}")
+
+
+def _list_folder_runs(folder: Path) -> list[Path]:
+    """Return the numbered runs in a folder of runs; any other path stands for itself."""
+    from hierfl.runs.repeated import list_runs
+
+    if (folder / RunFiles.CONFIG).exists():
+        return [folder]
+    return [run for run in list_runs(folder) if (run / RunFiles.CONFIG).exists()] or [folder]
 
 
 def status(

@@ -38,6 +38,7 @@ from hierfl.errors import ConfigError, ParentUnreachable, RunAlreadyFinished
 from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.process.flower_log import silence_flower_log
+from hierfl.process.service_advice import APPLY_COMMAND, choose_advice
 
 if TYPE_CHECKING:
     from hierfl.cloud.views.page.endpoint import HttpEndpoint
@@ -144,18 +145,20 @@ def cloud(
     silence_flower_log()
     if sys.stderr.isatty():  # the live view shows which edges are attached
         logging.getLogger().setLevel(logging.WARNING)
-    claim_options = {
-        "source": topology if config.repeat is None else None,
-        "resume": True,
-        "accept_loss": accept_loss,
-        "launched": launched,
-    }
     endpoint = endpoint or open_page_endpoint(page, published_at)
     wait_for_valid_certificate(config, "cloud")
-    on_interrupt = "" if launched else f"interrupted; to resume, {describe_resuming(out)}"
+    accept_loss |= _take_accepted_loss(config, out)
     with (
         restart_after_run(config, launched, is_first=is_first, folder=out),
-        claim_folder_and_warn(config, out, on_interrupt=on_interrupt, **claim_options) as folder,
+        claim_folder_and_warn(
+            config,
+            out,
+            on_interrupt="" if launched else f"interrupted; to resume, {describe_resuming(out)}",
+            source=topology if config.repeat is None else None,
+            resume=True,
+            accept_loss=accept_loss,
+            launched=launched,
+        ) as folder,
         lock_node_state(folder / RunFiles.CHECKPOINTS, name),
         open_cloud_views(config, folder, endpoint, events, stay) as state,
     ):
@@ -173,6 +176,13 @@ def cloud(
         exit_for_restart()
 
 
+def _take_accepted_loss(config: Config, out: Path | None) -> bool:
+    """Return whether `hierfl deploy train --accept-loss` has requested the run in `out`."""
+    from hierfl.runs.run_request import take_accepted_loss
+
+    return out is not None and take_accepted_loss(out if config.repeat is None else out.parent)
+
+
 def _keep_noise_of_run(config: Config, topology: Path, sets: list[str], out: Path) -> Config:
     """Resolve a topology with the noise of the run in `out`; log it if `config` has another."""
     from hierfl.config import load_config
@@ -182,7 +192,8 @@ def _keep_noise_of_run(config: Config, topology: Path, sets: list[str], out: Pat
     kept = resolve_config(restore_derived_values(load_config(topology, sets), out))
     if kept.privacy != config.privacy:
         log.warning(
-            "this run keeps the noise with which it started; start its edges and devices with %s",
+            "this run keeps the noise with which it started; %s with %s",
+            choose_advice("start its edges and devices", f"run {APPLY_COMMAND}"),
             format_derived_options(kept),
         )
     return kept
@@ -196,7 +207,9 @@ def _keep_settings_of_run(config: Config, topology: Config, out: Path) -> Config
     config = restore_kept_settings(inherit_reader_settings(config, out, resumes=True), out)
     if (out / RunFiles.CONFIG).exists() and (options := format_set_options(config, topology)):
         log.warning(
-            "this run keeps the settings with which it started; start its devices with %s", options
+            "this run keeps the settings with which it started; %s with %s",
+            choose_advice("start its devices", f"run {APPLY_COMMAND}"),
+            options,
         )
     return config
 

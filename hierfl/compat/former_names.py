@@ -96,7 +96,7 @@ hierfl.cli.flower:Home hierfl.cli.flower:FlowerHomeOption
 hierfl.cli.flower:Port hierfl.cli.flower:SuperNodePortOption
 hierfl.cli.machines:Node hierfl.cli.machines:NodeArgument
 hierfl.cli.machines:Run hierfl.cli.machines:TestbedRunOption
-hierfl.cli.machines:VERBS hierfl.cli.machines:DEPLOY_VERBS
+hierfl.cli.machines:VERBS hierfl.cli.deployments:COMMAND_BY_ACTION
 hierfl.cli.main:COMMANDS hierfl.cli.main:PANEL_BY_COMMAND
 hierfl.cli.main:Commands hierfl.cli.main:BasicCommandsGroup
 hierfl.cli.main:EXPERIMENTS hierfl.cli.main:EXPERIMENTS_PANEL
@@ -786,13 +786,13 @@ hierfl.deploy.ssh.desired_state:unit_text hierfl.deploy.ssh.units:render_unit_fi
 hierfl.deploy.ssh.desired_state:units_of hierfl.deploy.ssh.units:list_host_units
 hierfl.deploy.ssh.facts hierfl.deploy.ssh.apply
 hierfl.deploy.ssh.facts:HostFacts hierfl.deploy.ssh.host_facts:HostFacts
-hierfl.deploy.ssh.fleet:AT_ONCE hierfl.deploy.ssh.fleet:MAX_PARALLEL_HOSTS
+hierfl.deploy.ssh.fleet:AT_ONCE hierfl.deploy.ssh.side_by_side:MAX_PARALLEL_HOSTS
 hierfl.deploy.ssh.fleet:EVERYWHERE hierfl.deploy.ssh.fleet:WILDCARD_HOSTS
 hierfl.deploy.ssh.fleet:Fleet hierfl.deploy.ssh.fleet:HostFleet
 hierfl.deploy.ssh.fleet:LINES hierfl.deploy.ssh.systemctl:LOG_TAIL_LINES
 hierfl.deploy.ssh.fleet:VERBS hierfl.deploy.ssh.systemctl:ACTION_BY_VERB
 hierfl.deploy.ssh.fleet:Work hierfl.deploy.ssh.systemctl:HostAction
-hierfl.deploy.ssh.fleet:absent_at_cloud hierfl.deploy.ssh.systemctl:fetch_absent_nodes
+hierfl.deploy.ssh.fleet:absent_at_cloud hierfl.compat.adapters.deployments:fetch_absent_nodes
 hierfl.deploy.ssh.fleet:logs hierfl.deploy.ssh.systemctl:report_unit_logs
 hierfl.deploy.ssh.fleet:status hierfl.deploy.ssh.systemctl:report_unit_status
 hierfl.deploy.ssh.inventory:Host hierfl.deploy.ssh.inventory:InventoryHost

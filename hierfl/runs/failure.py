@@ -15,10 +15,10 @@ MAX_FAILURE_CHARS = 4000
 
 @contextmanager
 def record_failure(folder: Path) -> Iterator[None]:
-    """Forget why an earlier attempt at a run has failed, and store an exception of the block."""
+    """Store an exception of the block; an earlier attempt's failure becomes the former one."""
     file = folder / RunFiles.FAILURE
     with suppress(OSError):
-        file.unlink()
+        file.replace(folder / RunFiles.FORMER_FAILURE)
     try:
         yield
     except CheckpointMismatchError:
@@ -32,10 +32,13 @@ def record_failure(folder: Path) -> Iterator[None]:
         raise
 
 
-def read_failure(folder: Path) -> str:
-    """Return why the last attempt at a run has failed; "" if it has not, or could not say."""
+def read_failure(folder: Path, name: str = RunFiles.FAILURE) -> str:
+    """Return why the last attempt at a run has failed; "" if it has not, or could not say.
+
+    With the name `RunFiles.FORMER_FAILURE`, the result is about an earlier attempt.
+    """
     try:
-        with (folder / RunFiles.FAILURE).open(encoding="utf-8", errors="replace") as stream:
+        with (folder / name).open(encoding="utf-8", errors="replace") as stream:
             return stream.read(MAX_FAILURE_CHARS).strip()
     except OSError:
         return ""

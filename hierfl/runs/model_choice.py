@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hierfl.config.paths import prefers_best_model, resolve_model_file
+from hierfl.config.paths import COMMON_MODEL_FOLDER, prefers_best_model, resolve_model_file
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import ADAPTATION_KEY, MODEL_PHRASES, parse_adaptation_record
@@ -151,6 +151,8 @@ def choose_model(folder: Path, best: bool | None) -> ModelChoice:
         # A run folder has model.json too; one with a damaged config.yaml is no model folder.
         if (folder / RunFiles.DESCRIPTION).is_file() and not (folder / RunFiles.CONFIG).exists():
             return ModelChoice(folder, is_run=False)
+        if (folder / COMMON_MODEL_FOLDER).is_dir():  # `deploy fetch` has found no hub
+            return ModelChoice(folder / COMMON_MODEL_FOLDER, is_run=False)
         if (weights := find_last_model(folder)) is None:
             raise make_no_run_error(folder)
         names = [run.name for run in list_runs(folder)]

@@ -172,7 +172,7 @@ def format_status(status: dict[str, Any], now: float | None = None) -> list[str]
     """Format a status as text, with all nodes during a run, and absent ones between two runs."""
     if "edges" not in status:
         return [str(status["state"]), *map(escape_unprintable, _describe_failure(status))]
-    head = f"{status['name']}: {status['state']}, {_describe_progress(status)}"
+    head = f"{status['name']}: {status['state']}, {describe_progress(status)}"
     output = [head + (f", {status['figures']}" if status["figures"] else "")]
     output += _describe_failure(status)
     output += [str(absences)] if (absences := status.get("absences")) else []
@@ -212,8 +212,8 @@ def _describe_failure(status: Mapping[str, Any]) -> list[str]:
     return [first, *(f"  {line}" for line in others)]
 
 
-def _describe_progress(status: dict[str, Any]) -> str:
-    """Return how far a run has come."""
+def describe_progress(status: Mapping[str, Any]) -> str:
+    """Return how far a run has come, given its status with the key `state`."""
     if status["training"]:  # some Flower apps do not say how many rounds they have
         return f"round {status['round']}" + (f" of {status['rounds']}" if status["rounds"] else "")
     if status["state"] == "finished":

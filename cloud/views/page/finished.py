@@ -5,16 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from hierfl.cloud.metrics import Summary, Worst
+from hierfl.cloud.metrics import Summary, rebuild_summary
 from hierfl.cloud.views.state import EventLine, RunState
 from hierfl.config import CLOUD, Config
-from hierfl.errors import RunFailed
 from hierfl.file_names import RunFiles
-from hierfl.runs.metric_keys import get_summary_metrics
 from hierfl.runs.results import load_run_result
 
 
@@ -36,7 +33,7 @@ class FinishedRunState(RunState):
         result = load_run_result(folder)
         summary_file = folder / RunFiles.SUMMARY
         self.phase = "done"
-        self.summary = _parse_summary(result.summary or {}, summary_file)
+        self.summary = rebuild_summary(result.summary or {}, summary_file)
         # Events have times since the first step. The summary was written right after the last one.
         ended_at = summary_file.stat().st_mtime
         started_at = ended_at - self.summary.wall_s
@@ -63,28 +60,6 @@ class FinishedRunState(RunState):
     def round(self) -> int:
         """The last round."""
         return self.summary.rounds
-
-
-def _parse_summary(record: Mapping[str, Any], file: Path) -> Summary:
-    """Return the `Summary` whose `to_json` gave a record.
-
-    Raises:
-        RunFailed: if the record lacks a key.
-    """
-    metrics = get_summary_metrics(record)
-    values = {
-        field.name: record[field.name]
-        for field in fields(Summary)
-        # A metric stands at the top level if the summary has no value of that name.
-        if field.name in record and record[field.name] != metrics.get(field.name, ...)
-    }
-    values["figures"] = metrics
-    try:
-        if "worst" in values:
-            values["worst"] = Worst(**values["worst"])
-        return Summary(**values)
-    except TypeError:
-        raise RunFailed(f"{file} is incomplete, so the page cannot show the run") from None
 
 
 def _read_known_nodes(folder: Path) -> set[str]:

@@ -45,7 +45,7 @@ def unpack_trial_archive(archive: IO[bytes], folder: Path) -> list[str]:
 
 def remove_fetched_files(folder: Path, names: list[str]) -> None:
     """Remove the files that `unpack_trial_archive` has written, and the folders left empty."""
-    for name in filter(_is_inside, names):
+    for name in filter(is_inside_folder, names):
         (folder / name).unlink(missing_ok=True)
         for parent in PurePosixPath(name).parents[:-1]:
             if (folder / parent).is_dir() and not any((folder / parent).iterdir()):
@@ -66,12 +66,12 @@ def _choose_local_name(path: str) -> str:
             name = "/".join([RunFiles.APP_FILES, *parts])
         case [RunFiles.LOGS, _]:
             name = path
-    if name in LOCAL_FILES or not _is_inside(name):
+    if name in LOCAL_FILES or not is_inside_folder(name):
         return ""
     return FETCHED_SUMMARY if name == RunFiles.SUMMARY else name
 
 
-def _is_inside(name: str) -> bool:
+def is_inside_folder(name: str) -> bool:
     """Return whether a relative path stays inside its folder, also on Windows."""
     parts = name.replace("\\", "/").split("/")
     return not {"", ".", ".."} & {*parts} and not any(Path(part).drive for part in parts)

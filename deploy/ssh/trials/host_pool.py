@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TypeVar
 
-from hierfl.deploy.ssh.fleet import MAX_PARALLEL_HOSTS
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost
+from hierfl.deploy.ssh.side_by_side import run_side_by_side
 from hierfl.deploy.ssh.ssh import RemoteShell, RetryPolicy
 from hierfl.deploy.ssh.trials.machine import ClaimLost, ClaimOwner, TrialMachine
 from hierfl.errors import HierflError, RunFailed
@@ -50,23 +49,9 @@ class HostPool:
         self, hosts: Iterable[InventoryHost], action: Callable[[TrialMachine], T]
     ) -> dict[str, T | HierflError]:
         """Run an action on hosts in parallel; return its result or its error by host."""
-        machines = [*map(self.connect, hosts)]
-
-        def run_action(machine: TrialMachine) -> T | HierflError:
-            try:
-                return action(machine)
-            except HierflError as error:
-                return error
-
-        with ThreadPoolExecutor(MAX_PARALLEL_HOSTS) as pool:
-            try:
-                results = [*pool.map(run_action, machines)]
-            except BaseException:
-                # Leaving the pool waits for its threads, so their ssh processes are ended first.
-                for machine in machines:
-                    machine.remote.close()
-                raise
-        return {one.host.name: result for one, result in zip(machines, results, strict=True)}
+        machines = {machine.remote: machine for machine in map(self.connect, hosts)}
+        results = run_side_by_side([*machines], lambda remote: action(machines[remote]))
+        return {machine.host.name: results[remote] for remote, machine in machines.items()}
 
     def run_on_hosts(
         self, hosts: Iterable[InventoryHost], action: Callable[[TrialMachine], object]

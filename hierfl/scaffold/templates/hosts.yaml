@@ -1,5 +1,5 @@
 # The machines and their nodes. Check that the addresses are yours, here and in topology.yaml.
-# `ssh` is the destination for ssh; the user must be root or may use sudo (--ask-sudo).
+# `ssh` is the destination for ssh; the user must be root or may use sudo.
 hosts:
 - name: hub
   ssh: root@192.0.2.1

@@ -1,4 +1,4 @@
-"""The host on which the tests of sweeps run their trials."""
+"""The host on which the tests of sweeps run their trials, and the machines of a deployment."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import yaml
 
 from hierfl.deploy.ssh import ssh, units
 from hierfl.deploy.ssh.trials import machine
+from tests.unit.deploy.ssh.shelf import Shelf
 from tests.unit.deploy.ssh.trial_host import PROGRAMS, TREE
 from tests.unit.run_folders import write_run
 
@@ -42,3 +43,8 @@ def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "tree.yaml").write_text(TREE)
     monkeypatch.chdir(tmp_path)
     return lab
+
+
+@pytest.fixture
+def shelf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shelf:
+    return Shelf(tmp_path, monkeypatch)

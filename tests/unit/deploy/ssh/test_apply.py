@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import signal
@@ -22,7 +21,6 @@ from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.deploy.ssh.systemctl import fetch_absent_nodes, report_unit_status
 from hierfl.errors import RunFailed
 from tests.local_host import CONFIG
 
@@ -100,26 +98,6 @@ def test_another_federation_with_the_same_roles_is_refused(host: InventoryHost) 
         told(hub, other)
     larger = CONFIG.model_copy(update={"edges": (Edge(name="east", devices=("pi", "new")),)})
     assert "hierfl-cloud restarted" in told(hub, larger)
-
-
-def test_the_status_has_what_the_cloud_knows(host: InventoryHost, tmp_path: Path) -> None:
-    """A unit is active, whether its device takes part or not."""
-    runs, said = tmp_path / "runs", list[str]()
-    remote = RemoteShell(host, None)
-    assert fetch_absent_nodes(remote, str(runs), said.append) == {}
-    pi = {"name": "pi", "state": "turned away", "since": 5.0, "why": "its data cannot be used"}
-    east = {"name": "east", "state": "attached", "since": 1.0, "why": "", "devices": [pi]}
-    of_run = {"name": "a", "training": True, "round": 1, "rounds": 1, "figures": "", "written": 9}
-    for name in ("9", "10"):
-        (runs / name).mkdir(parents=True)
-    (runs / "10" / "status.json").write_text(json.dumps({**of_run, "edges": [east]}))
-    report_unit_status(
-        remote,
-        DesiredHostState(CONFIG, host),
-        said.append,
-        fetch_absent_nodes(remote, str(runs), print),
-    )
-    assert re.fullmatch(r"hierfl-device@pi  pi is turned away .*cannot be used\)", said[-1])
 
 
 def test_runs_that_follow_each_other_stay_together(host: InventoryHost) -> None:

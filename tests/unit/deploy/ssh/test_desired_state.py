@@ -271,7 +271,7 @@ def test_an_archive_has_modes_and_owners() -> None:
         (
             "edges: [{name: a, devices: 1}]",
             ["stats"],
-            "The actions on installed nodes are start, stop, status, logs.",
+            "The actions on installed nodes are status, train, fetch, logs, stop, start, remove.",
         ),
         (
             "cloud: {address: '10.0.0.1:1'}\nsecurity: {insecure: true}\n"

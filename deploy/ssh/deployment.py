@@ -1,0 +1,123 @@
+"""The machines of a deployed federation, as the owner's commands reach them over ssh."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TypeVar
+
+from hierfl.config import CLOUD, Config
+from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost
+from hierfl.deploy.ssh.side_by_side import (
+    MAX_PARALLEL_HOSTS,
+    MAX_QUERIED_HOSTS,
+    OUTPUT_LOCK,
+    PasswordPrompt,
+    run_side_by_side,
+)
+from hierfl.deploy.ssh.ssh import RemoteShell, RetryPolicy
+from hierfl.errors import HierflError, RunFailed, format_error
+from hierfl.quoting import escape_unprintable, format_shell_command
+
+T = TypeVar("T")
+
+UNKNOWN_ARGUMENTS = ("TOPOLOGY",)
+"""Stands for the user's files in advice, if no command line has named them."""
+
+
+class Deployment:
+    """A federation and the shells of its hosts. It needs neither certificates nor the user's code.
+
+    Args:
+        config: the configuration.
+        inventory: the hosts file.
+        password: the password for sudo on the hosts; "": it is not known yet.
+        ask_password: asks for that password when a host wants it; None: nobody can be asked.
+        arguments: the topology file and the options that name the federation, for advice.
+        waits_for_boot: see `RetryPolicy`.
+
+    Attributes:
+        hosts: the host of each shell, in the order of the hosts file.
+        hub: the shell of the cloud's host; None if no host runs the cloud.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        inventory: HostInventory,
+        password: str = "",
+        ask_password: PasswordPrompt | None = None,
+        arguments: Sequence[str] = UNKNOWN_ARGUMENTS,
+        waits_for_boot: bool = True,
+    ) -> None:
+        self.config = config
+        self._ask_password = ask_password
+        self._arguments = arguments
+        self.hosts: dict[RemoteShell, InventoryHost] = {}
+        for host in inventory.hosts:
+            retries = RetryPolicy(inventory.reconnect_timeout, waits_for_boot=waits_for_boot)
+            self.hosts[RemoteShell(host, inventory.ssh_config, password, retries)] = host
+        hubs = (remote for remote, host in self.hosts.items() if CLOUD in host.nodes)
+        self.hub = next(hubs, None)
+
+    def format_command(self, action: str, *options: str) -> str:
+        """Return a command for this federation as the owner types it; the action "" installs."""
+        words = ["hierfl", "deploy", action, *self._arguments, *options]
+        return format_shell_command(*filter(None, words))
+
+    def format_fetch_command(self) -> str:
+        """Return the command that copies the results into the folder `results`."""
+        return self.format_command("fetch", "--out", "results")
+
+    def query_hosts(
+        self,
+        query: Callable[[RemoteShell, InventoryHost], T],
+        remotes: Collection[RemoteShell] | None = None,
+    ) -> dict[RemoteShell, T | HierflError]:
+        """Return each host's answer or error, without printing; `remotes` selects some hosts."""
+        return run_side_by_side(
+            [*(self.hosts if remotes is None else remotes)],
+            lambda remote: query(remote, self.hosts[remote]),
+            self._ask_password,
+            max_hosts=MAX_QUERIED_HOSTS,
+        )
+
+    def run_on_hosts(
+        self,
+        action: Callable[[RemoteShell, InventoryHost, Callable[[str], None]], object],
+        max_hosts: int = MAX_PARALLEL_HOSTS,
+    ) -> None:
+        """Run an action on all hosts, and print its lines and errors after the host's name.
+
+        Raises:
+            RunFailed: at the end, if the action has failed on some hosts.
+        """
+        width = max(len(remote.name) for remote in self.hosts)
+
+        def run_action(remote: RemoteShell) -> None:
+            def report(line: str) -> None:
+                with OUTPUT_LOCK:
+                    print(f"{remote.name:{width}}  {escape_unprintable(line)}", flush=True)
+
+            action(remote, self.hosts[remote], report)
+
+        results = run_side_by_side(
+            [*self.hosts], run_action, self._ask_password, print_host_error, max_hosts
+        )
+        check_hosts_succeeded(results)
+
+
+def print_host_error(remote: RemoteShell, error: HierflError) -> None:
+    """Print a host's error after its name."""
+    with OUTPUT_LOCK:
+        print(f"{remote.name}: {format_error(error)}", file=sys.stderr, flush=True)
+
+
+def check_hosts_succeeded(results: Mapping[RemoteShell, object]) -> None:
+    """Raise RunFailed with the names of the hosts whose result is an error, if there are any."""
+    failed = [remote.name for remote, result in results.items() if isinstance(result, HierflError)]
+    if failed:
+        raise RunFailed(
+            f"{len(failed)} of {len(results)} hosts failed: {', '.join(failed)}",
+            "Repeat the command when the errors above are corrected.",
+        )

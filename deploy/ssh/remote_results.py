@@ -1,0 +1,113 @@
+"""Lists the run folders and model folders on a host, and copies files of them to this machine."""
+
+from __future__ import annotations
+
+import tarfile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path, PurePosixPath
+from tempfile import TemporaryFile
+from typing import IO
+
+from hierfl.config import CLOUD, Config
+from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.deploy.ssh.scripts import build_script_call
+from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.deploy.ssh.survey import check_same_federation, parse_federation_name
+from hierfl.deploy.ssh.trials.archives import is_inside_folder
+from hierfl.deploy.ssh.units import get_cloud_run_folder, get_unit_file_path
+from hierfl.errors import RunFailed
+
+
+@dataclass(frozen=True)
+class RemoteFolder:
+    """A folder of results on a host.
+
+    Attributes:
+        kind: `run`, `model` for a node's model, or `app` for the files of a ServerApp.
+        path: the folder on the host.
+        stamps: "SIZE TIME" of each file, by its path in the folder; a changed file has another.
+    """
+
+    kind: str
+    path: PurePosixPath
+    stamps: dict[str, str] = field(default_factory=dict)
+
+    def get_time(self, name: str) -> float:
+        """Return when a file was written, in seconds since 1970."""
+        return float(self.stamps[name].split()[1])
+
+
+def list_remote_results(
+    remote: RemoteShell, host: InventoryHost, config: Config
+) -> list[RemoteFolder]:
+    """Return a host's runs, oldest first, its ServerApp's folder and its nodes' models.
+
+    Checkpoints, the page's token, hidden files and links are left out, and so is an app's `data`.
+
+    Raises:
+        RunFailed: if the host cannot be reached, or has another federation.
+    """
+    paths = host.paths
+    script = build_script_call(
+        "list_results.sh",
+        paths.config,
+        paths.nodes,
+        get_unit_file_path("cloud"),
+        get_cloud_run_folder(config, host) if CLOUD in host.nodes else "",
+        f"{paths.runs}/{config.name}",
+        f"{paths.work}/{CLOUD}" if config.app else "",
+        config.app.path.resolve().name if config.app else "",
+    )
+    output = bytearray()
+    remote.run_as_root(script, sink=output.extend, on_retry=lambda _: output.clear())
+    folders: list[RemoteFolder] = []
+    for record in output.decode(errors="surrogateescape").split("\0")[:-1]:
+        kind, _, rest = record.partition(" ")
+        if kind == "federation":
+            check_same_federation(parse_federation_name([rest]), config)
+        elif kind == "file":
+            size, time, name = rest.split(" ", 2)
+            if is_inside_folder(name):
+                folders[-1].stamps[name] = f"{size} {time}"
+        else:
+            folders.append(RemoteFolder(kind, PurePosixPath(rest)))
+    return folders
+
+
+def download_files(
+    remote: RemoteShell,
+    writers: Mapping[PurePosixPath, Callable[[IO[bytes]], None]],
+    scratch: Path,
+) -> None:
+    """Copy files of a host in one archive, and pass each one's content to its writer, in order.
+
+    Args:
+        remote: the host's shell.
+        writers: by the files' absolute paths. A file that has vanished is left out.
+        scratch: the folder in which the archive waits until it is complete.
+
+    Raises:
+        RunFailed: if the connection is lost, or the archive is damaged.
+        OSError: if this machine's disk is full.
+    """
+    by_member = {str(path.relative_to("/")): writer for path, writer in writers.items()}
+    names = "".join(f"{name}\0" for name in by_member).encode(errors="surrogateescape")
+    # With the code 1, tar says that a file has grown meanwhile, as the metrics of a run do.
+    script = "tar --null --hard-dereference --ignore-failed-read -C / -T - -cf - || [ $? = 1 ]"
+    with TemporaryFile(dir=scratch) as archive:
+
+        def restart(_: object) -> None:
+            archive.seek(0)
+            archive.truncate()
+
+        remote.run_as_root(script, names, archive.write, restart)
+        archive.seek(0)
+        try:
+            with tarfile.open(fileobj=archive, mode="r:", encoding="utf-8") as members:
+                for member in members:
+                    content = members.extractfile(member) if member.isfile() else None
+                    if content is not None and member.name in by_member:
+                        by_member[member.name](content)
+        except tarfile.TarError as error:
+            raise RunFailed(f"the files that it has sent are damaged: {error}") from None

@@ -1,0 +1,88 @@
+#!/bin/sh
+# Prints the state of a deployment for `HostSurvey`, with the kind first on each line.
+# Arguments: those below, then the services.
+set -eu
+. ./deployed.sh
+config=$1
+nodes=$2 # the nodes' state folder; empty: their models are left out
+cloud_unit=$3
+runs=$4       # empty: this host has no cloud
+read_names=$5 # the files of a run whose content is printed, separated by spaces
+seen_names=$6 # the same for those of which only the time is printed
+interval_s=$7 # 0: once
+shift 7
+cd /
+
+print_unit() {
+  properties=$(systemctl show --property=LoadState,ActiveState,SubState,Result,NRestarts \
+    --property=ExecMainStatus,ExecMainStartTimestampMonotonic "$1")
+  echo "$properties" | sed "s/^/unit $1 /"
+  [ ! -f "$config/started/${1%.service}" ] || echo "unit $1 Deployed=yes"
+  if echo "$properties" | grep -qE '^(NRestarts=[1-9]|Result=[^s]|Result=s[^u])'; then
+    journalctl --unit "$1" --lines 400 --no-pager --output cat 2>/dev/null |
+      cut -c 1-500 | sed "s/^/log $1 /"
+  fi
+}
+
+# print_file KIND NAME FILE: the content is left out for the kind `seen`.
+print_file() {
+  [ -f "$3" ] && changed=$(stat -c %Y "$3" 2>/dev/null) || return 0
+  content=
+  [ "$1" = seen ] || content=$(base64 -w 0 "$3" 2>/dev/null) || return 0
+  echo "$1 $changed $2 $content"
+}
+
+# Prints the last three runs, the one whose model is in use, and the last one that has failed.
+select_runs() {
+  count=0
+  has_model=
+  has_failure=
+  for run in $(list_numbered_runs "$folder" | tac); do
+    count=$((count + 1))
+    is_selected=$((count <= 3))
+    summary=$folder/$run/summary.json
+    if [ -z "$has_model" ] && [ -s "$summary" ] && ! grep -q '"worse_than_former": *{' "$summary"; then
+      has_model=1
+      is_selected=1
+    fi
+    for failure in "$folder/$run"/logs/*failure.txt; do
+      if [ -z "$has_failure" ] && [ -f "$failure" ]; then
+        has_failure=1
+        is_selected=1
+      fi
+    done
+    [ "$is_selected" = 0 ] || echo "$run"
+  done
+  [ "$count" != 0 ] || echo .
+}
+
+print_runs() {
+  folder=$(find_runs_folder "$cloud_unit" "$runs")
+  echo "runs $folder"
+  for run in $(select_runs); do
+    # Before the files: a run that ends meanwhile must not look as if its cloud had died.
+    lock=$folder/$run/.lock
+    if [ -f "$lock" ] && ! flock --shared --nonblock "$lock" true; then echo "locked $run"; fi
+    for name in $read_names; do print_file read "$run/$name" "$folder/$run/$name"; done
+    for name in $seen_names; do print_file seen "$run/$name" "$folder/$run/$name"; done
+  done
+}
+
+print_models() {
+  for model in "$nodes"/*.model "$nodes"/*.kept-*; do
+    description=$model/common.model/model.json
+    [ -f "$description" ] || description=$model/model.json
+    print_file model "${model##*/}" "$description"
+  done
+}
+
+while :; do
+  print_federation "$config"
+  for service; do print_unit "$service"; done
+  [ -z "$runs" ] || print_runs
+  [ -z "$nodes" ] || print_models
+  # When nobody reads any longer, this line ends the loop.
+  echo "now $(date +%s) $(cut -d ' ' -f 1 /proc/uptime)"
+  [ "$interval_s" != 0 ] || break
+  sleep "$interval_s"
+done

@@ -1,0 +1,299 @@
+"""Asks a host, in one ssh command, for its units, its nodes' models and the cloud's runs.
+
+The runs arrive as an outline: a local folder with their small files, and empty files in place of
+the large ones. So the functions that read any run folder decide which model is in use here, too.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from hierfl.config import Config
+from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.deploy.ssh.scripts import build_script_call, group_lines
+from hierfl.deploy.ssh.ssh import LineSplitter, RemoteShell
+from hierfl.deploy.ssh.unit_state import UnitState
+from hierfl.deploy.ssh.units import SystemdUnit, get_unit_file_path
+from hierfl.errors import RunFailed
+from hierfl.file_names import RunFiles
+from hierfl.quoting import format_shell_command
+from hierfl.runs.failure import read_failure
+from hierfl.runs.repeated import list_runs
+from hierfl.runs.status import describe_absent_nodes, parse_status
+
+WATCH_INTERVAL_S = 1.0
+
+_FAILURE_FILES = (RunFiles.FAILURE, RunFiles.FORMER_FAILURE)
+_PROGRESS_FILES = (RunFiles.STATUS, RunFiles.PAUSE, *_FAILURE_FILES)
+_RESULT_FILES = (
+    RunFiles.SUMMARY,
+    RunFiles.DESCRIPTION,
+    RunFiles.BEST_DESCRIPTION,
+    RunFiles.BASELINE,
+    RunFiles.BEST_BASELINE,
+    RunFiles.WARNINGS,
+)
+# config.yaml is among the empty files because it can hold secrets; its time is the run's start.
+_EMPTY_FILES = (RunFiles.CONFIG, RunFiles.METRICS, RunFiles.WEIGHTS, RunFiles.BEST_WEIGHTS)
+
+_OUTLINE_PATH_PATTERN = re.compile(r"(\.|\d+)/(logs/)?\w[\w.-]*")
+
+
+@dataclass(frozen=True)
+class RunFailure:
+    """A failed attempt at a run.
+
+    Attributes:
+        run: the run's number; None without `repeat`.
+        time: when the attempt failed, in seconds since 1970.
+        cause: the error, with its advice on further lines.
+        is_overcome: whether a round has ended since then, in this run or a later one.
+    """
+
+    run: int | None
+    time: float
+    cause: str
+    is_overcome: bool
+
+
+@dataclass(frozen=True)
+class HubRuns:
+    """The runs of a deployed cloud.
+
+    Attributes:
+        path: their folder on the hub.
+        outline: the local outline of that folder. Of many runs it has the last three, the one whose
+            model is in use, and the last one that has failed.
+        locked: the folders in the outline whose run a process of the cloud is working on.
+    """
+
+    path: str
+    outline: Path
+    locked: frozenset[Path]
+
+    @property
+    def folders(self) -> list[Path]:
+        """The runs in the outline, oldest first; without `repeat`, the outline is the only run."""
+        has_single_run = (self.outline / RunFiles.CONFIG).exists()
+        return [self.outline] if has_single_run else list_runs(self.outline)
+
+    @property
+    def finished(self) -> list[Path]:
+        """The finished runs among `folders`."""
+        return [run for run in self.folders if (run / RunFiles.SUMMARY).exists()]
+
+    @property
+    def unfinished(self) -> Path | None:
+        """The last run, if it is not finished."""
+        return next((run for run in self.folders[-1:] if run not in self.finished), None)
+
+    def get_number(self, run: Path) -> int | None:
+        """Return the number of a run in the outline; None without `repeat`."""
+        return None if run == self.outline else int(run.name)
+
+    def read_status(self) -> dict[str, Any] | None:
+        """Return the last run's status.json; None if there is none yet."""
+        return parse_status(self.folders[-1] / RunFiles.STATUS) if self.folders else None
+
+    def read_pause(self) -> dict[str, Any] | None:
+        """Return the status that the cloud writes while it waits for the next run, or None."""
+        pauses = (parse_status(run / RunFiles.PAUSE) for run in reversed(self.folders[-2:]))
+        # A killed cloud leaves the file behind.
+        return None if self.locked else next(filter(None, pauses), None)
+
+    def describe_absent_nodes(self) -> dict[str, str]:
+        """Return, by node name, since when and why the cloud misses the node."""
+        return describe_absent_nodes(self.read_status() or {"edges": []}, self.read_pause())
+
+    def find_last_failure(self) -> RunFailure | None:
+        """Return the last failed attempt at any run; None if there was none."""
+        runs = self.folders
+        for index, run in reversed([*enumerate(runs)]):
+            for name in _FAILURE_FILES:
+                if cause := read_failure(run, name):
+                    time = (run / name).stat().st_mtime
+                    rounds = [later / RunFiles.METRICS for later in runs[index:]]
+                    is_overcome = any(later in self.finished for later in runs[index:]) or any(
+                        file.exists() and file.stat().st_mtime > time and _has_trained(file.parent)
+                        for file in rounds
+                    )
+                    return RunFailure(self.get_number(run), time, cause, is_overcome)
+        return None
+
+
+def _has_trained(run: Path) -> bool:
+    """Return whether a run is in training, and its last attempt has not failed."""
+    status = parse_status(run / RunFiles.STATUS)
+    return bool(status and status["training"]) and not (run / RunFiles.FAILURE).exists()
+
+
+@dataclass(frozen=True)
+class HostSurvey:
+    """What a host has answered.
+
+    Attributes:
+        now: the host's clock, in seconds since 1970.
+        federation: the name in its installed topology; "": it has none.
+        units: the state of each unit that was asked for.
+        models: the content of each node's model.json, by the name of its model folder.
+        runs: the cloud's runs; None if they were not asked for.
+    """
+
+    now: float
+    federation: str
+    units: dict[SystemdUnit, UnitState]
+    models: dict[str, dict[str, Any]]
+    runs: HubRuns | None
+
+
+def survey_host(
+    remote: RemoteShell,
+    host: InventoryHost,
+    units: Sequence[SystemdUnit],
+    runs: str = "",
+    outline: Path | None = None,
+) -> HostSurvey:
+    """Ask a host for the state of its deployment.
+
+    Args:
+        remote: the host's shell.
+        host: the host.
+        units: the units to ask for.
+        runs: the cloud's run folder, in case its unit names none; "": the host has no cloud.
+        outline: with `runs`, a local folder for their outline, whose content is replaced.
+
+    Raises:
+        RunFailed: if the host cannot be reached, or its answer is incomplete.
+    """
+    names = (*_PROGRESS_FILES, *_RESULT_FILES)
+    script = _build_script(host, units, host.paths.nodes, runs, names, _EMPTY_FILES, 0)
+    output = bytearray()
+    remote.run_as_root(script, sink=output.extend, on_retry=lambda _: output.clear())
+    return _parse_survey(output.decode(errors="replace"), units, outline)
+
+
+def watch_hub(
+    remote: RemoteShell,
+    host: InventoryHost,
+    unit: SystemdUnit,
+    runs: str,
+    outline: Path,
+    is_over: Callable[[HostSurvey], bool],
+) -> None:
+    """Survey the cloud's host on one connection, until `is_over` returns True for a survey.
+
+    These surveys have no models, and the files of results are empty in their outline.
+
+    Raises:
+        HostUnreachable: if the connection is lost.
+    """
+    empty_files = (RunFiles.SUMMARY, *_EMPTY_FILES)
+    script = _build_script(host, [unit], "", runs, _PROGRESS_FILES, empty_files, WATCH_INTERVAL_S)
+    lines: list[str] = []
+
+    def add_line(line: str) -> None:
+        lines.append(line)
+        if line.startswith("now "):
+            if is_over(_parse_survey("\n".join(lines), [unit], outline)):
+                raise _WatchEnded
+            lines.clear()
+
+    with suppress(_WatchEnded):
+        remote.run_as_root(script, sink=LineSplitter(add_line).write)
+
+
+class _WatchEnded(Exception):
+    """Ends the ssh command of `watch_hub`."""
+
+
+def parse_federation_name(lines: Sequence[str]) -> str:
+    """Return the name that `print_federation` of deployed.sh has printed; "" without one."""
+    with suppress(yaml.YAMLError, IndexError):
+        return str(yaml.safe_load(lines[0]))
+    return ""
+
+
+def check_same_federation(installed_name: str, config: Config) -> None:
+    """Raise RunFailed if a host has the topology of another federation; "" is none."""
+    if installed_name not in ("", config.name):
+        option = format_shell_command("--set", f"name={installed_name}")
+        raise RunFailed(
+            f"this machine has the federation {installed_name}, not {config.name}",
+            f"Give the topology of {installed_name}. If you have renamed it, add {option}.",
+        )
+
+
+def _build_script(
+    host: InventoryHost,
+    units: Sequence[SystemdUnit],
+    nodes: str,
+    runs: str,
+    read_files: Sequence[str],
+    empty_files: Sequence[str],
+    interval_s: float,
+) -> str:
+    return build_script_call(
+        "survey_host.sh",
+        host.paths.config,
+        nodes,
+        get_unit_file_path("cloud"),
+        runs,
+        " ".join(read_files),
+        " ".join(empty_files),
+        interval_s,
+        *(unit.service for unit in units),
+    )
+
+
+def _parse_survey(output: str, units: Sequence[SystemdUnit], outline: Path | None) -> HostSurvey:
+    lines = group_lines(output)
+    try:
+        now, uptime_s = map(float, "".join(lines["now"]).split())
+    except ValueError:
+        raise RunFailed(f"its answer is incomplete: {output[-200:]!r}") from None
+    properties = group_lines("\n".join(lines["unit"]))
+    logs = group_lines("\n".join(lines["log"]))
+    states = {
+        unit: UnitState.from_properties(
+            dict(line.partition("=")[::2] for line in properties[unit.service]),
+            logs[unit.service],
+            uptime_s,
+        )
+        for unit in units
+    }
+    models = {}
+    for line in lines["model"]:
+        with suppress(ValueError, RecursionError):  # the node replaces a damaged model itself
+            _, name, content = line.split(" ")
+            if isinstance(description := json.loads(base64.b64decode(content)), dict):
+                models[name] = description
+    runs = None
+    if outline is not None and lines["runs"]:
+        _write_outline(outline, [*lines["read"], *lines["seen"]])
+        locked = frozenset(outline / run for run in lines["locked"])
+        runs = HubRuns(lines["runs"][0], outline, locked)
+    return HostSurvey(now, parse_federation_name(lines["federation"]), states, models, runs)
+
+
+def _write_outline(outline: Path, lines: Sequence[str]) -> None:
+    """Replace the outline's files by those in lines of the form "TIME PATH BASE64"."""
+    shutil.rmtree(outline, ignore_errors=True)
+    outline.mkdir(mode=0o700)
+    for line in lines:
+        changed, path, content = (*line.split(" "), "", "")[:3]
+        if _OUTLINE_PATH_PATTERN.fullmatch(path):
+            file = outline / path
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(base64.b64decode(content))
+            os.utime(file, (int(changed), int(changed)))

@@ -1,0 +1,362 @@
+"""The command `hierfl deploy`, and its actions on an installed federation."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from hierfl.cli.on_hosts import AskSudoOption, ask_sudo_password
+from hierfl.cli.options import OverridesOption, TopologyArgument, make_out_option
+from hierfl.cli.run_context import load_resolved_config
+from hierfl.deprecation import warn_of_former_name
+from hierfl.errors import ConfigError
+from hierfl.quoting import format_path_argument
+
+if TYPE_CHECKING:
+    from hierfl.deploy.ssh.deployment import Deployment
+    from hierfl.deploy.ssh.fleet import HostFleet
+    from hierfl.deploy.ssh.side_by_side import PasswordPrompt
+
+HOSTS_FILE_NAME = "hosts.yaml"
+
+HostsFileOption = Annotated[
+    Path | None,
+    typer.Option(
+        help="The file that lists the machines and the nodes of each (YAML). "
+        f"Default: {HOSTS_FILE_NAME} beside the topology."
+    ),
+]
+
+_OPTIONS_WITH_VALUE = ("--hosts", "--set", "--do", "--wheel", "--constraints", "--out", "-o")
+
+
+def deploy(
+    topology: TopologyArgument,
+    hosts: HostsFileOption = None,
+    sets: OverridesOption = [],  # noqa: B006
+    apply: Annotated[
+        bool,
+        typer.Option("--apply", help="Apply the changes over ssh. Without this, only show them."),
+    ] = False,
+    units: Annotated[
+        bool, typer.Option("--units", help="Show all files, and the text of the systemd units.")
+    ] = False,
+    wheel: Annotated[
+        Path | None,
+        typer.Option(help="The wheel of hierfl to install. Default: the running version."),
+    ] = None,
+    constraints: Annotated[
+        Path | None,
+        typer.Option(help="The constraints file for pip. Default: the running version's."),
+    ] = None,
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Install a federation on machines over ssh, as systemd services.
+
+    Each machine gets the package, the configuration, and the certificates
+    and units of its own nodes. Only what differs is changed.
+
+    Then `hierfl deploy ACTION TOPOLOGY` looks after the federation. The
+    actions are status, train, fetch, logs, stop, start and remove. Each has
+    its own --help.
+
+    Example: hierfl deploy topology.yaml --units
+
+    Example: hierfl deploy topology.yaml --apply
+
+    Example: hierfl deploy status topology.yaml
+    """
+    if units and apply:
+        raise ConfigError("--units", "only applies to the preview without --apply")
+    fleet = _open_fleet(topology, hosts, sets, ask_sudo and apply)
+    if apply:
+        fleet.apply_to_hosts(wheel, constraints)
+    else:
+        fleet.print_desired_state(wheel, constraints, units)
+
+
+def status(
+    topology: TopologyArgument,
+    hosts: HostsFileOption = None,
+    sets: OverridesOption = [],  # noqa: B006
+    as_json: Annotated[bool, typer.Option("--json", help="Print the same facts as JSON.")] = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Exit with the code 1 if something needs you.")
+    ] = False,
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Show whether a deployed federation is well.
+
+    It shows the run and its round, the score of the model in use, the last
+    failure, the next run, and a line for each node. Without --check, the exit
+    code is 1 only if a machine cannot be asked.
+
+    Example: hierfl deploy status topology.yaml
+
+    Example: hierfl deploy status topology.yaml --check --json
+    """
+    from hierfl.deploy.ssh.status import show_status
+
+    is_well = show_status(_open_deployment(topology, hosts, sets, ask_sudo), as_json)
+    if check and not is_well:
+        raise typer.Exit(1)
+
+
+def train(
+    topology: TopologyArgument,
+    hosts: HostsFileOption = None,
+    sets: OverridesOption = [],  # noqa: B006
+    accept_loss: Annotated[
+        bool,
+        typer.Option(
+            "--accept-loss",
+            help="Train although the cloud has lost a run's state, or a model that nodes hold.",
+        ),
+    ] = False,
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Start a deployed federation's next run now, and follow it to its end.
+
+    If a run is under way, the command follows that run. It ends with the
+    run's summary and exit code. Ctrl-C or a lost connection stops only the
+    watching. The nodes use the topology that --apply has installed.
+
+    Example: hierfl deploy train topology.yaml
+    """
+    from hierfl.deploy.ssh.train import train_now
+
+    train_now(_open_deployment(topology, hosts, sets, ask_sudo), accept_loss)
+
+
+def fetch(
+    topology: TopologyArgument,
+    out: Annotated[Path, make_out_option("A new folder, or one that was fetched into.", "DIR")],
+    hosts: HostsFileOption = None,
+    sets: OverridesOption = [],  # noqa: B006
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Copy a deployed federation's results to this machine.
+
+    The folder works with `predict`, `report` and `start_from`. If the hub is
+    gone, the command brings the models that the other nodes hold. It brings
+    no keys and no data, replaces no results, and copies only what is new.
+
+    Example: hierfl deploy fetch topology.yaml --out results
+    """
+    from hierfl.deploy.ssh.fetch import fetch_results
+
+    fetch_results(_open_deployment(topology, hosts, sets, ask_sudo), out)
+
+
+def logs(
+    topology: TopologyArgument,
+    hosts: HostsFileOption = None,
+    sets: OverridesOption = [],  # noqa: B006
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Show the last lines of each deployed node's log.
+
+    Example: hierfl deploy logs topology.yaml
+    """
+    _open_fleet(topology, hosts, sets, ask_sudo).run_verb("logs")
+
+
+def stop(
+    topology: TopologyArgument,
+    hosts: HostsFileOption = None,
+    sets: OverridesOption = [],  # noqa: B006
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Stop all deployed nodes; they stay stopped after a reboot.
+
+    Example: hierfl deploy stop topology.yaml
+    """
+    _open_fleet(topology, hosts, sets, ask_sudo).run_verb("stop")
+
+
+def start(
+    topology: TopologyArgument,
+    hosts: HostsFileOption = None,
+    sets: OverridesOption = [],  # noqa: B006
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Start the deployed nodes that are not running; an unfinished run goes on.
+
+    Example: hierfl deploy start topology.yaml
+    """
+    _open_fleet(topology, hosts, sets, ask_sudo).run_verb("start")
+
+
+def remove(
+    topology: TopologyArgument,
+    hosts: HostsFileOption = None,
+    sets: OverridesOption = [],  # noqa: B006
+    purge: Annotated[
+        bool, typer.Option("--purge", help="Delete the models and results too, after a question.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Confirm --purge without a question.")] = False,
+    ask_sudo: AskSudoOption = False,
+) -> None:
+    """Remove a deployed federation's units, keys, code and environment.
+
+    Models and results stay unless --purge is given. Data always stay.
+
+    Example: hierfl deploy remove topology.yaml
+
+    Example: hierfl deploy remove topology.yaml --purge
+    """
+    from hierfl.deploy.ssh.remove import remove_deployment
+
+    deployment = _open_deployment(topology, hosts, sets, ask_sudo)
+    if purge and not yes:
+        _confirm_purge(deployment)
+    remove_deployment(deployment, purge)
+
+
+COMMAND_BY_ACTION: dict[str, Callable[..., None]] = {
+    command.__name__: command for command in (status, train, fetch, logs, stop, start, remove)
+}
+
+
+def select_deploy_command(arguments: Sequence[str]) -> list[str]:
+    """Return the name of the command that the arguments of `hierfl deploy` mean, and its arguments.
+
+    An action may stand anywhere among the arguments, or after `--do`.
+
+    >>> select_deploy_command(["tree.yaml", "--hosts", "stop", "logs"])
+    ['deploy logs', 'tree.yaml', '--hosts', 'stop']
+
+    Raises:
+        ConfigError: if there are more words than an action and a file, or the options conflict.
+    """
+    words, options = _split_arguments(arguments)
+    actions = [option[-1] for option in options if option[0] == "--do" and len(option) > 1]
+    for action in actions:
+        warn_of_former_name(f"hierfl deploy --do {action}", f"hierfl deploy {action}")
+    # Actions go to the end. A topology may have the name of an action, but is a file.
+    files = sorted(words, key=lambda word: (word in COMMAND_BY_ACTION, not os.path.isfile(word)))
+    is_only_file = len(files) == 1 and os.path.isfile(files[0])
+    if files and files[-1] in COMMAND_BY_ACTION and not is_only_file:
+        actions.append(files.pop())
+    if len(files) > 1 or len(actions) > 1 or not {*actions} <= COMMAND_BY_ACTION.keys():
+        raise ConfigError(
+            "",
+            f"expected a topology file and at most one action, got {' '.join([*actions, *files])}",
+            f"The actions on installed nodes are {', '.join(COMMAND_BY_ACTION)}.",
+        )
+    if actions:
+        if ["--apply"] in options:
+            raise ConfigError(
+                "--apply", f"cannot be combined with {actions[0]}", "Run two commands."
+            )
+        # Up to 0.10.0, the actions have accepted the options of the installation, and ignored them.
+        options = [
+            given for given in options if given[0] not in ("--do", "--wheel", "--constraints")
+        ]
+    files = [*map(format_path_argument, files)]
+    return [" ".join(["deploy", *actions]), *files, *(word for given in options for word in given)]
+
+
+def _split_arguments(arguments: Sequence[str]) -> tuple[list[str], list[list[str]]]:
+    """Return the words that are no options, and each option with its value."""
+    words = []
+    options = []
+    remaining = iter(arguments)
+    for word in remaining:
+        name, equals, value = word.partition("=")
+        if word == "--":
+            words += remaining
+        elif not word.startswith("-"):
+            words.append(word)
+        elif name not in _OPTIONS_WITH_VALUE:
+            options.append([word])
+        else:
+            options.append([name, value] if equals else [name, *islice(remaining, 1)])
+    return words, options
+
+
+def _open_deployment(
+    topology: Path, hosts: Path | None, sets: list[str], ask_sudo: bool
+) -> Deployment:
+    """Return the machines for a chore, which does not wait for those that are switched off."""
+    from hierfl.deploy.ssh.deployment import Deployment
+    from hierfl.deploy.ssh.inventory import read_inventory
+
+    config = load_resolved_config(topology, sets)
+    return Deployment(
+        config,
+        read_inventory(_find_hosts_file(topology, hosts), config),
+        ask_sudo_password() if ask_sudo else "",
+        _choose_password_prompt(),
+        _list_arguments(topology, hosts, sets),
+        waits_for_boot=False,
+    )
+
+
+def _open_fleet(topology: Path, hosts: Path | None, sets: list[str], ask_sudo: bool) -> HostFleet:
+    from hierfl.deploy.ssh.fleet import HostFleet
+
+    return HostFleet(
+        load_resolved_config(topology, sets),
+        _find_hosts_file(topology, hosts),
+        ask_sudo_password() if ask_sudo else "",
+        topology,
+        ask_password=_choose_password_prompt(),
+        arguments=_list_arguments(topology, hosts, sets),
+    )
+
+
+def _find_hosts_file(topology: Path, hosts: Path | None) -> Path:
+    default = topology.with_name(HOSTS_FILE_NAME)
+    if hosts is None and not default.exists():
+        raise ConfigError(
+            "--hosts",
+            f"is not given, and there is no {default}",
+            "Give the file that lists the machines; see `hierfl docs deploy`.",
+        )
+    return hosts or default
+
+
+def _list_arguments(topology: Path, hosts: Path | None, sets: Sequence[str]) -> list[str]:
+    """Return the arguments with which advice names the same federation."""
+    from hierfl.redaction import hide_option_secrets
+
+    arguments = [format_path_argument(topology)]
+    if hosts is not None:
+        arguments += ["--hosts", format_path_argument(hosts)]
+    for option in sets:
+        arguments += ["--set", hide_option_secrets(option)]
+    return arguments
+
+
+def _choose_password_prompt() -> PasswordPrompt | None:
+    def ask_password(host: str, was_refused: bool) -> str:
+        refusal = f"sudo on {host} has refused the password. " if was_refused else ""
+        prompt = f"{refusal}Password for sudo on {host}"
+        return str(typer.prompt(prompt, hide_input=True, err=True))
+
+    return ask_password if sys.stdin.isatty() else None
+
+
+def _confirm_purge(deployment: Deployment) -> None:
+    """Ask whether the results may be deleted; raise ConfigError unless the answer is yes."""
+    from hierfl.units import join_names
+
+    hosts = join_names([remote.name for remote in deployment.hosts])
+    question = f"Delete all models and results of {deployment.config.name} on {hosts}? [y/N] "
+    print(question, end="", file=sys.stderr, flush=True)
+    answer = sys.stdin.readline()
+    if not sys.stdin.isatty():
+        print(file=sys.stderr)
+    if answer.strip().lower() not in ("y", "yes"):
+        raise ConfigError(
+            "--purge",
+            "is not confirmed, so nothing was removed",
+            f"In a script, add --yes. To keep a copy first: {deployment.format_fetch_command()}",
+        )

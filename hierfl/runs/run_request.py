@@ -1,0 +1,61 @@
+"""The owner's request for a run, a file that `hierfl deploy train` leaves in the cloud's folder.
+
+A request names the last run that was finished when it was made, and is void once a later run is
+finished. So a request that arrives just as a run begins by itself causes no second run.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from hierfl.file_names import RunFiles
+from hierfl.runs.repeated import list_runs
+
+TAKES_REQUESTS_KEY = "takes_requests"
+"""The key of pause.json by which a cloud says that it reads requests; up to 0.10.0, none does."""
+
+
+@dataclass(frozen=True)
+class RunRequest:
+    """A request to begin the next run now.
+
+    Attributes:
+        after_run: see `find_last_finished_number`.
+        accept_loss: whether the run is to begin as with `--accept-loss`.
+    """
+
+    after_run: int
+    accept_loss: bool = False
+
+    def to_json(self) -> str:
+        """Return the content of the request's file."""
+        return json.dumps(asdict(self))
+
+
+def find_last_finished_number(folder: Path) -> int:
+    """Return the number of the last finished run in a folder of runs; 0 if there is none."""
+    finished = (run for run in reversed(list_runs(folder)) if (run / RunFiles.SUMMARY).exists())
+    return next((int(run.name) for run in finished), 0)
+
+
+def read_run_request(folder: Path) -> RunRequest | None:
+    """Return the valid request in the cloud's `--out`; None if there is none."""
+    with suppress(OSError, ValueError, TypeError):
+        request = RunRequest(**json.loads((folder / RunFiles.RUN_REQUEST).read_bytes()))
+        if request.after_run == find_last_finished_number(folder):
+            return request
+    return None
+
+
+def take_accepted_loss(folder: Path) -> bool:
+    """Delete the request in the cloud's `--out`, and return whether it accepts a loss.
+
+    A later attempt at the same run has no request, so it cannot lose something else unasked.
+    """
+    request = read_run_request(folder)
+    with suppress(OSError):
+        (folder / RunFiles.RUN_REQUEST).unlink()
+    return request is not None and request.accept_loss

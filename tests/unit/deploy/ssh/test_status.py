@@ -1,0 +1,182 @@
+"""`hierfl deploy status` says whether a federation is well."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+
+import pytest
+
+from hierfl.deploy.ssh.unit_state import UnitState
+from hierfl.runs.locks import hold_lock
+from tests.unit.deploy.ssh.shelf import describe_model, write_file, write_program
+
+STATUS = ("deploy", "status", "tree.yaml")
+KILLED = """A process of this unit has been killed by the OOM killer.
+hierfl-device@pi-2.service: Failed with result 'oom-kill'.
+Started hierfl-device@pi-2.service.
+"""
+WORSE = {"metric": "accuracy", "former": 0.9, "new": 0.6}
+
+
+@pytest.fixture
+def trained(shelf):
+    shelf.finish_run(1, describe_model("a"))
+    shelf.write_pause(1)
+    return shelf
+
+
+def test_a_federation_that_is_well(trained, hierfl) -> None:
+    trained.store_model("pi-1", "pi-1.model", describe_model("a"))
+    assert hierfl(*STATUS, "--check") == (
+        0,
+        """site is well.
+
+run           run 1: finished, round 40 of 40
+model in use  accuracy 90.00% (run 1, round 7)
+next run      run 2, which begins at 03:00:00
+
+hub   hierfl-cloud        active (running)
+hub   hierfl-edge@hall    active (running)
+pi-1  hierfl-device@pi-1  active (running)
+pi-2  hierfl-device@pi-2  active (running)
+""",
+        "",
+    )
+    facts = json.loads(hierfl(*STATUS, "--json").out)
+    assert facts["is_well"] and facts["model"]["metrics"] == {"accuracy": 0.9}
+    assert (facts["run"]["number"], facts["run"]["round"]) == (1, 40)
+    assert [node["state"]["condition"] for node in facts["nodes"]] == ["running"] * 4
+
+
+def test_the_model_in_use_may_be_many_runs_old(shelf, hierfl) -> None:
+    shelf.finish_run(8, describe_model("a"), best=0.8)
+    shelf.finish_run(9, describe_model("b", "a"), best=0.9)
+    for run in range(10, 15):
+        shelf.finish_run(run, describe_model(f"c{run}", "a", "b"), 0.6, worse_than_former=WORSE)
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 0 and "accuracy 90.00% (run 9, round 7)" in done.out
+    assert "run 14: finished" in done.out and "worse than the last one" in done.out
+
+
+def test_a_failed_run_needs_the_owner_until_a_round_has_ended(trained, hierfl) -> None:
+    (trained.runs / "1/pause.json").unlink()
+    run = trained.begin_run(2)
+    failure = write_file(run / "logs/failure.txt", "log.csv is empty\nAdd rows.\n")
+    os.utime(failure, (time.time() - 60,) * 2)
+    assert hierfl(*STATUS).code == 0
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 1 and "- Run 2 has failed: log.csv is empty\n  Add rows.\n" in done.out
+    assert "accuracy 90.00% (run 1" in done.out
+
+    failure.rename(run / "logs/former-failure.txt")  # the cloud tries again
+    with hold_lock(run / ".lock", "the run"):
+        assert hierfl(*STATUS, "--check").code == 1
+        trained.write_status(2, 3)
+        write_file(run / "metrics.jsonl", "{}")
+        done = hierfl(*STATUS, "--check")
+    assert done.code == 0 and "run 2: running, round 3 of 40, accuracy 50.00%" in done.out
+    assert "last failure  run 2, " in done.out
+
+
+def test_a_node_that_is_killed_again_and_again_is_not_running(trained, hierfl) -> None:
+    trained.set_unit("pi-2", "hierfl-device@pi-2", KILLED, NRestarts=57)
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 1 and "Raise `memory`" in done.out
+    assert done.out.endswith("keeps failing, after 57 restarts: killed for lack of memory\n")
+
+
+@pytest.mark.parametrize(
+    ("properties", "log", "age_s", "condition", "cause"),
+    [
+        ({"NRestarts": "1"}, KILLED, 5, "running", ""),
+        ({"NRestarts": "3"}, KILLED, 7200, "restarting", "killed for lack of memory"),
+        ({"NRestarts": "3"}, KILLED, 90_000, "running", ""),
+        ({"NRestarts": "3"}, "error: no edge\n", 7200, "running", ""),
+        (
+            {"NRestarts": "3"},
+            "error: no edge\n  Start it.\nok",
+            9,
+            "restarting",
+            "no edge\nStart it.",
+        ),
+        ({"SubState": "auto-restart", "Result": "oom-kill"}, "", 9e5, "restarting", "killed for"),
+        (
+            {"NRestarts": "2"},
+            f"{KILLED}KeyError: 'x'\nFailed with result 'exit-code'.\nerror: later",
+            9,
+            "restarting",
+            "KeyError: 'x'",
+        ),
+        ({"ActiveState": "inactive", "ExecMainStatus": "130"}, "", 9, "stopped", ""),
+        ({"ActiveState": "inactive"}, "", 9, "done", ""),
+    ],
+)
+def test_the_condition_of_a_unit(properties, log, age_s, condition, cause) -> None:
+    usual = {"ActiveState": "active", "Deployed": "yes", "ExecMainStartTimestampMonotonic": "1"}
+    state = UnitState.from_properties(usual | properties, log.splitlines(), age_s)
+    assert state.condition == condition
+    assert state.cause.startswith(cause) and bool(state.cause) == bool(cause)
+
+
+def test_a_missing_node_and_a_silent_cloud_need_the_owner(trained, hierfl) -> None:
+    trained.write_pause(1, absent={"pi-2": "its \x1b[2J data"}, written=time.time() - 900)
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 1 and "The cloud misses pi-2." in done.out
+    assert "The cloud has not responded since" in done.out
+    assert "; pi-2 is missing since " in done.out and "(its \\x1b[2J data)" in done.out
+
+
+def test_devices_may_exit_only_after_a_single_run(shelf, hierfl) -> None:
+    shelf.finish_run(".", {"model_sha256": "a"})
+    shelf.write_status(".", 40, absent={"pi-1": ""})
+    shelf.set_unit("pi-1", "hierfl-device@pi-1", ActiveState="inactive", SubState="dead")
+    assert "pi-1: stopped.\n  Start: hierfl deploy start tree.yaml" in hierfl(*STATUS).out
+    shelf.run_once_only()
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 0 and "accuracy 90.00% (round 7)" in done.out
+
+
+def test_a_model_that_the_hub_has_lost_is_named_until_it_goes_on(trained, hierfl) -> None:
+    old = describe_model("z", "x", "y")
+    trained.store_model("pi-1", "pi-1.kept-z0000000", old)
+    trained.store_model("pi-2", "pi-2.model", old)
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 1 and "model z0000000 (3 runs" in done.out and "pi-1 and pi-2" in done.out
+    assert "tree.yaml --apply --set start_from=results/nodes/pi-1.kept-z0000000" in done.out
+    trained.finish_run(2, describe_model("b", "x", "y", "z"))
+    assert hierfl(*STATUS, "--check").code == 0
+
+
+def test_a_model_that_nodes_store_before_the_hub_is_not_lost(trained, hierfl) -> None:
+    trained.begin_run(2, 40)
+    trained.store_model("pi-2", "pi-2.model", describe_model("b", "a"))
+    assert json.loads(hierfl(*STATUS, "--json").out)["kept_models"] == []
+
+
+def test_a_machine_that_is_off_is_tried_once_and_the_others_are_shown(trained, hierfl) -> None:
+    trained.switch_off("pi-1")
+    done = hierfl(*STATUS, "--json")
+    assert done.code == 1 and "pi-1: error: cannot be reached" in done.err
+    facts = json.loads(done.out)
+    assert facts["model"]["run"] == 1 and facts["nodes"][2]["state"] is None
+    assert sorted((trained.folder / "logins").read_text().split()) == ["hub", "pi-1", "pi-2"]
+
+
+def test_all_machines_log_in_at_once(shelf, hierfl, monkeypatch) -> None:
+    """No login goes on before the last one has begun."""
+    monkeypatch.setattr("hierfl.deploy.ssh.ssh.LOGIN_WAS_DROPPED.is_set", lambda: False)
+    for number in range(37):
+        shelf.add_host(f"spare-{number}")
+    ssh = shelf.folder / "bin/ssh"
+    barrier = 'until [ "$(wc -l < "$SHELF/logins")" = 40 ]; do sleep 0.2; done'
+    write_program(ssh, ssh.read_text().replace("if [ -e", f"{barrier}\nif [ -e"))
+    assert hierfl(*STATUS).code == 0
+
+
+def test_another_federation_is_not_taken_for_this_one(trained, hierfl) -> None:
+    write_file(trained.folder / "hub/config/topology.yaml", "name: '101'\n")
+    done = hierfl(*STATUS)
+    assert done.code == 1 and "has the federation 101, not site" in done.err
+    assert "accuracy" not in done.out

@@ -1,0 +1,140 @@
+"""`hierfl deploy train` starts a run, or follows one, and ends as the run does."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from hierfl.deploy.ssh import survey
+from hierfl.deploy.ssh.train import RunProgress
+from hierfl.runs.locks import hold_lock
+from hierfl.runs.run_request import RunRequest, read_run_request, take_accepted_loss
+from tests.unit.deploy.ssh.shelf import TREE, describe_model, write_file, write_program
+
+TRAIN = ("deploy", "train", "tree.yaml")
+
+
+@pytest.fixture
+def play(monkeypatch) -> Callable[..., None]:
+    """Takes what the cloud does: one step after each look of the watching command."""
+    steps = []
+    update = RunProgress.update
+
+    def update_and_step(*arguments) -> bool:
+        is_over = update(*arguments)
+        if steps:
+            steps.pop(0)()
+        return is_over
+
+    monkeypatch.setattr(survey, "WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(RunProgress, "update", update_and_step)
+    return lambda *given: steps.extend(given)
+
+
+@pytest.fixture
+def trained(shelf):
+    shelf.finish_run(1, describe_model("a"))
+    shelf.write_pause(1)
+    return shelf
+
+
+def test_a_run_is_requested_and_ends_with_its_own_summary(trained, play, hierfl) -> None:
+    requests = []
+
+    def train() -> None:
+        requests.append(read_run_request(trained.runs))
+        trained.finish_run(2, describe_model("b", "a"), best=0.95, warnings=["pi-2 was late"])
+
+    play(train)
+    done = hierfl(*TRAIN)
+    assert requests == [RunRequest(after_run=1)] and done.code == 0
+    assert "It reaches accuracy 95.00% in its best round (7)" in done.out
+    assert "warning: pi-2 was late" in done.out
+    assert "hierfl deploy fetch tree.yaml --out results" in done.out
+    assert "/tmp" not in done.out and not trained.read_systemctl_calls("hub")
+    assert read_run_request(trained.runs) is None  # so it starts no third run
+
+
+def test_a_run_under_way_is_followed(trained, play, hierfl) -> None:
+    run = trained.begin_run(2, 12)
+    play(lambda: trained.finish_run(2, describe_model("b", "a")))
+    with hold_lock(run / ".lock", "the run"):
+        done = hierfl(*TRAIN)
+    assert done.code == 0 and "run 2: round 12 of 40  accuracy 50.00%" in done.out
+    assert not (trained.runs / ".run-request.json").exists()
+
+
+def test_only_a_new_failure_ends_the_command(shelf, play, hierfl) -> None:
+    run = shelf.begin_run(1)
+    former = write_file(run / "logs/failure.txt", "old")
+    os.utime(former, (1, 1))
+    play(
+        lambda: former.rename(run / "logs/former-failure.txt"),
+        *[lambda: None] * 6,
+        lambda: write_file(former, "log.csv is empty\nAdd rows."),
+    )
+    done = hierfl(*TRAIN, "--accept-loss")
+    assert done.code == 1 and "the run has failed: log.csv is empty\n  Add rows." in done.err
+    assert shelf.read_systemctl_calls("hub") == ["restart hierfl-cloud.service"]
+    assert take_accepted_loss(shelf.runs) and not take_accepted_loss(shelf.runs)
+
+
+def test_a_wrong_configuration_has_its_exit_code(shelf, play, hierfl) -> None:
+    log = "error: start_from: is no model\n  Give another.\nFailed with result 'exit-code'."
+    failed = {"ActiveState": "failed", "Result": "exit-code", "ExecMainStatus": 2}
+    play(lambda: shelf.set_unit("hub", "hierfl-cloud", log, **failed))
+    done = hierfl(*TRAIN)
+    assert done.code == 2 and "start_from: is no model\n  Give another." in done.err
+
+
+def test_ctrl_c_stops_only_the_watching(trained, play, hierfl) -> None:
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    play(interrupt)
+    done = hierfl(*TRAIN)
+    assert done.code == 130 and "Only the watching has stopped" in done.err
+    assert read_run_request(trained.runs) and not trained.read_systemctl_calls("hub")
+
+
+def test_a_lost_connection_stops_only_the_watching(trained, play, hierfl) -> None:
+    write_program(trained.folder / "hub/bin/sleep", "exit 255")
+    done = hierfl(*TRAIN)
+    assert done.code == 1 and "is lost, which stops only the watching" in done.err
+    assert "To follow it again: hierfl deploy train tree.yaml" in done.err
+
+
+def test_a_cloud_that_would_not_begin_is_named(trained, hierfl) -> None:
+    trained.write_status(1, 0, "pause.json")  # as 0.10.0 writes it
+    assert "Install this release first: hierfl deploy tree.yaml --apply" in hierfl(*TRAIN).err
+    trained.set_unit("hub", "hierfl-cloud", ActiveState="inactive")
+    assert "Start the nodes: hierfl deploy start tree.yaml" in hierfl(*TRAIN).err
+    assert not (trained.runs / ".run-request.json").exists()
+
+
+def test_a_single_run_is_kept_when_it_is_trained_again(shelf, play, hierfl) -> None:
+    shelf.run_once_only()
+    shelf.finish_run(".", describe_model("a"), best=0.7)
+    play(lambda: shelf.finish_run(".", describe_model("b"), best=0.8))
+    done = hierfl(*TRAIN)
+    assert done.code == 0 and "accuracy 80.00%" in done.out
+    assert "a0000" in (shelf.runs.with_name("site.earlier-1") / "best.safetensors").read_text()
+    assert shelf.read_systemctl_calls("hub")[1:] == [
+        "restart hierfl-cloud.service",
+        "restart hierfl-edge@hall.service",
+    ]
+    assert shelf.read_systemctl_calls("pi-2") == ["restart hierfl-device@pi-2.service"]
+
+
+def test_a_flower_app_is_followed_but_not_started_over(shelf, play, hierfl) -> None:
+    app = Path(__file__).parents[4] / "examples/flower-app"
+    tree = TREE.replace("model: mlp\ndata: {dataset: digits}", f"app: {{path: {app}}}")
+    Path("tree.yaml").write_text(tree)
+    play(lambda: shelf.finish_run(".", describe_model("a")))
+    done = hierfl(*TRAIN)
+    assert done.code == 0 and "The run is finished. accuracy 50.00%" in done.out
+    done = hierfl(*TRAIN)
+    assert done.code == 2 and "the Flower app's run is finished" in done.err
