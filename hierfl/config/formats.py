@@ -51,6 +51,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -184,6 +185,7 @@ RESUMED_RUN_KEYS = (
     "algorithm.decay_rule",
     "algorithm.region_rule",
     "data.constant",
+    "data.short_test_batch",
     "data.token_targets",
     "loss.normalize",
 )
@@ -314,26 +316,60 @@ def upgrade_config(tree: Mapping[str, Any], source: str = "") -> RawConfig:
                 result[section] = {key: value} | known
         if may_have_own_loader(result) and isinstance(data := result.get("data"), dict):
             result["data"] = {"class_order": "sorted"} | data
-            _keep_ignored_token_targets(result["data"], may_ignore_token_targets(tree))
+            for change in UNNUMBERED_CHANGES:
+                if change.is_implied_by(tree):
+                    result["data"].pop(change.mark, None)
+                    result["data"].setdefault(change.name, change.former)
     return result
 
 
+@dataclass(frozen=True)
+class UnnumberedChange:
+    """A change in the use of a loader's data that came without a new format; `release` shows it.
+
+    Attributes:
+        name: the key of `data` that keeps the former behaviour.
+        former: the key's value for that behaviour.
+        mark: a null key of `data` that means this value, in what earlier releases must read.
+        last_minor: the last release with the former behaviour is 0.`last_minor`.
+        built_in_tasks: the only ones that are affected, besides the user's own; None: all are.
+    """
+
+    name: str
+    former: str
+    mark: str
+    last_minor: int
+    built_in_tasks: tuple[str, ...] | None = None
+
+    @property
+    def key(self) -> str:
+        """The dotted key."""
+        return f"data.{self.name}"
+
+    def is_implied_by(self, tree: Mapping[str, Any]) -> bool:
+        """Return whether stored settings have the former behaviour, unless they have the key."""
+        if self.mark in tree["data"]:
+            return True
+        task = str(tree.get("task"))
+        is_affected = self.built_in_tasks is None or task in self.built_in_tasks or ":" in task
+        release = re.match(r"0\.(\d+)\.", str(tree.get("release", "0.1.0")))
+        return is_affected and release is not None and int(release[1]) <= self.last_minor
+
+
+UNNUMBERED_CHANGES = (
+    UnnumberedChange("token_targets", "ignored", "ignores_token_targets", 7, ("next-token",)),
+    UnnumberedChange("short_test_batch", "evaluated", "evaluates_short_test_batch", 9),
+)
+
+
+def make_change_marks(data: Mapping[str, Any]) -> RawConfig:
+    """Return the marks of the `UNNUMBERED_CHANGES` whose former value a raw `data` section has."""
+    return {
+        change.mark: None for change in UNNUMBERED_CHANGES if data.get(change.name) == change.former
+    }
+
+
 IGNORED_TARGETS_MARK = "ignores_token_targets"
-"""A null key of `data` that means `token_targets: ignored`, in what earlier releases must read."""
-
-
-def may_ignore_token_targets(tree: Mapping[str, Any]) -> bool:
-    """Return whether stored settings are of 0.7.0 or earlier, with a task that may have tokens."""
-    task = str(tree.get("task"))
-    is_earlier = re.match(r"0\.[1-7]\.", str(tree.get("release", "0.1.0"))) is not None
-    return is_earlier and (task == "next-token" or ":" in task)
-
-
-def _keep_ignored_token_targets(data: RawConfig, is_earlier: bool) -> None:
-    """Keep the vocabulary and loss of `next-token` up to 0.7.0; no format number shows them."""
-    if is_earlier or IGNORED_TARGETS_MARK in data:
-        data.pop(IGNORED_TARGETS_MARK, None)
-        data.setdefault("token_targets", "ignored")
 
 
 def may_have_own_loader(tree: Mapping[str, Any]) -> bool:
@@ -392,8 +428,7 @@ def convert_for_nodes(tree: RawConfig) -> RawConfig:
 
 
 def _add_data_marks(data: RawConfig) -> None:
-    if data.get("token_targets") == "ignored":
-        data[IGNORED_TARGETS_MARK] = None
+    data.update(make_change_marks(data))
     if data.get("validation") and data.get("split") in (None, "groups"):
         data[_GROUP_SPLIT_MARK] = None
 

@@ -49,11 +49,14 @@ class FormerDataKeys(ConfigSection):
 
     Up to 0.7.0, a loader's `labels` were sorted, and its data sets' `classes` were ignored. So were
     its targets and masks for `next-token`, which can have further tokens.
+
+    Up to 0.9.0, the short last batch of a test loader was evaluated in spite of `drop_last`.
     """
 
     constant: Annotated[Literal["exact"] | None, _HIDDEN] = None
     class_order: Annotated[Literal["sorted", "loader"] | None, _HIDDEN] = None
     token_targets: Annotated[Literal["ignored", "used"] | None, _HIDDEN] = None
+    short_test_batch: Annotated[Literal["evaluated", "dropped"] | None, _HIDDEN] = None
 
 
 class FormerReaderKeys(ConfigSection):

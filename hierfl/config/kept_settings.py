@@ -19,6 +19,7 @@ from hierfl.config.formats import (
     INHERITED_READER_KEYS,
     OWN_CODE_FORMAT,
     RUN_FORMAT_VERSION,
+    UNNUMBERED_CHANGES,
     get_dotted_value,
     upgrade_config,
 )
@@ -80,7 +81,7 @@ def list_kept_settings(config: Config, folder: Path) -> dict[str, str]:
 
 
 def list_unset_settings(
-    config: Config, node: str | None = None, has_tokens: bool = False
+    config: Config, node: str | None = None, has_tokens: bool = False, drops_last: bool = False
 ) -> dict[str, str]:
     """Return `UNSET_OPTION` for each kept key that a node computes with and leaves unset.
 
@@ -88,6 +89,7 @@ def list_unset_settings(
         config: the node's configuration.
         node: its name; None: any device that is no board.
         has_tokens: whether the device's task is known to predict tokens.
+        drops_last: whether the device is known to have a test loader with `drop_last`.
     """
     if config.app is not None:
         return {}
@@ -101,6 +103,8 @@ def list_unset_settings(
         keys.remove("data.class_order")  # where it matters, the models' fingerprints differ
         if not has_tokens:
             keys.remove("data.token_targets")
+        if not drops_last:
+            keys.remove("data.short_test_batch")
         if not config.has_device_models:  # then a device continues no model of its own
             keys.remove("start_matching")
     if not _may_select_coordinates(config):
@@ -131,8 +135,7 @@ def _read_earlier_values(folder: Path) -> Mapping[str, object]:
     """Return what a run keeps of an earlier release; {} if the folder has no such run."""
     stored = read_stored_config(folder)
     is_present_format = stored.get("format") in (RUN_FORMAT_VERSION, OWN_CODE_FORMAT)
-    # 0.8.0 changed the meaning of this key without a new format.
-    keys = ("data.token_targets",) if is_present_format else KEPT_KEYS
+    keys = [change.key for change in UNNUMBERED_CHANGES] if is_present_format else KEPT_KEYS
     try:
         stored = upgrade_config(stored)
     except ConfigError:  # whoever opens the run reports that

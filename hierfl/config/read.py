@@ -24,7 +24,7 @@ from hierfl.config.formats import (
 from hierfl.config.paths import register_config_folder, resolve_config_paths
 from hierfl.config.renamed_keys import find_name_in_use
 from hierfl.config.schema import Config
-from hierfl.config.stored_reading import inherit_reader_settings, keep_used_token_targets
+from hierfl.config.stored_reading import follow_last_model, inherit_reader_settings
 from hierfl.config.yaml_dialect import TopologyLoader, simplify_yaml_error, suggest_yaml_fix
 from hierfl.encoding import detect_encoding
 from hierfl.errors import ConfigError
@@ -109,7 +109,7 @@ def make_config(
     is_stored = "format" in tree
     release = tree.get("release", __version__)
     if is_stored and file is not None:
-        tree = keep_used_token_targets(tree, file.parent)
+        tree = follow_last_model(tree, file.parent)
     tree = upgrade_config(tree, name or "the configuration")
     try:
         config = Config.model_validate(tree)

@@ -12,14 +12,14 @@ import yaml
 
 from hierfl.config.dotted_keys import is_key_unset, replace_config_values
 from hierfl.config.formats import (
-    IGNORED_TARGETS_MARK,
     INHERITED_READER_KEYS,
     READER_CHANGES_BY_FORMAT,
     RESUMED_RUN_KEYS,
+    UNNUMBERED_CHANGES,
     RawConfig,
     convert_model_header,
     get_dotted_value,
-    may_ignore_token_targets,
+    may_have_own_loader,
     upgrade_config,
 )
 from hierfl.config.paths import resolve_model_file
@@ -73,18 +73,20 @@ def read_stored_config(folder: Path) -> RawConfig:
             tree = convert_model_header(json.loads(model.read_bytes()))
         else:
             tree = yaml.safe_load(run.read_bytes())
-    return keep_used_token_targets(tree, folder) if isinstance(tree, dict) else {}
+    return follow_last_model(tree, folder) if isinstance(tree, dict) else {}
 
 
-def keep_used_token_targets(tree: Mapping[str, Any], folder: Path) -> RawConfig:
-    """Return a configuration with `data.token_targets: null`, if 0.8.0 has continued its run.
+def follow_last_model(tree: Mapping[str, Any], folder: Path) -> RawConfig:
+    """Return a configuration with null for each of the `UNNUMBERED_CHANGES` that its run has made.
 
-    That release left the configuration as it was, but trained with the targets. So the run's last
-    model decides: later releases mark a model whose run ignores them.
+    The release with such a change continued an earlier run in the new way, but left its
+    configuration as it was. So the run's last model decides: later releases mark a model whose run
+    keeps the former behaviour.
     """
     with suppress(OSError, ValueError, KeyError, TypeError):
-        if may_ignore_token_targets(tree):
+        implied = [change for change in UNNUMBERED_CHANGES if change.is_implied_by(tree)]
+        if implied and may_have_own_loader(tree):
             model = json.loads(resolve_model_file(folder).with_suffix(".json").read_bytes())
-            if not (may_ignore_token_targets(model) or IGNORED_TARGETS_MARK in model["data"]):
-                return {**tree, "data": {"token_targets": None} | tree["data"]}
+            made = {change.name: None for change in implied if not change.is_implied_by(model)}
+            return {**tree, "data": made | tree["data"]}
     return dict(tree)

@@ -58,6 +58,7 @@ def test_the_defaults() -> None:
           standardize: null
           constant: null
           token_targets: null
+          short_test_batch: null
           class_order: null
           transforms: []
           augment: []
