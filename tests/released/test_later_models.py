@@ -91,7 +91,7 @@ def test_no_key_of_a_model_is_added_without_a_thought_for_its_format() -> None:
     """Earlier releases ignore a new one; see `hierfl.config.formats`, and add it to `STORED`."""
     assert {*RUN_INFO_KEYS} == {
         *("repeated", "round", "metrics", "model_sha256", "holds", "guarded_classes"),
-        *("adaptation", "threshold", "alarm_warning", "anomaly_scorer"),
+        *("adaptation", "threshold", "alarm_warning", "anomaly_scorer", "descent"),
     }
     stored = json.loads((STORED["recent-past"] / "model.json").read_text())["anomaly_scorer"]
     written = hierfl.load_model(STORED["recent-past"]).alarms.to_run_info()["anomaly_scorer"]
