@@ -174,6 +174,9 @@ class Summary:
         warnings: all warnings about the result; None: there are none.
         algorithm_advice: the advice to use `ef-lion`, if a majority has decided between devices
             whose shares of the classes differ much.
+        batch_advice: if the devices have waited for slow ones: the `awaited` devices, their
+            `time_ratio` to the faster ones, the advised `batch_size`, the `saved_share` of the
+            time that is expected, and `speeds` for a simulated run that needs them.
     """
 
     algorithm: str
@@ -221,6 +224,7 @@ class Summary:
     model_file: str | None = None
     warnings: Sequence[str] | None = None
     algorithm_advice: str | None = None
+    batch_advice: Mapping[str, Any] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

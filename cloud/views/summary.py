@@ -7,6 +7,7 @@ from itertools import chain
 from pathlib import Path
 
 from hierfl.cloud.metrics import Figures, Summary, Worst, figures_text, worst_text
+from hierfl.cloud.views.batch_advice import format_batch_advice
 from hierfl.cloud.views.result_commands import format_predict_command, suggest_copying_results
 from hierfl.config import Config
 from hierfl.config.paths import prefers_best_model
@@ -65,6 +66,7 @@ def format_summary_lines(
         "What next?": chain(
             next_steps or _suggest_commands(summary, folder, config, record),
             filter(None, [summary.algorithm_advice]),
+            format_batch_advice(summary.batch_advice),
         ),
     }
     yield ""
