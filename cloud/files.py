@@ -18,6 +18,7 @@ from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import replace_file, sync_files
 from hierfl.process.retry import retry_temporary_errors
+from hierfl.process.service_advice import choose_advice
 from hierfl.report import page
 from hierfl.runs.result_warnings import derive_summary_warnings
 from hierfl.runs.results import load_run_result
@@ -33,8 +34,11 @@ def convert_write_errors(path: Path) -> Iterator[None]:
     except OSError as error:
         raise HierflError(
             f"cannot write {path}: {error.strerror}",
-            "Free some space or check the folder. Then start the cloud again or, if `hierfl run` "
-            "started it,\nresume the run with `hierfl run --resume --out DIR`.",
+            choose_advice(
+                "Free some space or check the folder. Then start the cloud again or, if `hierfl "
+                "run` started it,\nresume the run with `hierfl run --resume --out DIR`.",
+                "Free some space or check the folder. The cloud tries again by itself.",
+            ),
         ) from error
 
 

@@ -24,6 +24,7 @@ from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.process.container_advice import add_container_advice
 from hierfl.process.program import build_python_command
 from hierfl.process.restart_loop import RESTART_EXIT_CODE, enter_restart_loop
+from hierfl.process.service_advice import add_service_advice
 from hierfl.quoting import quote_shell_path
 
 if TYPE_CHECKING:
@@ -281,7 +282,7 @@ def restart_after_run(
         skips_run = isinstance(error, NodeSkipsRun)
         if not skips_run and (launched or (is_first and error.exit_code == ConfigError.exit_code)):
             raise
-        log.error("%s", format_error(add_container_advice(error)))
+        log.error("%s", format_error(add_service_advice(add_container_advice(error))))
         if skips_run and skip_run is not None:
             skip_run()
         elif not isinstance(

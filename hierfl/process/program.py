@@ -46,6 +46,10 @@ DEFAULT_ENVIRONMENT = {
 SERVICE_VARIABLE = "HIERFL_SERVICE"
 """Set in the services of `hierfl deploy`, which start a node again after each failure."""
 
+CLOUD_DATA_VARIABLE = "HIERFL_CLOUD_DATA"
+"""The folder of the cloud's test data, which need not exist, if `data.root` is that of a device on
+the same machine."""
+
 LEDGER_FOLDER_VARIABLE = "HIERFL_LEDGER_FOLDER"
 """The environment variable with the folder of devices' privacy ledgers, if these must outlast the
 devices' state folder, as in runs with `--hosts`."""
@@ -67,6 +71,11 @@ main(sys.argv[2:])
 
 ORPHAN_EXIT_TIMEOUT_S = 10.0
 """Seconds that a program has to end after it has lost its launcher."""
+
+
+def is_deployed_service() -> bool:
+    """Return whether `hierfl deploy` has installed this node, whose owner so types no options."""
+    return SERVICE_VARIABLE in os.environ
 
 
 def build_python_command(module: str) -> list[str]:

@@ -22,6 +22,7 @@ from hierfl.link.run_waiter import WAIT_POLL_S
 from hierfl.membership.deadlines import MAX_RETRY_DELAY_S, compute_model_wait_s
 from hierfl.membership.retries import RetrySchedule, RetryVerdict
 from hierfl.process.replace_file import restore_folder
+from hierfl.process.service_advice import choose_advice
 from hierfl.rounds.missed_model import download_parent_model, has_finished_before
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.device_scaling import has_pooled_scaling
@@ -189,8 +190,11 @@ class ModelKeeper:
         remedy = (
             "With `personal`, no other node has this device's model; it needs another run."
             if self._config.personal
-            else "Start this node again while its parents, up to the cloud, run with --stay, "
-            "or copy the model: hierfl export RUN --out FOLDER"
+            else choose_advice(
+                "Start this node again while its parents, up to the cloud, run with --stay, "
+                "or copy the model: hierfl export RUN --out FOLDER",
+                "It asks again by itself; `hierfl deploy status TOPOLOGY` shows its parents.",
+            )
         )
         if not parent.get("token"):
             raise RunFailed(problem, remedy)

@@ -25,6 +25,7 @@ from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.process.replace_file import replace_file
+from hierfl.process.service_advice import choose_advice
 from hierfl.quoting import format_shell_command, quote_shell_path
 from hierfl.runs.code_record import record_code
 from hierfl.runs.earlier_results import has_results
@@ -386,9 +387,11 @@ def report_write_errors(folder: Path) -> Iterator[None]:
         message = f"cannot write into {folder}: {error.strerror}"
         if error.errno in BAD_PATH_ERRORS:
             raise ConfigError("--out", message) from None
-        raise RunFailed(
-            f"--out: {message}", "Free disk space, repair the folder, or give another one."
-        ) from None
+        remedy = choose_advice(
+            "Free disk space, repair the folder, or give another one.",
+            "Free disk space, or repair the folder, which is in `paths.state` of hosts.yaml.",
+        )
+        raise RunFailed(f"--out: {message}", remedy) from None
 
 
 def _store_config(config: Config, file: Path, stored: RawConfig) -> None:

@@ -13,6 +13,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.digest import collect_run_values
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
+from hierfl.process.service_advice import NEW_RUN_ADVICE, choose_advice
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.earlier_results import has_results, move_results_aside
 from hierfl.runs.results import read_metrics
@@ -71,7 +72,10 @@ def check_resumable(
         raise ConfigError(
             "--out",
             f"{folder} has a run with another configuration:\n  " + "\n  ".join(changed),
-            "Restore these keys to resume it, or start a new run in another folder.",
+            choose_advice(
+                "Restore these keys to resume it, or start a new run in another folder.",
+                f"Restore these keys to resume it.\n{NEW_RUN_ADVICE}",
+            ),
         )
     messages = _check_metrics(folder / RunFiles.METRICS, checkpoint.round - 1, files.list_rounds())
     # After the last round nothing is trained, so the other nodes' state is no longer needed.
@@ -252,10 +256,12 @@ def _check_metrics(metrics: Path, rounds_done: int, checkpoints: Sequence[int]) 
 
 
 def _make_lost_state_error(folder: Path, problem: str, consequence: str) -> LostStateError:
+    restore = f"Restore {folder / 'checkpoints'} from a backup"
     return LostStateError(
         "--out",
         f"{folder}: {problem}",
-        f"Restore {folder / 'checkpoints'} from a backup, "
-        f"or give {ACCEPT_LOSS_OPTION} to resume without it.\n"
-        f"{consequence}",
+        choose_advice(
+            f"{restore}, or give {ACCEPT_LOSS_OPTION} to resume without it.\n{consequence}",
+            f"{restore}.\n{NEW_RUN_ADVICE}",
+        ),
     )
