@@ -21,7 +21,7 @@ from hierfl.config.project_files import list_project_files
 from hierfl.config.user_modules import iter_module_references
 from hierfl.deploy.ssh.desired_state import locate_data_root
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost
-from hierfl.deploy.ssh.units import list_host_nodes
+from hierfl.deploy.ssh.units import list_host_nodes, locate_cloud_data
 from hierfl.units import join_names
 
 _NOTE_PATTERN = re.compile(r"/(\.|readme)", re.IGNORECASE)
@@ -75,6 +75,9 @@ class HostCode:
         self._shared_paths = set[str]()
         self.data_by_host = {host.name: self._read_data(config, host) for host in inventory.hosts}
         self._cloud_keys = [*AppNodeConfigs(config).select_texts(CLOUD)]
+        self._folder_warnings = [
+            line for host in inventory.hosts for line in _describe_common_folder(config, host)
+        ]
         self._roots_by_host: dict[str, PurePosixPath] = {}
         self._hosts_with_other_root: list[str] = []
         if config.app is None and config.data.root:
@@ -120,6 +123,7 @@ class HostCode:
                 "warning: these data of several hosts' devices are left out of the code: "
                 f"{join_names(sorted(self._shared_paths))}; put {{name}} into data.root"
             )
+        lines += self._folder_warnings
         if self._cloud_keys:
             lines.append(
                 f"Every host gets {join_names(self._cloud_keys)} of app.node_config.cloud. "
@@ -193,6 +197,27 @@ class HostCode:
         if path is None or self.bundle.root not in (path := Path(os.path.abspath(path))).parents:
             return None
         return PurePosixPath(*path.relative_to(self.bundle.root).parts)
+
+
+def _describe_common_folder(config: Config, host: InventoryHost) -> Iterator[str]:
+    """Yield warnings if a host's `data` replaces several folders of the topology's `data.root`."""
+    if host.data is None or host.copy_data or config.app is not None or not config.data.is_own:
+        return
+    devices = [one for one in list_host_nodes(config, host) if config.tree.roles[one] == "device"]
+    if len({*map(config.data_root, devices)}) > 1:
+        yield (
+            f"warning: {join_names(devices)} all get the folder {host.data} on {host.name}. To "
+            "give each its own, remove this host's `data`: data.root then leads to their folders, "
+            f"relative to {host.paths.state}"
+        )
+    test_folder = config.data_root(CLOUD)
+    is_given = test_folder not in map(config.data_root, devices)
+    place = locate_cloud_data(config, host)
+    if place and is_given and test_folder and test_folder.is_dir():
+        yield (
+            f"The cloud's test data are not sent. It reads them from {place} on {host.name}, "
+            "if that folder exists."
+        )
 
 
 def _may_be_data(path: str) -> bool:

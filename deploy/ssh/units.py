@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import hash_run_values
 from hierfl.config.hosts import list_process_nodes
+from hierfl.config.paths import make_path_relative
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.process.core_shares import PROCESSES_VARIABLE
-from hierfl.process.program import SERVICE_VARIABLE
+from hierfl.process.program import CLOUD_DATA_VARIABLE, SERVICE_VARIABLE
 
 SYSTEMD_UNIT_FOLDER = "/etc/systemd/system"
 UNIT_ROLES = ("cloud", "edge", "device")
@@ -193,7 +196,7 @@ def format_folder_settings(config: Config, host: InventoryHost, work: str) -> st
     """
     paths = host.paths
     if config.app is None:
-        return f"WorkingDirectory={paths.code}"
+        return f"WorkingDirectory={paths.code}{_format_cloud_data(config, host)}"
     app = config.app.path.resolve().name
     links = {"data": host.data or paths.data, app: f"{paths.code}/{app}"}
     lines = [
@@ -203,6 +206,32 @@ def format_folder_settings(config: Config, host: InventoryHost, work: str) -> st
         *(f"ExecStartPre=-/bin/ln -sfT {target} ./{name}" for name, target in links.items()),
     ]
     return "\n".join(lines)
+
+
+def locate_cloud_data(config: Config, host: InventoryHost) -> str | None:
+    """Return the folder for the cloud's test data, if the host's `data.root` is a device's folder.
+
+    It is the topology's folder for the cloud or, if the topology has none, STATE/data/cloud.
+    """
+    tree = config.tree
+    devices = [node for node in list_host_nodes(config, host) if tree.roles[node] == "device"]
+    if not (config.data.is_own and CLOUD in host.nodes and devices):
+        return None
+    folder = config.data_root(CLOUD)
+    is_separate = folder != config.data_root(devices[0])
+    if "{" in (host.data or "") or (host.data is None and (is_separate or folder is None)):
+        return None  # each node finds its own folder
+    if is_separate and (relative := make_path_relative(config, folder)) is not None:
+        path = str(PurePosixPath(host.paths.state, relative.as_posix()))
+        if re.fullmatch(r"[A-Za-z0-9/._+-]+", path):  # as all paths in hosts.yaml
+            return path
+    return f"{host.paths.data}/{CLOUD}"
+
+
+def _format_cloud_data(config: Config, host: InventoryHost) -> str:
+    """Return the line, after a line break, that keeps the cloud out of a device's data; or ""."""
+    folder = locate_cloud_data(config, host)
+    return "" if folder is None else f"\nEnvironment={CLOUD_DATA_VARIABLE}={folder}"
 
 
 def _format_serial_settings() -> str:

@@ -117,3 +117,11 @@ def test_a_root_that_misses_the_sent_data_gets_a_warning(cause, capsys):
 def test_a_readme_does_not_lead_a_host_away_from_its_own_data():
     Path("ward/data/east/a/rows.csv").rename("ward/data/east/a/README.md")
     assert list_holders(make_fleet(), "root: /etc/hierfl/code") == ["far"]
+
+
+def test_devices_that_would_share_the_folder_of_their_host_get_a_warning():
+    host = "{name: hub, python: /opt/python, nodes: [cloud, east, a, b], data: /home/pi/data}"
+    Path("hosts.yaml").write_text(f"hosts: [{host}]")
+    config = load_config(Path("tree.yaml"))
+    code = HostCode(config, read_inventory(Path("hosts.yaml"), config), [])
+    assert any("a, b all get the folder /home/pi" in line for line in code.describe_other_files())
