@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 
 from hierfl.clients.device import TrainingDevice, make_device_app
 from hierfl.clients.edge_access import EdgeAccess
@@ -25,8 +26,9 @@ from hierfl.membership.ending import infer_best_round
 from hierfl.planning.ballot_sums import get_ballot_sum_factory
 from hierfl.planning.plan import RunPlan
 from hierfl.rounds.missed_model import offers_other_model
+from hierfl.rounds.model_holders import read_descent, report_held_models
 from hierfl.telemetry.costs import CostReporter
-from hierfl.telemetry.progress import CostsMessage, encode_progress_json
+from hierfl.telemetry.progress import NodeProgress, encode_progress_json
 
 
 class DeviceConnections:
@@ -39,6 +41,7 @@ class DeviceConnections:
         devices: the devices by name.
         trainers: their trainers.
         before_vote: called with a device's name before each of its votes.
+        folders: each device's model folder, whose earlier models it reports to the cloud.
 
     Attributes:
         cost_reporter: sends CPU, memory and power usage to the edges within its `with` block.
@@ -52,15 +55,17 @@ class DeviceConnections:
         devices: Mapping[str, TrainingDevice],
         trainers: Mapping[str, DeviceTrainer],
         before_vote: Callable[[str], None],
+        folders: Mapping[str, Path] = {},
     ) -> None:
         self._config = config
         self._access = access
         self._devices = devices
         self._trainers = trainers
         self._before_vote = before_vote
+        self._folders = folders
         self._compute_lock = threading.Lock()
         pool = ConnectionPool(len(devices) > 1, get_ballot_sum_factory(config, plan.algorithm))
-        self.cost_reporter = CostReporter(config, [*devices], self._send_costs)
+        self.cost_reporter = CostReporter(config, [*devices], self._send_progress)
         self._clients = {
             name: self._make_client(name, pool, plan.max_frame_bytes) for name in devices
         }
@@ -116,7 +121,7 @@ class DeviceConnections:
                 **upstream,
                 app=make_device_app(device, self._compute_lock),
                 vote=partial(self._vote, name, vote),
-                on_welcome=partial(_handle_welcome, device),
+                on_welcome=partial(self._handle_welcome, name, partial(_join_run, device)),
             )
         gates = []
 
@@ -127,13 +132,24 @@ class DeviceConnections:
                 **options,
                 app=gate.app,
                 vote=partial(self._vote, name, gate.vote),
-                on_welcome=gate.handle_welcome,
+                on_welcome=partial(self._handle_welcome, name, gate.handle_welcome),
             )
 
         client = make_failover_client(config, upstream, identity, make_gated_link)
         for gate in gates:
             gate.on_placed = client.follow
         return client
+
+    def _handle_welcome(
+        self, name: str, join_run: Callable[[pb.Welcome], None], welcome: pb.Welcome
+    ) -> None:
+        """Let a device join an edge's run, and note which models that run builds on."""
+        join_run(welcome)
+        if self._devices[name].run_id != welcome.run:  # this edge is in another run
+            return
+        descent = self._trainers[name].descent = read_descent(welcome.common)
+        if name in self._folders:
+            report_held_models(self._folders[name], descent, partial(self._send_progress, name))
 
     def _make_usage_reporter(self, name: str) -> UsageReporter | None:
         """Return None with `privacy`, whatever an edge asks for: times depend on the samples."""
@@ -158,10 +174,10 @@ class DeviceConnections:
             device.prefetch_minibatch()
             self.cost_reporter.add_compute_time(time.monotonic() - started_at)
 
-    def _send_costs(self, name: str, costs: CostsMessage) -> None:
-        self._clients[name].progress(encode_progress_json(costs))
+    def _send_progress(self, name: str, progress: NodeProgress) -> None:
+        self._clients[name].progress(encode_progress_json(progress))
 
 
-def _handle_welcome(device: TrainingDevice, welcome: pb.Welcome) -> None:
+def _join_run(device: TrainingDevice, welcome: pb.Welcome) -> None:
     device.parent_revision = welcome.revision
     device.join_run(welcome.run)

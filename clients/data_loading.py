@@ -15,6 +15,7 @@ from hierfl.clients.enrolment import (
     load_data_or_skip_run,
     log_skipped_run,
     query_classes,
+    query_cloud_environment,
     report_absence,
 )
 from hierfl.clients.previous_model import load_previous_model
@@ -38,6 +39,8 @@ from hierfl.learning.training.trained_samples import TrainedSamples, check_held_
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.link.options import ChildOptions
 from hierfl.process.parallel import run_parallel
+from hierfl.rounds.model_holders import read_descent
+from hierfl.runs.descent import Descent
 from hierfl.runs.new_rows import Hashes, save_sample_count
 from hierfl.tls.identity import NodeIdentity
 
@@ -108,11 +111,15 @@ class TrainerLoader:
                 config, access.upstream, access.identities, self._load_own_data
             )
         for name, trainer in trainers.items():
-            load_previous_model(config, trainer, name, self._state_folder)
+            query = partial(self._query_descent, name)
+            load_previous_model(config, trainer, name, self._state_folder, query)
             if config.repeat is not None and config.repeat.when is not None:
                 save_sample_count(self._state_folder, name, *self._sample_counts.pop(name))
         has_tokens = any(uses_token_targets(one.task) for one in trainers.values())
-        environment = environment.with_model_options(list_unset_settings(config, None, has_tokens))
+        held_out = [trainer.held_out for trainer in trainers.values()]
+        drops_last = any(samples is not None and samples.drops_last for samples in held_out)
+        unset_settings = list_unset_settings(config, None, has_tokens, drops_last)
+        environment = environment.with_model_options(unset_settings)
         for name, trainer in trainers.items():
             fingerprint = environment.with_model_options(trainer.model.options)
             access.upstream[name]["common"] = fingerprint.to_text()
@@ -126,6 +133,11 @@ class TrainerLoader:
         """
         if record := self._unsaved_samples.pop(name, None):
             record.save()
+
+    def _query_descent(self, name: str) -> Descent | None:
+        upstream = self._access.upstream[name]
+        identity = self._access.identities[name]
+        return read_descent(query_cloud_environment(self._config, upstream, identity))
 
     def _load_own_data(self, name: str) -> NodeData:
         """Return a device's data, with a remark if earlier runs know its held-out samples."""

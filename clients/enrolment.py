@@ -20,6 +20,7 @@ from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.environment_query import query_environment
 from hierfl.link.options import ChildOptions, make_options_by_edge
+from hierfl.process.service_advice import add_service_advice
 from hierfl.rounds.enrolment import enrol_with_facts
 from hierfl.tls.identity import NodeIdentity
 
@@ -65,16 +66,22 @@ def enrol_or_skip_run(
 
 def query_classes(config: Config, upstream: ChildOptions, identity: NodeIdentity | None) -> bytes:
     """Return the cloud's order of a shared data set's classes; see `adopt_classes`."""
-    if config.failover is None:
-        common = query_environment(ParentConnector(**upstream))
-    else:
-        common = EdgeSearch(
-            make_options_by_edge(config, upstream, identity),
-            lambda edge, options: query_environment(ParentConnector(**options)),
-            lambda options: False,  # an edge that works answers at once
-            config.failover.after,
-        ).run()
+    common = query_cloud_environment(config, upstream, identity)
     return EnvironmentFingerprint.from_text(common).classes.encode()
+
+
+def query_cloud_environment(
+    config: Config, upstream: ChildOptions, identity: NodeIdentity | None
+) -> str:
+    """Wait until one of a device's edges is in the run, and return its `Welcome.common`."""
+    if config.failover is None:
+        return query_environment(ParentConnector(**upstream))
+    return EdgeSearch(
+        make_options_by_edge(config, upstream, identity),
+        lambda edge, options: query_environment(ParentConnector(**options)),
+        lambda options: False,  # an edge that works answers at once
+        config.failover.after,
+    ).run()
 
 
 @contextmanager
@@ -119,4 +126,4 @@ def report_absence(config: Config, upstream: ChildOptions, reason: str) -> None:
 
 def log_skipped_run(name: str, error: HierflError) -> None:
     """Log the error because of which a device takes no part in this run."""
-    log.error("%s sits out this run: %s", name, format_error(error))
+    log.error("%s sits out this run: %s", name, format_error(add_service_advice(error)))

@@ -53,6 +53,7 @@ class DeviceProcess:
         self._config = config
         self._state_folder = state
         folders = {name: state / f"{own_name or name}.model" for name in names}
+        self._model_folders = folders
         self._access = EdgeAccess(config, folders, token, patience, own_name)
         self._loader = TrainerLoader(config, self._access, state, own_name)
         self._saver = DeviceModelSaver(config, self._access, state, folders, keep)
@@ -76,7 +77,13 @@ class DeviceProcess:
             devices[name] = self._make_device(name, plan, trainer)
         # All devices train the same model, so the last device's plan is valid for each of them.
         self._connections = DeviceConnections(
-            self._config, plan, self._access, devices, trainers, self._loader.save_trained_samples
+            self._config,
+            plan,
+            self._access,
+            devices,
+            trainers,
+            self._loader.save_trained_samples,
+            self._model_folders,
         )
         freeze_heap()
         self._resources.enter_context(self._connections.cost_reporter)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from pathlib import Path
 
 from hierfl.config import Config
@@ -13,15 +14,30 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import WarmStart, use_former_scaling
 from hierfl.link.pause import read_model_hash
 from hierfl.runs.adapted_folder import find_common_model
+from hierfl.runs.descent import Descent
+from hierfl.runs.kept_models import KEPT, RETIRED, list_model_copies, trace_model_folder
 
 log = logging.getLogger("hierfl.clients.main")  # users filter a device's log by this name
 
 
-def load_previous_model(config: Config, trainer: DeviceTrainer, name: str, state: Path) -> None:
+def load_previous_model(
+    config: Config,
+    trainer: DeviceTrainer,
+    name: str,
+    state: Path,
+    query_descent: Callable[[], Descent | None] = lambda: None,
+) -> None:
     """Load the model that a device saved in the previous run, if it exists and still fits.
 
     The device thus continues with its personal parameters, and need not be sent the shared ones.
     Without `repeat`, this is the device's model of the run in `start_from`.
+
+    Args:
+        config: the configuration.
+        trainer: receives the model.
+        name: the device's name.
+        state: its state folder.
+        query_descent: asks which models the run builds on; only called if the device keeps several.
     """
     if config.repeat is None:
         # Stored runs, which share the buffers, began with new personal parameters.
@@ -31,7 +47,10 @@ def load_previous_model(config: Config, trainer: DeviceTrainer, name: str, state
     state_folders = [state]
     if config.start_from is not None:  # `hierfl run` has a state folder in each run folder
         state_folders.append(config.start_from.parent / state.name)
-    for last in (find_common_model(NodeFiles(place, name).model) for place in state_folders):
+    folders = [NodeFiles(place, name).model for place in state_folders]
+    if config.personal:
+        folders[0] = _choose_continued_model(folders[0], query_descent)
+    for last in map(find_common_model, folders):
         if last.exists():
             try:
                 WarmStart(config, trainer.task, build_flat_model).load_into(trainer.model, last)
@@ -39,6 +58,19 @@ def load_previous_model(config: Config, trainer: DeviceTrainer, name: str, state
             except HierflError as error:
                 _warn_of_failed_load(name, last, error)
             return
+
+
+def _choose_continued_model(folder: Path, query_descent: Callable[[], Descent | None]) -> Path:
+    """Return the folder of the device's latest model that the run descends from, else `folder`.
+
+    A run that goes on from a kept model needs the personal parameters that were trained with it.
+    """
+    copies = list_model_copies(folder, RETIRED) | list_model_copies(folder, KEPT)
+    if not copies or (descent := query_descent()) is None:
+        return folder
+    by_id = {model.id: path for path, model in copies.items()}
+    by_id[trace_model_folder(folder).id] = folder
+    return next(filter(None, map(by_id.get, reversed(descent.ancestors))), folder)
 
 
 def _load_personal_start(

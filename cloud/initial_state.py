@@ -13,8 +13,10 @@ from pathlib import Path
 from hierfl.algorithms.outvoted_classes import describe_outvoted_children
 from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
 from hierfl.checkpoint.sync_rule import can_sync_in_background
+from hierfl.cloud.kept_models import KeptModelReports
 from hierfl.cloud.model_outline import outline_data, outline_network
 from hierfl.cloud.observers import LinkEventAdapter
+from hierfl.cloud.own_data import load_cloud_data
 from hierfl.cloud.stored_run import StoredRun
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import collect_run_values
@@ -39,7 +41,7 @@ from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.training.class_coverage import inspect_classes
 from hierfl.learning.training.evaluation import should_evaluate_at_devices
 from hierfl.learning.training.model_trial import choose_classes
-from hierfl.learning.training.node_data import NodeData, load_node_data, require_facts
+from hierfl.learning.training.node_data import NodeData, require_facts
 from hierfl.learning.training.setup import (
     build_environment_fingerprint,
     prepare_evaluation_samples,
@@ -73,9 +75,11 @@ from hierfl.rounds.enrolment import (
     save_global_facts,
 )
 from hierfl.rounds.guest_enrolment import GuestSummaries
+from hierfl.runs.descent import Descent
 from hierfl.runs.folder import record_resumed_code
 from hierfl.runs.repeated import read_previous_facts
 from hierfl.runs.resume import has_trained_checkpoint, retire_cloud_checkpoints
+from hierfl.runs.run_descent import open_run_descent
 from hierfl.telemetry.connected_devices import note_connected_nodes
 
 log = logging.getLogger(__name__)
@@ -125,6 +129,8 @@ class CloudInitialState:
         former: how the model of `start_from` can be evaluated.
         warnings: what is unusual about the data; they are shown before the training starts.
         class_skew: how much the devices' shares of the classes differ; see `class_shares`.
+        descent: the models that the run builds on; None without `repeat`.
+        kept_models: receives the nodes' reports of other models, also during the training.
     """
 
     task: Task
@@ -138,6 +144,15 @@ class CloudInitialState:
     former: FormerModel = field(default_factory=FormerModel)
     warnings: tuple[str, ...] = ()
     class_skew: float = 0.0
+    descent: Descent | None = None
+    kept_models: KeptModelReports = field(default_factory=KeptModelReports)
+
+    def with_descent(self, descent: Descent | None) -> CloudInitialState:
+        """Return a copy with the descent, which the nodes are sent as part of the environment."""
+        if descent is None:
+            return self
+        environment = replace(self.environment, descent=descent.to_json())
+        return replace(self, descent=descent, environment=environment)
 
     @classmethod
     def from_run_folder(
@@ -158,7 +173,7 @@ class CloudInitialState:
         Raises:
             CheckpointMismatchError: if the folder has rounds of another model; it is unchanged.
         """
-        data = load_node_data(config)
+        data = load_cloud_data(config, out)
         enrolled = enrolled or DataFindings()
         try:
             return cls._from_data(config, out, enrol, data, enrolled)
@@ -205,6 +220,7 @@ class CloudInitialState:
         # A resumed run has its base in the checkpoints. With `repeat`, it must still find out
         # whether it can be compared with the last model.
         needs_former = config.repeat and config.start_from and config.start_from.exists()
+        descent = open_run_descent(config, out, is_resumed=bool(resumed_run))
         if resumed_run and not needs_former:
             config = config.model_copy(update={"start_from": None})
         data = separate_cloud_task(config, data)
@@ -228,6 +244,7 @@ class CloudInitialState:
             for warning in record_resumed_code(config, out):
                 log.warning("%s", warning)
         initial = cls(data.task, model, plan, test, checkpoints, run, faults, common, former)
+        initial = initial.with_descent(descent)
         if config.data.is_own:
             if stored is not None:
                 enrolled = load_data_findings(enrolment_store.join_run(run))

@@ -35,6 +35,7 @@ from hierfl.rounds.model_source import choose_model_source, list_fetching_edges
 from hierfl.runs.node_recorder import NodeRecorder
 from hierfl.runs.repeated import find_run_model
 from hierfl.runs.resume import has_trained_checkpoint
+from hierfl.runs.run_descent import accept_loss_of_models
 from hierfl.runs.thread_record import keep_run_threads
 from hierfl.telemetry.connected_devices import note_connected_nodes
 from hierfl.units import join_names
@@ -61,7 +62,8 @@ def run_cloud_node(
         token: the shared secret of the cloud's link; "": the link has none.
         expected_nodes: the nodes that are known to take part; see `ExpectedNodes`.
         on_grid: called with the link before it opens.
-        accept_loss: whether a first repeated run may replace the nodes' model of earlier ones.
+        accept_loss: whether a repeated run gives up the nodes' models that it does not descend
+            from. Otherwise these cause a warning, or stop a first run.
 
     Raises:
         HierflError: for any expected error.
@@ -94,6 +96,9 @@ def run_cloud_node(
             attendance=attendance,
             check_children=check_children,
         )
+        initial = replace(initial, kept_models=observers.kept_models)
+        if accept_loss and initial.descent is not None:
+            initial = initial.with_descent(accept_loss_of_models(out, initial.descent))
         if has_results:  # only now: a run that does not fit keeps all its files
             status_files.enter_context(observers.maintain_status_files())
         initial.model.threads = keep_run_threads(

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from hierfl.cloud.event_log import EventLogWriter
+from hierfl.cloud.kept_models import KeptModelReports
 from hierfl.cloud.notify import open_notifier
 from hierfl.cloud.status import StatusFileWriter
 from hierfl.cloud.views.background import BackgroundView
@@ -30,6 +31,7 @@ from hierfl.telemetry.progress import (
     CostsMessage,
     DevicesAttached,
     LinkTraffic,
+    ModelsKept,
     NodeProgress,
     RepliesAwaited,
     VotesCounted,
@@ -48,10 +50,12 @@ class LinkEventAdapter:
 
     Attributes:
         state: the state of the run.
+        kept_models: the nodes' models that the run does not descend from.
     """
 
     def __init__(self, state: RunState, folder: Path) -> None:
         self.state = state
+        self.kept_models = KeptModelReports()
         self._folder = folder
         self._reach = EdgeReach(state.config)
         self._energy = PhaseEnergy()
@@ -67,6 +71,9 @@ class LinkEventAdapter:
             report = parse_child_progress(child, data, self.state.config.tree, self._reach)
         except PayloadError as error:
             log.debug("%s sent %s", child, error)
+            return
+        if isinstance(report.progress, ModelsKept):
+            self.kept_models.add_report(report.node, report.progress)
             return
         state = self.state
         event = EdgeProgress(report.node, report.progress)

@@ -38,6 +38,7 @@ from hierfl.rounds.runner import RoundRunner
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.baseline_file import BaselineRecord
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, is_same_group
+from hierfl.runs.descent import make_descent_entry
 from hierfl.runs.interface_counters import read_interface_counters
 from hierfl.runs.metric_keys import get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.missing_metric import explain_missing_metric
@@ -99,6 +100,7 @@ class RunWriter:
         self._read_energy = read_energy
         self._model = initial.model
         self._facts = initial.task.facts
+        self._descent = initial.descent
         self._usable_by = choose_python_usage(initial.task)
         self._conversions = describe_conversions(initial.task)
         self._warnings = warnings or ResultWarnings(out, lambda line: view.handle(Waiting(line)))
@@ -248,6 +250,7 @@ class RunWriter:
             "round": evaluation.round,
             "metrics": nan_to_none(evaluation.metrics),
             "model_sha256": sha256,
+            **make_descent_entry(self._descent),
         }
         if name == RunFiles.BEST_WEIGHTS and self._config.evaluate.prefer_best:
             run_details[PREFERRED_MODEL_KEY] = True

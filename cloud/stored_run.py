@@ -21,6 +21,7 @@ from hierfl.cloud.model_outline import (
     read_former_outline,
     read_weights_outline,
 )
+from hierfl.cloud.own_data import load_cloud_data
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.boards import list_boards
 from hierfl.config.stored_reading import read_stored_config
@@ -39,6 +40,8 @@ from hierfl.learning.training.node_data import (
 from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.shared_classes import adopt_classes
 from hierfl.planning.plan import RunPlan, make_plan, resolve_config
+from hierfl.process.program import is_deployed_service
+from hierfl.process.service_advice import NEW_RUN_ADVICE
 from hierfl.quoting import format_shell_command
 from hierfl.rounds.enrolment import describe_incompatibility, load_global_facts
 from hierfl.rounds.state import ParentState
@@ -122,7 +125,13 @@ class StoredRun:
         if release != __version__:
             difference += f" (the run is from hierfl {release})"
         start = format_shell_command(format_inline_value(str(self.folder)))
-        raise CheckpointMismatchError(str(self.folder), difference, start)
+        error = CheckpointMismatchError(str(self.folder), difference, start)
+        if is_deployed_service():
+            error.hint = (
+                "Its results are kept. To continue it, deploy the former code and restore the "
+                f"data.\n{NEW_RUN_ADVICE}"
+            )
+        raise error
 
 
 def check_stored_run(folder: Path, overrides: Sequence[str]) -> None:
@@ -140,7 +149,7 @@ def check_stored_run(folder: Path, overrides: Sequence[str]) -> None:
 
 
 def _check_nodes(config: Config, stored: StoredRun) -> None:
-    data = load_node_data(config)
+    data = load_cloud_data(config, stored.folder)
     facts = load_global_facts(stored.open_checkpoints(f"{CLOUD}.enrolment"))
     if not config.data.is_own:
         data = adopt_classes(data, facts.to_bytes(with_numbering=True)) if facts else data

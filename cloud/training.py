@@ -89,6 +89,8 @@ class CloudTraining:
             config, initial, self._on_evaluation, partial(_show_warning, view), warn
         )
         self._config = config
+        self._warnings = warnings
+        self._kept_models = initial.kept_models
         self._grid = grid
         self._adapt = partial(adapt_on_devices, config, initial.task, grid, view)
         self._checkpoints = initial.checkpoints
@@ -163,7 +165,7 @@ class CloudTraining:
             traffic, faults = strategy.finish()
             self._update_privacy_account(begins_round=False)
             self._evaluator.collect_device_evaluations(self._rounds)
-            self._run_writer.report_model_warnings(self._rounds)
+            self._report_node_warnings()
             self._evaluator.wait_for_pending()
             on_error.pop_all()
         worse = selection.find_regression()
@@ -219,8 +221,14 @@ class CloudTraining:
         if self._rounds.round_start.round == self._strategy.earlier_rounds + 1:
             self._run_writer.start_clock()
         self._evaluator.collect_device_evaluations(self._rounds)
-        self._run_writer.report_model_warnings(self._rounds)
+        self._report_node_warnings()
         self._update_privacy_account(begins_round=not self._selection.stop_reason)
+
+    def _report_node_warnings(self) -> None:
+        """Show what the nodes have reported since the last round began."""
+        self._run_writer.report_model_warnings(self._rounds)
+        for warning in self._kept_models.pop_warnings():
+            self._warnings.add(warning)
 
     def _update_privacy_account(self, begins_round: bool) -> None:
         """Count what the devices have reported with the last base, and the round that begins."""

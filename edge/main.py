@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -50,9 +51,12 @@ from hierfl.rounds.missed_model import (
 )
 from hierfl.rounds.model_holders import (
     describe_held_model,
+    read_descent,
+    report_held_models,
 )
 from hierfl.rounds.model_source import ModelSource, choose_model_source, list_fetching_edges
 from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome, decide_outcome
+from hierfl.runs.descent import Descent
 from hierfl.runs.model_folder import read_run_info
 from hierfl.runs.old_runs import delete_old_records
 from hierfl.runs.step_record import StepRecordWriter
@@ -101,6 +105,7 @@ class EdgeProcess(EdgeShell):
         self._tells_late_children = keep and not self._downstream["token"]
         self._classes = b""  # the order of a shared data set's classes
         self._fingerprint = ""  # of the model; from the parent's welcome
+        self._descent: Descent | None = None  # likewise
         self._on_grid = on_grid
         self._upstream["model_holders"] = describe_held_model(config, name, self._model_folder)
         self._downstream["least"] = get_min_children(config, name)
@@ -202,6 +207,8 @@ class EdgeProcess(EdgeShell):
         self._config = adopt_reader_settings(self._config, welcome.common)
         self._fingerprint = welcome.model
         self._classes = EnvironmentFingerprint.from_text(welcome.common).classes.encode()
+        self._descent = read_descent(welcome.common)
+        report_held_models(self._model_folder, self._descent, self._send_progress)
         self._node.parent_revision = welcome.revision
         self._node.join_run(welcome.run)
         self._open_grid(welcome, welcome.max_frame, is_resumed=self._node.position[0] > 0)
@@ -211,6 +218,7 @@ class EdgeProcess(EdgeShell):
     ) -> None:
         if trained is None or not trained.rounds:
             return
+        trained = replace(trained, descent=self._descent)
         facts = b"" if self._enrolment is None else self._enrolment.merged_summary
         if source is ModelSource.CHECKPOINT and trained.layout:
             write_plain_model(trained, self._config, facts, self._model_folder)

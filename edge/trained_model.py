@@ -20,6 +20,7 @@ from hierfl.errors import HierflError
 from hierfl.numerics.layout import Layout
 from hierfl.process.program import run_in_subprocess
 from hierfl.protocol.vectors import FLOAT32_LE, hash_model
+from hierfl.runs.descent import Descent, TracedModel, make_descent_entry
 from hierfl.runs.model_folder import keep_earlier_model, write_model_folder
 
 log = logging.getLogger(__name__)
@@ -34,12 +35,14 @@ class TrainedWeights:
         weights: the parameters, float32[d].
         buffers: the buffers, such as batch-norm statistics, float32[b].
         layout: the names and shapes of the parameters, as `Layout.to_json`; "" if unknown.
+        descent: what the model builds on; None: unknown, or no `repeat`.
     """
 
     rounds: int
     weights: np.ndarray
     buffers: np.ndarray
     layout: str = ""
+    descent: Descent | None = None
 
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint | None) -> TrainedWeights | None:
@@ -59,6 +62,7 @@ def write_plain_model(trained: TrainedWeights, config: Config, facts: bytes, fol
     }
     weights = serialize_tensors(tensors, {"format": "pt"})
     run_info = {"round": trained.rounds, "metrics": {}, "model_sha256": hash_model(trained.weights)}
+    run_info |= make_descent_entry(trained.descent)
     with _log_saving(trained, config, folder):
         write_model_folder(folder, weights, config, Facts.from_bytes(facts), run_info)
 
@@ -80,7 +84,14 @@ def save_edge_model(trained: TrainedWeights, config: Config, facts: bytes, folde
         if not is_torch_installed():
             raise HierflError("its parent offers none; start the cloud and regions with --stay")
         run_in_subprocess(
-            write, folder, config, facts, trained.rounds, trained.weights, trained.buffers
+            write,
+            folder,
+            config,
+            facts,
+            trained.rounds,
+            trained.weights,
+            trained.buffers,
+            trained.descent,
         )
 
 
@@ -98,9 +109,9 @@ def _log_saving(trained: TrainedWeights, config: Config, folder: Path) -> Iterat
         yield
     except HierflError as error:  # the cloud and the devices have the model nevertheless
         log.warning("this node keeps no model: %s", error.message)
-        with suppress(OSError):
-            keep_earlier_model(folder, config)
         # Children that fetch this node's model would mistake the previous one for the new one.
-        shutil.rmtree(folder, ignore_errors=True)
+        with suppress(OSError):  # a model that cannot be kept may be the last copy, so it stays
+            keep_earlier_model(folder, config, TracedModel(descent=trained.descent))
+            shutil.rmtree(folder, ignore_errors=True)
         return
     log.info("the model after round %d: %s", trained.rounds, folder)

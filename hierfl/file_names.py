@@ -32,12 +32,15 @@ class RunFiles:
     # Not `WEIGHTS`, which every release would load into a topology's network.
     APP_WEIGHTS = "app-model.safetensors"
     FORMER = "former.json"
+    DESCENT = "descent.json"  # with `repeat`: the models that the run builds on
     BASELINE = "baseline.json"
     BEST_BASELINE = "best-baseline.json"
     PRIVACY = "privacy.json"
     STATUS = "status.json"
     PAUSE = "pause.json"
-    NOTIFIED_STATES = ".notified.json"  # this and the next two are above repeated runs
+    NOTIFIED_STATES = ".notified.json"  # this and the next four are above repeated runs
+    RUN_REQUEST = ".run-request.json"  # of `hierfl deploy train`
+    FETCH_RECORD = ".fetched.json"  # of `hierfl deploy fetch`
     REPEAT_LOCK = ".repeat.lock"
     DELETED_RUN = ".deleted"
     PAGE_TOKEN = "page.token"
@@ -50,6 +53,7 @@ class RunFiles:
     STEPS = "steps"  # the step and thread records of a run in one process
     LOGS = "logs"
     FAILURE = f"{LOGS}/failure.txt"  # why the last attempt at the run has failed
+    FORMER_FAILURE = f"{LOGS}/former-failure.txt"  # the same of an attempt before it
     HOSTS = "hosts.json"  # this and the next two are of runs with `--hosts`
     APP_FILES = "app-files"
     HOSTS_OWNER = ".hosts.owner"  # in `--out`: the name by which the hosts know its commands

@@ -69,6 +69,7 @@ from hierfl.process.core_shares import count_own_cores
 from hierfl.process.resources import count_usable_cores
 from hierfl.runs.new_rows import save_sample_count
 from hierfl.runs.repeated import read_previous_facts
+from hierfl.runs.run_descent import open_run_descent
 from hierfl.runs.step_record import RoundRecord, StepRecordWriter
 from hierfl.runs.thread_record import write_thread_record
 
@@ -271,6 +272,7 @@ def run_with_loaded_data(
         former=former,
         warnings=warnings,
         class_skew=findings.class_skew,
+        descent=open_run_descent(config, out, is_resumed=False),
     )
     read_energy = None if simulation is None else simulation.energy.summarize_energy
     app = make_server_app(config, initial, out, view, read_energy)

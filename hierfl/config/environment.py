@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 from pydantic import OnErrorOmit, TypeAdapter
 
@@ -53,6 +54,7 @@ class EnvironmentFingerprint:
         tolerant: at the cloud, whether nodes with a different fingerprint may take part.
         partition: a hash of the result of `data.partition.function`; "": there is none.
         classes: at the cloud, the order of a shared data set's `labels`, which the others adopt.
+        descent: at the cloud, the run's `Descent.to_json`, which the others store with its model.
     """
 
     code: Mapping[str, str] = field(default_factory=dict)
@@ -62,6 +64,7 @@ class EnvironmentFingerprint:
     tolerant: bool = False
     partition: str = ""
     classes: str = ""
+    descent: Mapping[str, Any] = field(default_factory=dict)
 
     def with_model_options(self, options: Mapping[str, str]) -> EnvironmentFingerprint:
         """Return a copy to which the options of a model are added."""

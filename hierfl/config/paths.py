@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hierfl import loader
 from hierfl.config.dotted_keys import replace_config_values
+from hierfl.config.run_folders import find_last_model
 from hierfl.config.schema import Config
 from hierfl.deprecation import warn_of_former_name
 from hierfl.file_names import RunFiles
@@ -25,11 +26,17 @@ COMMON_MODEL_FOLDER = "common.model"
 
 
 def resolve_model_file(path: Path) -> Path:
-    """Return the file of a model; a run folder stands for its last model, finished or not."""
+    """Return the file of a model; a run folder stands for its last model, finished or not.
+
+    A folder of repeated runs stands for the model that is in use.
+    """
     if not path.is_dir():
         return path
     if (path / COMMON_MODEL_FOLDER).is_dir():  # what a device has adapted never starts a run
         path /= COMMON_MODEL_FOLDER
+    is_own = any((path / name).exists() for name in (RunFiles.WEIGHTS, RunFiles.CONFIG))
+    if not is_own and (in_use := find_last_model(path)) is not None:
+        return in_use
     # A finished run that gets more rounds has both files for a while.
     is_unfinished = (path / RunFiles.LATEST_WEIGHTS).is_file() and not (
         path / RunFiles.SUMMARY

@@ -1,18 +1,23 @@
-"""Keeps a cloud that has lost its repeated runs from replacing the model that the nodes have."""
+"""Tells a cloud that has lost its repeated runs which nodes still have a model of them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from hierfl.config import Config
+from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.paths import resolve_model_file
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.link.frames import MODEL_HOLDER_FIELDS
 from hierfl.link.roster import ChildRecord
-from hierfl.runs.model_folder import REPEATED_KEY, is_model_intact, read_run_info
+from hierfl.process.program import is_deployed_service
+from hierfl.runs.descent import REPEATED_KEY, Descent
+from hierfl.runs.kept_models import advise_going_on, review_held_models
+from hierfl.runs.model_folder import is_model_intact, read_run_info
 from hierfl.runs.repeated import find_last_model
+from hierfl.telemetry.progress import ModelsKept
 
 _REPEATED_MODEL_AT, _OTHER_MODEL_AT = MODEL_HOLDER_FIELDS
 
@@ -22,6 +27,25 @@ def describe_held_model(config: Config, name: str, folder: Path) -> dict[str, st
     if config.repeat is None or not is_model_intact(folder / RunFiles.WEIGHTS):
         return {}
     return {_REPEATED_MODEL_AT if REPEATED_KEY in read_run_info(folder) else _OTHER_MODEL_AT: name}
+
+
+def read_descent(common: str) -> Descent | None:
+    """Return the descent in a `Welcome.common`; None without `repeat`, or up to release 0.10.0."""
+    return Descent.from_json(EnvironmentFingerprint.from_text(common).descent or None)
+
+
+def report_held_models(
+    folder: Path, descent: Descent | None, send: Callable[[ModelsKept], None]
+) -> None:
+    """Tell the cloud of a node's models that its run does not descend from, if there are any.
+
+    Args:
+        folder: the node's NAME.model.
+        descent: the result of `read_descent`.
+        send: sends a progress message to the node's parent.
+    """
+    if descent is not None and (models := review_held_models(folder, descent)):
+        send(ModelsKept(tuple(models)))
 
 
 def collect_model_holders(config: Config, children: Iterable[ChildRecord]) -> dict[str, str]:
@@ -50,15 +74,14 @@ def check_start_model(config: Config, out: Path, children: Iterable[ChildRecord]
             return ""
     name = holders.get(_REPEATED_MODEL_AT) or holders[_OTHER_MODEL_AT]
     problem = f"{name} has a model of earlier runs that are not in {out.parent}"
-    remedy = (
-        f"To go on from it, copy {name}.model from that node's state folder to the cloud, and set "
-        f"start_from: {name}.model"
-    )
     if _REPEATED_MODEL_AT not in holders:
-        return f"{problem}; this run starts from scratch, and replaces it. {remedy}"
+        return (
+            f"{problem}; this run starts from scratch, and that model becomes "
+            f"{name}.{RunFiles.EARLIER_RESULTS}-N. To go on from it, make it the start_from of a "
+            "cloud without runs"
+        )
     raise ConfigError(
         "start_from",
         f"{problem}, and this run would replace it",
-        f"{remedy}\nTo start over, add --accept-loss, or delete NAME.model on all nodes and start "
-        "them again.",
+        advise_going_on(f"{name}.model", is_deployed_service()),
     )

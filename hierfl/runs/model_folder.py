@@ -18,31 +18,31 @@ from typing import Any
 
 from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
-from hierfl.config.formats import IGNORED_TARGETS_MARK, make_model_header, may_have_own_loader
+from hierfl.config.formats import make_change_marks, make_model_header, may_have_own_loader
 from hierfl.config.project_files import list_project_files
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.loader import add_search_folder
-from hierfl.process.replace_file import replace_file, replace_folder
+from hierfl.process.replace_file import replace_file, replace_folder, sync_files
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.adaptation_record import ADAPTATION_KEY
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY, HOLDS_KEY, find_common_model
+from hierfl.runs.descent import DESCENT_KEY, REPEATED_KEY, Fate, TracedModel
 from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
 from hierfl.runs.earlier_results import find_unused_path, has_results, link_or_copy
+from hierfl.runs.kept_models import keep_model, retire_settled_models, trace_model_folder
 from hierfl.runs.stored_model import STORED_CONFIG_KEYS, parse_model_json
 
 log = logging.getLogger(__name__)
-
-REPEATED_KEY = "repeated"
-"""Marks a model of a run with `repeat`, which may have learnt from data that are gone."""
 
 RECENT_PAST_KEY = "recent_past"
 """A key within `anomaly_scorer`: neither is of use without the other."""
 
 RUN_INFO_KEYS = (
     REPEATED_KEY,
+    DESCENT_KEY,
     "round",
     "metrics",
     "model_sha256",
@@ -84,8 +84,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
     settings["data"] = {key: settings["data"][key] for key in sorted(_STORED_DATA_KEYS)}
     if may_have_own_loader(settings) and config.data.class_order != "sorted":
         settings["data"]["class_order"] = None  # its absence means sorted
-    if config.data.token_targets == "ignored":
-        settings["data"][IGNORED_TARGETS_MARK] = None
+    settings["data"] |= make_change_marks(dict(config.data))
     if loss := config.loss.model_dump(mode="json", exclude_defaults=True):
         settings["loss"] = loss
     if config.include_files:  # for an export of this folder
@@ -163,9 +162,12 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
             (new / path).parent.mkdir(parents=True, exist_ok=True)
             (new / path).write_bytes(data)
         yield new
+        successor = trace_model_folder(new)
         if not any(_is_same_model(folder, one) for one in (new, find_common_model(new))):
-            keep_earlier_model(folder, config)
+            keep_earlier_model(folder, config, successor)
         replace_folder(folder, new)
+        if _is_node_model(folder):
+            retire_settled_models(folder, successor)
     except OSError as error:
         raise HierflError(f"cannot write {folder}: {error.strerror}") from error
     finally:
@@ -184,16 +186,38 @@ def _is_same_model(old: Path, new: Path) -> bool:
         return False
 
 
-def keep_earlier_model(folder: Path, config: Config) -> None:
-    """Copy a node's NAME.model to NAME.earlier-N; with `repeat`, the next model continues it.
+def _is_node_model(folder: Path) -> bool:
+    return folder.suffix == ".model"
+
+
+def keep_earlier_model(folder: Path, config: Config, successor: TracedModel | None = None) -> None:
+    """Copy a node's NAME.model before it is replaced, unless a repeated run has continued it.
+
+    This is the one place that decides whether a node's model may be overwritten. Repeated runs
+    keep an earlier model of repeated runs with `keep_model`. Any other becomes NAME.earlier-N.
+
+    Args:
+        folder: the model folder.
+        config: the configuration of the run that replaces the model.
+        successor: the model that takes its place; None: that of a release up to 0.10.0.
 
     Raises:
-        OSError: if this fails.
+        OSError: if this fails; the model must not be replaced then.
     """
-    if config.repeat is None and folder.suffix == ".model" and has_results(folder):
-        earlier = find_unused_path(folder.with_suffix(f".{RunFiles.EARLIER_RESULTS}"))
-        shutil.copytree(folder, earlier, copy_function=link_or_copy)
-        log.info("the former model is kept in %s", earlier)
+    if not (_is_node_model(folder) and has_results(folder)):
+        return
+    if config.repeat is not None:
+        held = trace_model_folder(folder)
+        fate = (successor or TracedModel()).judge(held)
+        if fate is Fate.CONTINUED or not is_model_intact(folder / RunFiles.WEIGHTS):
+            return
+        if held.id and held.is_repeated:
+            keep_model(folder, held, fate)
+            return
+    earlier = find_unused_path(folder.with_suffix(f".{RunFiles.EARLIER_RESULTS}"))
+    shutil.copytree(folder, earlier, copy_function=link_or_copy)
+    sync_files(earlier)
+    log.info("the former model is kept in %s", earlier)
 
 
 def refuse_existing_model(out: Path, is_folder: bool = True) -> None:

@@ -12,15 +12,22 @@ from typing import Any
 
 from hierfl.config import Config, load_config
 from hierfl.config.digest import collect_run_values
+from hierfl.config.paths import resolve_model_file
+from hierfl.config.run_folders import find_last_model as find_last_model  # noqa: PLC0414
+from hierfl.config.run_folders import find_run_model as find_run_model  # noqa: PLC0414
+from hierfl.config.run_folders import list_runs as list_runs  # noqa: PLC0414
 from hierfl.config.run_times import compute_next_start, get_period_s
 from hierfl.config.sections import Repeat
 from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.datastats.facts import Facts
 from hierfl.errors import HierflError, PayloadError
 from hierfl.file_names import RunFiles
-from hierfl.runs.metric_keys import drop_shared_metrics
+from hierfl.runs.best_evaluation import read_best_evaluation
+from hierfl.runs.descent import TracedModel
+from hierfl.runs.metric_keys import drop_shared_metrics, get_summary_metrics
 from hierfl.runs.result_warnings import describe_worse_model
 from hierfl.runs.results import MAIN_METRICS, read_summary
+from hierfl.runs.run_descent import has_other_start, is_new_start
 from hierfl.units import format_time
 
 log = logging.getLogger(__name__)
@@ -33,14 +40,6 @@ POLL_S = 0.5
 def choose_runs_folder(config: Config, out: Path | None) -> Path:
     """Return the folder above the repeated runs: `out`, by default runs/NAME."""
     return out or Path("runs") / config.name
-
-
-def list_runs(folder: Path) -> list[Path]:
-    """Return the run folders of a repeating federation, oldest first: subfolders 1, 2, 3, ..."""
-    with suppress(OSError):
-        found = [path for path in folder.iterdir() if path.name.isdecimal()]
-        return sorted(found, key=lambda path: int(path.name))
-    return []
 
 
 def locate_next_run(run: Path) -> Path:
@@ -77,7 +76,8 @@ class NextRun:
 
     The run starts from the weights of `find_last_model`. An unfinished run is resumed until the
     following run is due. If the configuration has changed, a new run starts at once instead. So it
-    does in an empty last folder, which is made when the model of a run has changed.
+    does in an empty last folder, which is made when the model of a run has changed. It also starts
+    at once from a `start_from` that takes the place of the last model; see `is_new_start`.
 
     Attributes:
         config: the run's configuration.
@@ -103,8 +103,14 @@ class NextRun:
         assert repeat is not None
         if not runs:
             return cls(config, folder / "1")
-        if (model := find_last_model(folder)) is not None:
+        model = find_last_model(folder)
+        given = None if config.start_from is None else resolve_model_file(config.start_from)
+        new_start = given if given and _replaces_last_model(given, model) else None
+        if new_start is None and model is not None:
             config = config.model_copy(update={"start_from": model})
+        elif model is not None:
+            log.warning("the next run goes on from %s, and not from %s", new_start, model)
+            model = new_start
         last = runs[-1]
         if len(runs) > 1 and last.is_dir() and not any(last.iterdir()):
             config = inherit_reader_settings(config, runs[-2] if model is None else model.parent)
@@ -116,10 +122,11 @@ class NextRun:
             not is_finished
             and clock.compute_seconds_left(time.time()) > 0
             and _has_same_config(config, last)
+            and not (new_start and has_other_start(last, new_start))
         ):
             return cls(inherit_reader_settings(config, last, resumes=True), last, last)
         config = inherit_reader_settings(config, last if model is None else model.parent)
-        if not is_finished:
+        if not is_finished or new_start is not None:
             return cls(config, next_folder, last)
         if repeat.when is not None:
             return cls(config, next_folder, last, min_new_rows=repeat.when.rows)
@@ -142,34 +149,28 @@ class NextRun:
         verb = "goes on" if self.folder == self.last_folder else "begins"
         return f"run {self.folder.name}, which {verb} {when}"
 
-    def wait_until_due(self, count_new_rows: Callable[[], int]) -> None:
-        """Block until the run is due; `count_new_rows` counts rows added since the last run."""
+    def wait_until_due(
+        self, count_new_rows: Callable[[], int], is_requested: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Block until the run is due, or the owner has requested it.
+
+        `count_new_rows` counts the rows that were added since the last run.
+        """
         log.warning("%s waits for %s", self.config.name, self.description)
-        while self.min_new_rows and count_new_rows() < self.min_new_rows:
-            time.sleep(POLL_S)
-        while self.schedule is not None and self.schedule.compute_seconds_left(time.time()) > 0:
+        while not (is_requested() or self._is_due(count_new_rows)):
             time.sleep(POLL_S)
 
-
-def find_last_model(folder: Path) -> Path | None:
-    """Return the weights file of the last finished run whose model was not worse, or None."""
-    for run in reversed(list_runs(folder)):
-        # Up to 0.4.0, a power cut could leave the summary and the model empty.
-        has_model = _has_content(run / RunFiles.SUMMARY) and (run / RunFiles.WEIGHTS).exists()
-        if has_model and not read_summary_or_empty(run).get("worse_than_former"):
-            return find_run_model(run)
-    return None
+    def _is_due(self, count_new_rows: Callable[[], int]) -> bool:
+        if self.min_new_rows and count_new_rows() < self.min_new_rows:
+            return False
+        return self.schedule is None or self.schedule.compute_seconds_left(time.time()) <= 0
 
 
-def _has_content(file: Path) -> bool:
-    return file.exists() and file.stat().st_size > 0
-
-
-def find_run_model(run: Path) -> Path:
-    """Return a run's weights file: the best model with `evaluate.keep_best`, else the final one."""
-    return run / (
-        RunFiles.BEST_WEIGHTS if (run / RunFiles.BEST_WEIGHTS).exists() else RunFiles.WEIGHTS
-    )
+def _replaces_last_model(start: Path, last: Path | None) -> bool:
+    """Apply `is_new_start`; before the first result, any model of repeated runs is a new start."""
+    if last is None:
+        return TracedModel.from_weights(start).is_repeated
+    return is_new_start(start, last)
 
 
 def read_summary_or_empty(run: Path) -> Mapping[str, Any]:
@@ -200,16 +201,26 @@ def read_run_facts(run: Path) -> Facts | None:
         return None
 
 
+def read_kept_evaluation(run: Path) -> tuple[int, dict[str, float | None]]:
+    """Return the round and the metrics of a finished run's model; see `find_run_model`."""
+    has_best = find_run_model(run).name == RunFiles.BEST_WEIGHTS
+    if has_best and (best := read_best_evaluation(run)):
+        return best
+    summary = read_summary(run / RunFiles.SUMMARY) or {}
+    return summary.get("rounds", 0), get_summary_metrics(summary)
+
+
 def format_run_history(folder: Path) -> list[str]:
-    """Return a line for each finished run, with its main metric."""
+    """Return a line for each finished run, with the main metric of the model that it has kept."""
     lines = []
     for run in list_runs(folder):
         # Without its configuration, a folder is what an interrupted deletion has left.
         if (run / RunFiles.CONFIG).exists() and (summary := read_summary_or_empty(run)):
+            metrics = read_kept_evaluation(run)[1]
             metric_texts = [
-                f"{name} -" if summary[name] is None else f"{name} {summary[name]:.4g}"
+                f"{name} -" if metrics[name] is None else f"{name} {metrics[name]:.4g}"
                 for name in (*MAIN_METRICS, "loss")
-                if name in summary
+                if name in metrics
             ]
             worse = summary.get("worse_than_former")
             outcome = (

@@ -163,6 +163,17 @@ class RepliesAwaited:
     ballots: TupleOf[tuple[StrictText, SecondsField]] = ()
 
 
+@dataclass(frozen=True)
+class ModelsKept:
+    """Progress message: the sender's models that the run does not descend from, if it has any.
+
+    Attributes:
+        kept_models: the result of `hierfl.runs.kept_models.review_held_models`.
+    """
+
+    kept_models: TupleOf[tuple[ReasonField, ReasonField]]
+
+
 NodeCostMetrics: TypeAlias = Mapping[str, Any]
 """The metrics of one node over the last few seconds, by key in `NODE_METRICS`; may be partial."""
 
@@ -204,6 +215,7 @@ NodeProgress: TypeAlias = (
     | VotesCounted
     | AppTotals
     | RepliesAwaited
+    | ModelsKept
 )
 
 
@@ -279,7 +291,11 @@ def parse_child_progress(
     node = progress.node
     message = progress.progress
     # A child may report only on its own subtree, so that it cannot falsify the others' state.
-    if not (tree.is_within(node, child) or (node == child and isinstance(message, CostsMessage))):
+    is_own = node == child and isinstance(message, CostsMessage | ModelsKept)
+    places = [node]
+    if isinstance(message, ModelsKept) and tree.roles.get(node) == "device":
+        places = [*reach.list_edges(node)] if reach else [tree.parent_of(node)]
+    if not (is_own or any(tree.is_within(place, child) for place in places)):
         raise PayloadError(
             sanitize_peer_message(f"progress of {node!r}, which is not below the sender")
         )

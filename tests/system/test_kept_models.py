@@ -1,5 +1,6 @@
 """The models of nodes that are started by hand: without PyTorch, and after the cloud's loss."""
 
+import json
 import shutil
 from contextlib import ExitStack
 
@@ -9,6 +10,7 @@ import hierfl
 from hierfl import load_model
 from hierfl.config import load_config
 from hierfl.process.ports import PortReservations
+from hierfl.runs.kept_models import trace_model_folder
 from tests.system.garden import TOPOLOGY, write
 from tests.system.harness import LIMIT_S, started, wait_until
 
@@ -81,3 +83,49 @@ def test_replacing_the_model_of_a_single_run_stays_with_the_result(start, tmp_pa
     wait_until(lambda: any(tmp_path.glob("runs/*/summary.json")))
     (summary,) = {file.resolve() for file in tmp_path.glob("runs/*/summary.json")}
     assert summary.read_text().count("pi-1 has a model of earlier runs") == 1
+
+
+@pytest.mark.parametrize("keys", [["adapt={}"], ["personal=['*.bias']"], []])
+def test_a_late_nodes_model_is_kept_and_a_cloud_with_runs_goes_on_from_it(keys, start, tmp_path):
+    """The new cloud has trained a run of its own before the device comes back."""
+    options = [f"--set={key}" for key in keys]
+    for folder, rounds in (("lost", 3), ("runs", 2)):
+        sets = [*keys, "runtime=memory", f"algorithm.rounds={rounds}"]
+        topology = load_config(tmp_path / "t.yaml", sets)
+        hierfl.run(topology, out=tmp_path / folder / "1", progress=False)
+    own = tmp_path / "lost/1/checkpoints/pi-1.model"
+    held = tmp_path / "state/pi-1.model"
+    shutil.copytree(own if own.exists() else tmp_path / "lost/1", held)
+    (held / "config.yaml").unlink(missing_ok=True)
+    precious = (held / "model.safetensors").read_bytes()
+    (tmp_path / "runs/2").mkdir()  # the next run begins at once
+    options += ["--set=repeat.accept_worse=true"]
+    cloud, *_ = (start(name, *options) for name in ("cloud", "north", "house", "pi-1"))
+    wait_until(lambda: count_runs(held) == 2, 2 * LIMIT_S)
+    (warning,) = list_descent_warnings(tmp_path / "runs/2")
+    (kept,) = tmp_path.glob("state/*.kept-*")
+    assert (kept / "model.safetensors").read_bytes() == precious
+    assert f"--set start_from={kept.name}" in warning
+
+    cloud.terminate()
+    cloud.wait(LIMIT_S)
+    copy = shutil.copytree(kept, tmp_path / kept.name)
+    start("cloud", *options, f"--set=start_from={copy}")
+    wait_until(
+        lambda: not kept.exists() and (tmp_path / "runs/3/summary.json").exists(), 2 * LIMIT_S
+    )
+    assert load_config(tmp_path / "runs/3/config.yaml").start_from.is_relative_to(copy)
+    assert list_descent_warnings(tmp_path / "runs/3") == []
+    assert not any(tmp_path.glob("state/*.kept-*"))
+
+
+def count_runs(model_folder):
+    """Return how many runs a node's model has learnt from, once the second run is finished."""
+    if (model_folder.parents[1] / "runs/2/summary.json").exists():
+        return trace_model_folder(model_folder).history.runs
+    return 0
+
+
+def list_descent_warnings(run):
+    warnings = json.loads((run / "summary.json").read_text()).get("warnings", [])
+    return [line for line in warnings if "does not descend" in line]

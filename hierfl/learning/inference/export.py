@@ -38,6 +38,7 @@ from hierfl.learning.runtime.user_code import is_user_reference
 from hierfl.learning.training.tasks import Reconstruction, add_placeholder_targets
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.coverage import COVERAGE_KEY
+from hierfl.runs.descent import DESCENT_KEY
 from hierfl.runs.device_scaling import (
     NO_THRESHOLD_WARNING,
     POOLED_SCALING_KEY,
@@ -147,7 +148,10 @@ def _export_folder(
         metrics = dict(summary.get("best") or {})
         if isinstance(metrics.get(COVERAGE_KEY), Mapping):  # not a user's metric of this name
             del metrics[COVERAGE_KEY]
-        run_info = {"round": metrics.pop("round", None), "metrics": metrics}
+        # With these two, a cloud can go on from the exported model.
+        traced = (DESCENT_KEY, "model_sha256") if DESCENT_KEY in run_info else ()
+        run_info = {key: run_info[key] for key in traced if key in run_info}
+        run_info |= {"round": metrics.pop("round", None), "metrics": metrics}
         if get_column_name("round") in metrics:  # a metric with this name
             metrics["round"] = metrics.pop(get_column_name("round"))
     if records := _read_covering_records(run):

@@ -21,6 +21,7 @@ from hierfl.learning.training.shared_classes import adopt_classes
 from hierfl.learning.training.tasks import make_task
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.protocol.vectors import hash_model
+from hierfl.runs.descent import Descent, make_descent_entry
 from hierfl.runs.device_scaling import POOLED_SCALING_KEY
 from hierfl.runs.model_folder import write_model_folder
 
@@ -62,7 +63,7 @@ def save_device_model(
         config = add_device_dialect(config, name or folder.stem, facts)
     details: dict[str, object] = {POOLED_SCALING_KEY: False} if config.scales_per_device else {}
     alarms = calibrate_device(trainer, config.evaluate.false_alarms)
-    details |= alarms.to_run_info()
+    details |= alarms.to_run_info() | make_descent_entry(trainer.descent)
     if config.has_table_alarms and config.adapt is None:  # else the run's summary has the figure
         level = logging.WARNING if alarms.warning and config.privacy is None else logging.INFO
         log.log(level, "%s", alarms.describe_latest(name or folder.stem, facts.columns))
@@ -76,6 +77,7 @@ def save_edge_model(
     rounds: int,
     weights: np.ndarray,
     buffers: np.ndarray,
+    descent: Descent | None = None,
 ) -> None:
     """Write the model of an edge, in a process that has read no configuration yet.
 
@@ -86,6 +88,7 @@ def save_edge_model(
         rounds: see `save_device_model`.
         weights: the parameters, float32[d].
         buffers: the buffers, float32[b].
+        descent: what the model builds on; None: unknown, or no `repeat`.
 
     Raises:
         HierflError: see `save_device_model`; also if the model cannot be built here.
@@ -98,7 +101,7 @@ def save_edge_model(
     model = build_flat_model(config, task, run_facts)
     model.use(weights)
     model.set_buffers(buffers)
-    _write_node_model(folder, config, model, task.facts, rounds, {})
+    _write_node_model(folder, config, model, task.facts, rounds, make_descent_entry(descent))
 
 
 def _write_node_model(

@@ -49,6 +49,7 @@ from hierfl.learning.training.tasks import Task
 from hierfl.numerics.accelerator import clip_norm
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.model_warnings import OWN_LOOP_HINT
+from hierfl.runs.descent import Descent
 from hierfl.secure.array_sums import count_masked_bytes, describe_shapes
 
 
@@ -96,6 +97,7 @@ class DeviceTrainer:
         batch_norm_hint: what to do if a minibatch is too small for BatchNorm.
         watcher: names state that nodes do not share; None without a user's model or task.
         saved_model_check: runs once, on the last model; None if it is left to another device.
+        descent: what the model builds on, to be saved with it; None: unknown, or no `repeat`.
     """
 
     batch_norm_hint = (
@@ -127,6 +129,7 @@ class DeviceTrainer:
         self.masked_metrics_bytes = 0
         self.watcher: StateWatcher | None = None
         self.saved_model_check: SavedModelCheck | None = None
+        self.descent: Descent | None = None
         self._unchecked_gradients = 0
         self._prefetched: DrawnMinibatch | None = None
 
