@@ -8,6 +8,8 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from hierfl.algorithms.base import count_local_steps
+from hierfl.cloud.batch_advice import advise_on_batch_sizes
 from hierfl.cloud.evaluation import ModelEvaluation
 from hierfl.cloud.files import add_result_warnings, write_file, write_summary
 from hierfl.cloud.idle_cores import describe_idle_cores
@@ -49,6 +51,7 @@ from hierfl.runs.participation import (
     describe_missed_rounds,
     drop_unused_names,
 )
+from hierfl.runs.recent_work import RecentWork
 from hierfl.runs.result_warnings import ResultWarnings, describe_worse_model
 from hierfl.runs.strict_json import nan_to_none
 from hierfl.telemetry.tier_traffic import TierTraffic
@@ -71,6 +74,7 @@ class RunWriter:
         read_energy: returns the energy of a simulated run; None: the nodes report their power.
         network: counts the IP bytes; None: they are unknown.
         warnings: the warnings about the result; None: a new list, which `view` shows.
+        recent_work: the nodes' measured times, for the advice on batch sizes; None: there are none.
 
     Attributes:
         privacy_account: counts the privacy budget over all runs; None without noise.
@@ -90,7 +94,10 @@ class RunWriter:
         read_energy: EnergyReader | None = None,
         network: NetworkAccount | None = None,
         warnings: ResultWarnings | None = None,
+        recent_work: RecentWork | None = None,
     ) -> None:
+        self._recent_work = recent_work
+        self._local_steps = count_local_steps(initial.plan.algorithm)
         self._network = network
         self._config = config
         self._tree = config.tree
@@ -340,6 +347,8 @@ class RunWriter:
         if count_useful_threads(config, self._model.module, self._facts) > 1:
             advice = describe_idle_cores(config, self._out, wall, evaluation_wait_s)
             summary = replace(summary, idle_cores=advice)
+        batch_advice = advise_on_batch_sizes(config, self._local_steps, self._recent_work, summary)
+        summary = replace(summary, batch_advice=batch_advice)
         if config.privacy is not None and not final.metrics:
             summary = replace(summary, no_metric=explain_missing_metric(config))
         if worse is not None:
