@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
@@ -29,6 +29,9 @@ from hierfl.runs.repeated import (
 from hierfl.runs.result_warnings import list_result_warnings
 from hierfl.runs.status import MAX_PAUSE_UPDATE_INTERVAL_S, STATUS_STALE_AFTER_S
 from hierfl.units import format_time, join_names
+
+RECONNECT_GRACE_S = 60.0
+"""Seconds for which a missing node is no problem: before and after each run, nodes connect anew."""
 
 _RUN_SILENCE_S = 6 * STATUS_STALE_AFTER_S
 """After so many seconds without a new status, a run's cloud counts as stuck; a Pi starts slowly."""
@@ -103,15 +106,8 @@ def judge_federation(
     health.problems += _describe_unit_problems(deployment, health.nodes)
     if hub and runs:
         _add_runs(health, deployment, runs, hub.now)
-    unexplained = [
-        name
-        for node in health.nodes
-        if node.host is None or (node.state and node.state.condition == "running")
-        for name in node.absences
-    ]
-    if unexplained:
-        logs = deployment.format_command("logs")
-        health.problems.append(f"The cloud misses {join_names(unexplained)}.\nSee why: {logs}")
+        overdue = runs.describe_absent_nodes(hub.now - RECONNECT_GRACE_S)
+        health.problems += _describe_absences(deployment, health.nodes, overdue)
     health.kept_models = [*_list_kept_models(surveys, runs)]
     health.problems += _describe_kept_models(deployment, health.kept_models)
     return health
@@ -154,6 +150,21 @@ def _describe_unit_fault(deployment: Deployment, state: UnitState) -> str:
     if state.cause == KILLED_FOR_MEMORY:
         remedy = f"Raise `memory` in the hosts file, or reduce the model or batch; then: {install}"
     return f"{fault}: {state.cause or 'the cause is unknown'}\n{remedy}"
+
+
+def _describe_absences(
+    deployment: Deployment, nodes: list[NodeHealth], overdue: Container[str]
+) -> Iterator[str]:
+    """Yield a problem for the overdue nodes whose absence no other problem explains."""
+    names = [
+        name
+        for node in nodes
+        if node.host is None or (node.state and node.state.condition == "running")
+        for name in node.absences
+        if name in overdue
+    ]
+    if names:
+        yield f"The cloud misses {join_names(names)}.\nSee why: {deployment.format_command('logs')}"
 
 
 def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, now: float) -> None:

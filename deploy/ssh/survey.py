@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 import os
 import re
 import shutil
@@ -112,9 +113,10 @@ class HubRuns:
         # A killed cloud leaves the file behind.
         return None if self.locked else next(filter(None, pauses), None)
 
-    def describe_absent_nodes(self) -> dict[str, str]:
-        """Return, by node name, since when and why the cloud misses the node."""
-        return describe_absent_nodes(self.read_status() or {"edges": []}, self.read_pause())
+    def describe_absent_nodes(self, missing_before: float = math.inf) -> dict[str, str]:
+        """Return `hierfl.runs.status.describe_absent_nodes` for the last run and its pause."""
+        status = self.read_status() or {"edges": []}
+        return describe_absent_nodes(status, self.read_pause(), missing_before)
 
     def find_last_failure(self) -> RunFailure | None:
         """Return the last failed attempt at any run; None if there was none."""

@@ -234,7 +234,8 @@ def _describe_progress(runs: HubRuns) -> Iterator[str]:
         yield f"{run}{progress}  {status['figures']}".rstrip()
         yield from (f"waiting for {line}" for line in status.get("awaited", ()))
     elif runs.read_pause():
-        yield from (f"{name} is {text}" for name, text in runs.describe_absent_nodes().items())
+        for name, absence in runs.describe_absent_nodes().items():
+            yield f"{name} is {absence}"
 
 
 def _format_results(deployment: Deployment, runs: HubRuns, run: Path | None) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -127,7 +128,9 @@ def parse_status(status: Path | str) -> dict[str, Any] | None:
 
 
 def describe_absent_nodes(
-    status: Mapping[str, Any], pause: Mapping[str, Any] | None = None
+    status: Mapping[str, Any],
+    pause: Mapping[str, Any] | None = None,
+    missing_before: float = math.inf,
 ) -> dict[str, str]:
     """Return, by node name, a text with since when and why the node is absent.
 
@@ -135,6 +138,7 @@ def describe_absent_nodes(
         status: the status of a run.
         pause: the status during the pause after that run. A node that was turned away during the
             run keeps that state.
+        missing_before: a node that has been missing only since this time or later is left out.
     """
     nodes = {node["name"]: node for node in _walk_nodes(status["edges"])}
     for node in _walk_nodes(pause["edges"] if pause else ()):
@@ -145,6 +149,7 @@ def describe_absent_nodes(
         name: _format_node_state(node)
         for name, node in nodes.items()
         if node["state"] in ABSENT_STATES
+        and not (node["state"] == "missing" and node["since"] >= missing_before)
     }
 
 

@@ -137,11 +137,12 @@ class Shelf:
     def write_status(self, run: object, round_: int, name: str = "status.json", **more) -> None:
         """Write a status of 40 rounds; `absent` has the reason of each missing device."""
         absent = more.pop("absent", {})
+        since = more.pop("since", 5.0)
         devices = [
             {
                 "name": device,
                 "state": "missing" if device in absent else "attached",
-                "since": 5.0,
+                "since": since,
                 "why": absent.get(device, ""),
             }
             for device in ("pi-1", "pi-2")

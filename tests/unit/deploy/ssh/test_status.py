@@ -128,6 +128,12 @@ def test_a_missing_node_and_a_silent_cloud_need_the_owner(trained, hierfl) -> No
     assert "; pi-2 is missing since " in done.out and "(its \\x1b[2J data)" in done.out
 
 
+def test_a_node_may_take_a_while_to_connect_after_a_run(trained, hierfl) -> None:
+    trained.write_pause(1, absent={"pi-2": ""}, since=time.time() + 600)
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 0 and "; pi-2 is missing since " in done.out
+
+
 def test_devices_may_exit_only_after_a_single_run(shelf, hierfl) -> None:
     shelf.finish_run(".", {"model_sha256": "a"})
     shelf.write_status(".", 40, absent={"pi-1": ""})
