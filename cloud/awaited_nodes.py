@@ -10,6 +10,7 @@ from hierfl.config import CLOUD
 from hierfl.config.addresses import is_wildcard, split_address
 from hierfl.file_names import RunFiles
 from hierfl.membership.policy import compute_quorum_size
+from hierfl.process.program import is_deployed_service
 from hierfl.runs.status import ABSENT_STATES
 from hierfl.telemetry.presence import ChildPresence
 from hierfl.units import format_count, format_time, join_names
@@ -154,7 +155,11 @@ def _describe_absence(gone: Sequence[ChildPresence], parent: str, logs: Path) ->
     files = [file for child in gone if (file := logs / f"{child.name}.log").exists()]
     if files:  # `hierfl run` has started them
         return f"{names} (see {files[0]})"
-    if all(child.state != "missing" for child in gone):  # they reached the parent
+    has_reached_parent = all(child.state != "missing" for child in gone)
+    if is_deployed_service():  # systemd starts the nodes, and the reader is on another machine
+        place = "" if has_reached_parent else f"not connected to {parent}; "
+        return f"{names} ({place}see `hierfl deploy status` and `hierfl deploy logs`)"
+    if has_reached_parent:
         return f"{names} (correct this, and start {'it' if len(gone) == 1 else 'them'} again)"
     remedy = (
         "start it on its machine; if it runs, its log says why it cannot reach"
