@@ -8,6 +8,8 @@ of it all when it is closed; what a killed test left is removed by the next.
 from __future__ import annotations
 
 import os
+import re
+import select
 import shutil
 import subprocess
 import sys
@@ -117,12 +119,58 @@ class Lab(ExitStack):
         self.machines = {
             name: self._machine(name, f"{NET}.{number}") for number, name in enumerate(names, 1)
         }
-        known = (f"[{one.address}]:{PORT} {one.host_key}" for one in self.machines.values())
-        (self.folder / "known_hosts").write_text("".join(known))
+        for machine in self.machines.values():
+            self._accept_host_key(machine)
         self.ssh_config = self.folder / "ssh_config"
         self.ssh_config.write_text(f"Host *\n  UserKnownHostsFile {self.folder / 'known_hosts'}\n")
         for machine in self.machines.values():
             machine.wait("systemctl", "is-active", "--quiet", "lab-sshd")
+
+    def _accept_host_key(self, machine: Machine) -> None:
+        with (self.folder / "known_hosts").open("a") as known:
+            known.write(f"[{machine.address}]:{PORT} {machine.host_key}")
+
+    def replace_disk(self, name: str) -> Machine:
+        """Boot a machine from a new disk, with a new host key, which ssh accepts."""
+        old = self.machines[name]
+        old.end()
+        folder = self.folder / f"{name}-new"
+        folder.mkdir()
+        admitted = self.key.with_suffix(".pub").read_text()
+        new = Machine(name, old.address, f"hfl{os.getpid()}-{name}", folder, admitted)
+        self.callback(new.end)
+        self.machines[name] = new
+        self._accept_host_key(new)
+        new.wait("systemctl", "is-active", "--quiet", "lab-sshd")
+        return new
+
+    def type_hierfl(self, *arguments: str, cwd: Path, answers: dict[str, str]) -> tuple[int, str]:
+        """Run hierfl on a terminal in the lab; return its exit code and all that was shown.
+
+        `answers` has what is typed whenever the output ends with a line that matches a pattern.
+        """
+        user, terminal = os.openpty()
+        process = subprocess.Popen(
+            ["ip", "netns", "exec", self._netns, *command(*arguments)],
+            stdin=terminal,
+            stdout=terminal,
+            stderr=terminal,
+            env=ENVIRONMENT,
+            cwd=cwd,
+            start_new_session=True,  # away from the terminal of the test itself
+        )
+        os.close(terminal)
+        shown = ""
+        self.callback(process.kill)
+        with open(user, "r+b", buffering=0) as screen, suppress(OSError):
+            while True:
+                if not select.select([screen], [], [], PATIENCE_S)[0]:
+                    process.kill()
+                shown += screen.read(4096).decode(errors="replace")  # fails at the command's end
+                for pattern, answer in answers.items():
+                    if re.fullmatch(pattern, shown.rpartition("\n")[2]):
+                        screen.write(f"{answer}\n".encode())
+        return process.wait(LIMIT_S), shown.replace("\r\n", "\n")
 
     def hierfl(self, *arguments: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
         """Run hierfl in the lab."""
@@ -307,11 +355,13 @@ class Machine:
         """Return a property of a unit."""
         return self.run("systemctl", "show", "--value", "--property", what, unit).stdout.strip()
 
-    def add_user(self, name: str) -> None:
-        """Make a user who may log in and use sudo."""
+    def add_user(self, name: str, password: str = "") -> None:
+        """Make a user who may log in and use sudo; with a password, sudo wants it."""
         self.run("useradd", "--create-home", "--shell", "/bin/sh", "--password", "*", name)
         file = self.root / f"etc/sudoers.d/{name}"
-        file.write_text(f"{name} ALL=(ALL) NOPASSWD: ALL\n")
+        file.write_text(f"{name} ALL=(ALL) {'' if password else 'NOPASSWD: '}ALL\n")
+        if password:
+            self.run("sh", "-c", f"echo '{name}:{password}' | chpasswd").check_returncode()
         file.chmod(0o440)
 
     def limit_cpu(self, share: float) -> bool:
@@ -339,6 +389,8 @@ class Machine:
 
     def end(self) -> None:
         """Switch it off at once, and discard its disk."""
+        if self._log.closed:
+            return
         self._disk.kill()
         self._disk.wait(LIMIT_S)
         self.switch_off()

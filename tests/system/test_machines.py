@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import json
-import re
-import shlex
 import shutil
-import subprocess
-import sys
 import zipfile
 from collections.abc import Iterator
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
-from tests.manual.pages import commands
 from tests.system.edited_project import MISMATCH, write_network
 from tests.system.lab_federation import Federation, by_host
-from tests.system.machines import PORT, PYTHON, Lab, Machine, why_not
+from tests.system.lab_package import build_wheel, pin_installed_torch
+from tests.system.machines import PYTHON, Lab, Machine, why_not
 
 pytestmark = [
     pytest.mark.system,
@@ -125,18 +120,7 @@ def test_a_flower_app_on_three_machines(lab: Lab, tmp_path: Path, vote: bool | N
 
 @pytest.fixture
 def wheel(tmp_path: Path) -> Path:
-    folder = tmp_path / "wheel"
-    build = ["-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", str(folder), str(ROOT)]
-    subprocess.run([sys.executable, *build], check=True)
-    return next(folder.glob("*.whl"))
-
-
-def pin_installed_torch(folder: Path) -> Path:
-    """Write hierfl's constraints with this environment's PyTorch, the only one that the lab has."""
-    pins = re.sub(r"(?m)^torch(vision)?==.*\n", "", (ROOT / "constraints.txt").read_text())
-    pins += "".join(f"{name}=={version(name)}\n" for name in ("torch", "torchvision"))
-    (folder / "constraints.txt").write_text(pins)
-    return folder / "constraints.txt"
+    return build_wheel(tmp_path)
 
 
 @pytest.mark.timeout(1800)
@@ -223,51 +207,6 @@ def test_a_strict_umask_of_sudo_leaves_a_usable_installation(lab, tmp_path, whee
     hub.run("chmod", "755", "/opt/image")
     federation.apply(*package)
     assert trained(hub)
-
-
-PAGE = (ROOT / "docs/tutorial-sensors.md").read_text()
-
-
-@pytest.mark.skipif(shutil.which("sudo") is None, reason="there is no sudo")
-@pytest.mark.timeout(1800)
-def test_four_pis_with_their_own_data(tmp_path: Path, wheel: Path) -> None:
-    """The tutorial on sensors, with its files and commands, from the data to each Pi's model."""
-    names = [f"pump-{number}" for number in range(1, 5)]
-    subprocess.run(
-        [sys.executable, ROOT / "examples/faults/make_data.py"], cwd=tmp_path, check=True
-    )
-    with Lab(tmp_path, names) as lab:
-        config = lab.ssh_config.read_text()
-        for name, machine in lab.machines.items():
-            machine.add_user("pi")
-            shutil.copytree(tmp_path / "data" / name, machine.root / "home/pi/data")
-            config += f"Host {name}.local\n  HostName {machine.address}\n  Port {PORT}\n"
-            config += f"  IdentityFile {lab.key}\n"
-        lab.ssh_config.write_text(config)
-
-        steps = ("hierfl init site", "hierfl certs", "hierfl deploy site")
-        typed = (line for line in commands(PAGE) if line.startswith(steps))
-        found, *deployed = (line.removesuffix(" --ask-sudo") for line in typed)
-        hub = lab.machines["pump-1"]
-        found = found.replace("pump-1.local", hub.address)  # these machines have no Avahi
-        assert lab.hierfl(*shlex.split(found)[1:], cwd=tmp_path).returncode == 0
-        hosts = tmp_path / "site/hosts.yaml"
-        hosts.write_text(f"ssh_config: {lab.ssh_config}\n{hosts.read_text()}")
-        package = "--wheel", str(wheel), "--constraints", str(pin_installed_torch(tmp_path))
-        for line in deployed:
-            more = package if "deploy" in line else ()
-            done = lab.hierfl(*shlex.split(line)[1:], *more, cwd=tmp_path)
-            assert done.returncode == 0, done.stderr
-        hub.wait("sh", "-c", "ls /var/lib/hierfl/runs/*/1/summary.json")
-        files = "site/topology.yaml", "--hosts", "site/hosts.yaml"
-        status = lab.hierfl("deploy", "status", *files, cwd=tmp_path)
-        assert status.stdout.count("active (running)") == 6, status
-        for machine in lab.machines.values():
-            model = f"/var/lib/hierfl/nodes/{machine.name}.model"
-            machine.wait("test", "-e", f"{model}/model.json")
-            score = machine.run("/opt/hierfl/bin/hierfl", "predict", model, "/home/pi/data")
-            readings = (tmp_path / "data" / machine.name / "readings.csv").read_text()
-            assert score.stdout.count("\n") == readings.count("\n"), score
 
 
 @pytest.mark.timeout(400)
