@@ -1,0 +1,93 @@
+"""Flower's FedAvg with server momentum, whose clients draw the minibatches of hierfl's devices."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.client import NumPyClient
+from flwr.common import FitIns, NDArrays, ndarrays_to_parameters
+from flwr.server.strategy import FedAvgM
+
+from benchmarks.time_to_score.conditions import DEVICES
+from benchmarks.time_to_score.recipes import Recipe
+from hierfl.config import Config
+from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.numerics.rng import make_keyed_generator
+from hierfl.planning.plan import make_lr_schedule
+
+LOCAL_MOMENTUM = 0.9
+
+
+class LocalStepsClient(NumPyClient):
+    """Trains with an optimizer of PyTorch, whose state stays between rounds."""
+
+    def __init__(self, recipe: Recipe, config: Config, name: str, trainer: DeviceTrainer) -> None:
+        self._name = name
+        self._seed = config.seed
+        self._schedule = make_lr_schedule(config)
+        self._steps = recipe.local_steps[DEVICES.index(name)]
+        self._trainer = trainer
+        trainer.batch_size = min(recipe.batches[DEVICES.index(name)], trainer.examples)
+        self._weights = torch.from_numpy(trainer.model.weights)
+        self._optimizer: torch.optim.Optimizer
+        if recipe.optimizer == "adam":
+            betas = (LOCAL_MOMENTUM, 0.99)
+            self._optimizer = torch.optim.Adam([self._weights], betas=betas, fused=True)
+            self._lr_factor = 1.0
+        else:
+            self._optimizer = torch.optim.SGD([self._weights], momentum=LOCAL_MOMENTUM)
+            self._lr_factor = 1 - LOCAL_MOMENTUM  # PyTorch sums the gradients that hierfl averages
+
+    def fit(self, parameters: NDArrays, config: Any) -> Any:
+        model = self._trainer.model
+        if parameters:
+            model.weights[:] = parameters[0]
+        lr = float(self._schedule.compute_rate(config["round"]))
+        self._optimizer.param_groups[0]["lr"] = lr * self._lr_factor
+        draws = make_keyed_generator(self._seed, self._name, config["round"], 1, "minibatch")
+        for _ in range(self._steps):
+            self._trainer.compute_gradient(draws)
+            self._weights.grad = torch.from_numpy(model.gradient)
+            self._optimizer.step()
+        return [model.weights], self._trainer.examples, {}
+
+
+class ObservedFedAvg(FedAvgM):
+    """Shows each global model, and does not send the first: as in hierfl, clients build it.
+
+    Args:
+        recipe: has the server's momentum.
+        initial: the initial weights, float32[d].
+        on_model: is called with 0 when all clients have connected, and then after each round.
+    """
+
+    def __init__(
+        self, recipe: Recipe, initial: np.ndarray, on_model: Callable[[int, np.ndarray], object]
+    ) -> None:
+        super().__init__(
+            fraction_evaluate=0.0,
+            min_fit_clients=len(DEVICES),
+            min_available_clients=len(DEVICES),
+            accept_failures=False,
+            initial_parameters=ndarrays_to_parameters([initial]),
+            on_fit_config_fn=lambda round_: {"round": round_},
+            evaluate_fn=self._show_model,
+            server_momentum=recipe.momentum,
+        )
+        self._initial = initial
+        self._on_model = on_model
+
+    def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
+        requests = super().configure_fit(server_round, parameters, client_manager)
+        if server_round > 1:
+            return requests
+        self._on_model(0, self._initial)
+        nothing = ndarrays_to_parameters([])
+        return [(client, FitIns(nothing, request.config)) for client, request in requests]
+
+    def _show_model(self, round_: int, arrays: NDArrays, _: object) -> None:
+        if round_:
+            self._on_model(round_, arrays[0])

@@ -1,0 +1,139 @@
+"""The benchmark's tables and its chart."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+
+from benchmarks.time_to_score.clock import simulate_rounds
+from benchmarks.time_to_score.conditions import FIXED_TIME_S, SEEDS, TARGET_ACCURACY, Cell
+from benchmarks.time_to_score.curves import Curve
+from benchmarks.time_to_score.search import tune
+from benchmarks.time_to_score.study import (
+    ADVISED_LION,
+    BASELINES,
+    LION,
+    Method,
+    Study,
+    list_methods,
+    list_real_runs,
+)
+from hierfl.experiments.table_formats import format_markdown_table
+
+CellCurves = Mapping[Method, Sequence[Curve]]
+"""For each method, a curve for each seed."""
+
+CHART_COLOURS = {
+    BASELINES[0]: "C0",
+    LION: "C1",
+    ADVISED_LION: "C3",
+    Method("ef-fedavg", "tuned"): "C2",
+    Method("hier-signsgd", "defaults"): "C7",
+}
+"""Float32 has matplotlib's first colour in all figures of the manual."""
+
+
+def format_times(curves: Sequence[Curve]) -> str:
+    """Return the mean and range of the seconds to the target, or how many seeds have missed it.
+
+    A mean of only the seeds that reach the target would flatter the method.
+    """
+    seconds = [curve.find_cost(TARGET_ACCURACY)[0] for curve in curves]
+    if misses := seconds.count(math.inf):
+        accuracy = fmean(curve.accuracy[-1] for curve in curves)
+        end = fmean(curve.seconds[-1] for curve in curves)
+        return f"{misses} missed: {accuracy:.1%} after {end:.0f}"
+    return f"{fmean(seconds):.1f} ({min(seconds):.1f} to {max(seconds):.1f})"
+
+
+def format_cell(study: Study, cell: Cell, curves_by_method: CellCurves) -> str:
+    """Return a cell's table."""
+    rows = []
+    for method, curves in curves_by_method.items():
+        megabytes = fmean(curve.find_cost(TARGET_ACCURACY)[1] for curve in curves) / 1e6
+        accuracy = fmean(curve.find_accuracy(FIXED_TIME_S) for curve in curves)
+        real_runs = sum(curve.is_real for curve in curves)
+        recipe = study.choose_recipe(method, cell).describe()
+        times = format_times(curves)
+        rows.append(
+            [method.name, times, f"{accuracy:.1%}", f"{megabytes:.2f}", str(real_runs), recipe]
+        )
+    target = f"{TARGET_ACCURACY:.0%}"
+    header = [cell.name, f"s to {target}", f"at {FIXED_TIME_S:g} s", f"MB to {target}"]
+    return format_markdown_table([*header, "real runs", "settings"], rows)
+
+
+def format_ratios(curves_by_method: CellCurves) -> str:
+    """Return the mean time of `ef-lion` as a share of the faster FedAvg's, and of its own."""
+    seconds = {
+        method: fmean(curve.find_cost(TARGET_ACCURACY)[0] for curve in curves)
+        for method, curves in curves_by_method.items()
+    }
+    fedavg_s = min(seconds[method] for method in BASELINES)
+    lines = [f"{LION.name}: {seconds[LION] / fedavg_s:.2f} of FedAvg's time"]
+    if advised_s := seconds.get(ADVISED_LION):
+        shares = f"{advised_s / fedavg_s:.2f} of FedAvg's time, {advised_s / seconds[LION]:.2f}"
+        lines.append(f"{ADVISED_LION.name}: {shares} of the time without them")
+    return "\n".join(lines)
+
+
+def format_searches(cell: Cell, out: Path) -> str:
+    """Return each search's number of trials, and how many neighbours of its best are untried."""
+    lines = []
+    for method in list_methods(cell):
+        if method.variant == "tuned":
+            search = tune(method.algorithm, cell, out)
+            counts = f"{len(search.ranks)} trials, {len(search.untried)} neighbours untried"
+            lines.append(f"{method.algorithm}: {counts}")
+    return "\n".join(lines)
+
+
+def format_real_runs(study: Study) -> str:
+    """Return how well the real runs have kept their times, and how well the clock predicts them."""
+    rows = []
+    for method, cell in list_real_runs():
+        recipe = study.choose_recipe(method, cell)
+        runs = [run for seed in SEEDS if (run := study.load_real_run(recipe, cell, seed))]
+        if not runs:
+            continue
+        costs = [simulate_rounds(recipe, cell, len(run["seconds"])) for run in runs]
+        real_s = sum(run["seconds"][-1] for run in runs)
+        real_bytes = sum(run["ip_bytes"][-1] for run in runs)
+        rows.append(
+            [
+                f"{cell.name}: {method.name}",
+                f"{max(run['device_lateness'] for run in runs):.1%}",
+                f"{1000 * max(run['link_lateness_s'] for run in runs):.2f}",
+                f"{max(run['load'] for run in runs):.1f}",
+                str(sum(run["attempt"] - 1 for run in runs)),
+                f"{sum(cost.seconds for cost in costs) / real_s - 1:+.1%}",
+                f"{sum(cost.ip_bytes for cost in costs) / real_bytes - 1:+.1%}",
+            ]
+        )
+    header = ["worst real run", "gradients late", "links late, ms", "load", "repeated"]
+    return format_markdown_table([*header, "simulated time", "simulated bytes"], rows)
+
+
+def draw_curves(curves_by_cell: Mapping[Cell, CellCurves], file: Path) -> None:
+    """Draw each seed's accuracy against time, with a panel for each cell."""
+    from matplotlib.figure import Figure
+
+    rows = math.ceil(len(curves_by_cell) / 2)
+    figure = Figure((10, 2.9 * rows + 0.6), layout="constrained")
+    lines_by_name = {}
+    for number, (cell, curves_by_method) in enumerate(curves_by_cell.items(), 1):
+        panel = figure.add_subplot(rows, 2, number)
+        for method, colour in CHART_COLOURS.items():
+            for curve in curves_by_method.get(method, ()):
+                percent = [100 * accuracy for accuracy in curve.accuracy]
+                style = "-" if curve.is_real else "--"
+                panel.plot(curve.seconds, percent, style, color=colour, linewidth=1)
+                lines_by_name[method.name] = panel.plot([], [], color=colour)[0]
+        panel.axhline(100 * TARGET_ACCURACY, color="black", linestyle=":")
+        data = "IID" if cell.split == "iid" else "Dirichlet 0.3"
+        panel.set(title=f"{data}, {cell.fleet} devices", xlim=(0, 70), ylim=(76, 89))
+        panel.set(xlabel="seconds", ylabel="test accuracy, %")
+    figure.legend(lines_by_name.values(), lines_by_name.keys(), loc="outside lower center", ncols=3)
+    figure.savefig(file, dpi=90)

@@ -1,0 +1,222 @@
+"""Which methods run in which cells, and the measurements that a folder keeps of them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from itertools import product
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from benchmarks._stored_results import Result, load_or_measure
+from benchmarks.time_to_score.clock import simulate_rounds
+from benchmarks.time_to_score.conditions import (
+    FIXED_TIME_S,
+    FLEETS,
+    LINKS,
+    SPLITS,
+    TARGET_ACCURACY,
+    Cell,
+)
+from benchmarks.time_to_score.curves import Curve
+from benchmarks.time_to_score.real_runs import RealRunner
+from benchmarks.time_to_score.recipes import FLOWER, Recipe
+from benchmarks.time_to_score.search import FIRST_CELL, FIRST_SETTINGS, make_recipe, tune
+from benchmarks.time_to_score.training import list_scored_rounds, load_scorer, train_recipe
+
+CELLS = (
+    *(Cell(split, fleet) for split, fleet in product(SPLITS, FLEETS)),
+    *(FIRST_CELL._replace(link=link) for link in LINKS if link != FIRST_CELL.link),
+)
+"""In the order of their importance."""
+
+ADVICE_ROUNDS = 8
+CLOCK_CHECK_ROUNDS = 3
+FEDAVG_SPARE_ROUNDS = 4
+
+
+class Method(NamedTuple):
+    """A row of the tables: an algorithm with `defaults`, `advised batches`, or `tuned`."""
+
+    algorithm: str
+    variant: str
+
+    @property
+    def name(self) -> str:
+        """The row's heading."""
+        return f"{self.algorithm}, {self.variant}"
+
+
+LION = Method("ef-lion", "defaults")
+ADVISED_LION = Method("ef-lion", "advised batches")
+BASELINES = (Method(FLOWER, "tuned"), Method("hier-fedavg", "tuned"))
+METHODS = (
+    *BASELINES,
+    LION,
+    ADVISED_LION,
+    Method("ef-lion", "tuned"),
+    Method("ef-fedavg", "defaults"),
+    Method("ef-fedavg", "tuned"),
+    Method("hier-signsgd", "defaults"),
+    Method("hier-signsgd", "tuned"),
+)
+
+
+def list_methods(cell: Cell) -> list[Method]:
+    """Return a cell's methods. Equal devices get no advice, and some searches are not worth it."""
+    left_out = {ADVISED_LION} if cell.fleet == "equal" else {Method("hier-signsgd", "tuned")}
+    if cell.link != "wifi":
+        left_out |= {Method("ef-lion", "tuned"), Method("hier-signsgd", "tuned")}
+    return [method for method in METHODS if method not in left_out]
+
+
+def list_real_runs() -> Iterator[tuple[Method, Cell]]:
+    """Yield what runs with real processes, the most important first; the rest is simulated."""
+    stages = [
+        ("dir", [LION, BASELINES[0], ADVISED_LION]),
+        ("dir", [BASELINES[1]]),
+        ("iid", [LION, BASELINES[0]]),
+        ("dir", [Method("ef-fedavg", "tuned")]),
+    ]
+    for split, methods in stages:
+        for cell in (Cell(split, fleet) for fleet in FLEETS):
+            yield from ((method, cell) for method in methods if method in list_methods(cell))
+
+
+def make_default_recipe(algorithm: str) -> Recipe:
+    """Return a recipe that has hierfl's defaults."""
+    if algorithm == "ef-fedavg":
+        steps = (5,) * len(Recipe(algorithm).local_steps)
+        return Recipe(algorithm, local_steps=steps, optimizer="sgd", momentum=0.5)
+    return Recipe(algorithm)
+
+
+class Study:
+    """Measures what the folder `out` does not have yet. Only real runs need a `runner`."""
+
+    def __init__(self, out: Path, runner: RealRunner | None = None) -> None:
+        self._out = out
+        self._runner = runner
+
+    def choose_recipe(self, method: Method, cell: Cell) -> Recipe:
+        """Return a method's recipe for all seeds."""
+        if method.variant == "tuned":
+            return make_recipe(tune(method.algorithm, cell, self._out).best, cell)
+        recipe = make_default_recipe(method.algorithm)
+        if method == ADVISED_LION:
+            return recipe._replace(batches=tuple(self.measure_advice()["batches"]))
+        return recipe
+
+    def measure_advice(self) -> Result:
+        """Return the `batches` that a short real run on the mixed fleet advises."""
+
+        def measure() -> Result:
+            assert self._runner is not None
+            recipe = Recipe(LION.algorithm, rounds=ADVICE_ROUNDS)
+            self._runner.run_on_time(recipe, Cell("dir", "mixed"), 0, ADVICE_ROUNDS)
+            return {"batches": self._runner.read_advised_batches()}
+
+        return load_or_measure(self._out / "advice.json", measure)
+
+    def check_clock(self, algorithm: str, link: str) -> float:
+        """Return the simulated time of a few rounds, divided by their real time."""
+        cell = FIRST_CELL._replace(link=link)
+        recipe = make_recipe(FIRST_SETTINGS[algorithm], cell)._replace(rounds=CLOCK_CHECK_ROUNDS)
+
+        def measure() -> Result:
+            assert self._runner is not None
+            return self._runner.run_on_time(recipe, cell, 0, recipe.rounds)
+
+        real = load_or_measure(self._out / "clock" / f"{algorithm}-{link}.json", measure)
+        return float(simulate_rounds(recipe, cell, recipe.rounds).seconds / real["seconds"][-1])
+
+    def measure_learning(self, recipe: Recipe, split: str, seed: int) -> Result:
+        """Return the scored `rounds` of a run, and the test `accuracy` after them."""
+        scores = _TestScores(recipe, seed)
+        cells = [cell for cell in CELLS if cell.split == split]
+        fastest = min(cells, key=lambda cell: simulate_rounds(recipe, cell, recipe.rounds))
+
+        def measure() -> Result:
+            def add_model(round_: int, weights: np.ndarray) -> bool:
+                scores.add_model(round_, weights)
+                return _find_last_needed_round(recipe, fastest, scores.result) < recipe.rounds
+
+            train_recipe(recipe, split, seed, add_model)
+            return scores.result
+
+        return load_or_measure(self._locate_learning(recipe, split, seed), measure)
+
+    def measure_real_run(self, recipe: Recipe, cell: Cell, seed: int) -> Result:
+        """Return the result of `RealRunner.run_on_time`, with the scores of the run's models.
+
+        The run ends early if the same training without a network shows that it may.
+        """
+
+        def run_until(last_round: int) -> Result:
+            assert self._runner is not None
+            result = self._runner.run_on_time(recipe, cell, seed, last_round)
+            scores = _TestScores(recipe, seed)
+            for round_ in range(1, last_round + 1):
+                scores.add_model(round_, self._runner.load_model(round_))
+            return result | scores.result | {"recipe": recipe.describe()}
+
+        def measure() -> Result:
+            learning = self.measure_learning(recipe, cell.split, seed)
+            last_round = _find_last_needed_round(recipe, cell, learning)
+            if recipe.is_fedavg:  # other rounding can move the target by a few rounds
+                last_round = min(recipe.rounds, last_round + FEDAVG_SPARE_ROUNDS)
+            result = run_until(last_round)
+            if max(result["accuracy"]) < TARGET_ACCURACY and last_round < recipe.rounds:
+                return run_until(recipe.rounds)
+            return result
+
+        return load_or_measure(self._locate_real_run(recipe, cell, seed), measure)
+
+    def load_real_run(self, recipe: Recipe, cell: Cell, seed: int) -> Result | None:
+        """Return the result of `measure_real_run`, or None if there is none."""
+        file = self._locate_real_run(recipe, cell, seed)
+        return dict(json.loads(file.read_bytes())) if file.exists() else None
+
+    def measure_curve(self, recipe: Recipe, cell: Cell, seed: int) -> Curve:
+        """Return the curve of the real run if there is one, and otherwise a simulated curve."""
+        if real := self.load_real_run(recipe, cell, seed):
+            seconds = [real["seconds"][round_ - 1] for round_ in real["rounds"]]
+            ip_bytes = [real["ip_bytes"][round_ - 1] for round_ in real["rounds"]]
+            return Curve(seconds, ip_bytes, real["accuracy"], is_real=True)
+        learning = self.measure_learning(recipe, cell.split, seed)
+        costs = [simulate_rounds(recipe, cell, round_) for round_ in learning["rounds"]]
+        seconds = [cost.seconds for cost in costs]
+        return Curve(seconds, [cost.ip_bytes for cost in costs], learning["accuracy"], False)
+
+    def _locate_learning(self, recipe: Recipe, split: str, seed: int) -> Path:
+        return self._out / "learning" / split / f"{recipe.name}-seed-{seed}.json"
+
+    def _locate_real_run(self, recipe: Recipe, cell: Cell, seed: int) -> Path:
+        return self._out / "real" / cell.name / recipe.algorithm / f"{recipe.name}-seed-{seed}.json"
+
+
+class _TestScores:
+    """Collects the test accuracy after the rounds that are scored."""
+
+    def __init__(self, recipe: Recipe, seed: int) -> None:
+        self._scored = list_scored_rounds(recipe.rounds)
+        self._seed = seed
+        self.result: Result = {"rounds": [], "accuracy": []}
+
+    def add_model(self, round_: int, weights: np.ndarray) -> None:
+        if round_ in self._scored:
+            scorer = load_scorer(self._seed, is_test=True)
+            self.result["rounds"].append(round_)
+            self.result["accuracy"].append(scorer.compute_accuracy(weights))
+
+
+def _find_last_needed_round(recipe: Recipe, cell: Cell, learning: Result) -> int:
+    """Return the first round by which a run has reached both the target and the fixed time."""
+    has_reached = False
+    for round_, accuracy in zip(learning["rounds"], learning["accuracy"], strict=True):
+        has_reached |= accuracy >= TARGET_ACCURACY
+        if has_reached and simulate_rounds(recipe, cell, round_).seconds > FIXED_TIME_S:
+            return int(round_)
+    return recipe.rounds
