@@ -145,7 +145,7 @@ def describe_kept_model(holders: str, model: str, copy: Path) -> str:
         copy: a folder with the model.
     """
     return (
-        f"the new model does not descend from {model}, which stays on {holders} as {copy}. "
+        f"the new model does not descend from {model}, which is kept on {holders}: {copy}. "
         + advise_going_on(copy.name, is_deployed_service())
     )
 
@@ -170,6 +170,6 @@ def advise_going_on(folder_name: str, is_deployed: bool) -> str:
             "compose`. To give it up, delete it on all nodes."
         )
     return (
-        f"{copy} to the cloud, and start the cloud again with start_from: {folder_name} (--set "
-        f"start_from={folder_name}). To give it up, start the cloud with --accept-loss."
+        f"{copy} to the cloud, and start the cloud again with --set start_from={folder_name}. "
+        "To give it up, start the cloud with --accept-loss."
     )

@@ -67,7 +67,7 @@ def test_a_cloud_without_its_runs_stops_and_its_advice_works(start, tmp_path):
         shutil.copy(earlier.folder / name, held)
     cloud, *_ = (start(name) for name in ("cloud", "north", "house", "pi-1"))
     said = cloud.communicate(timeout=LIMIT_S)[1]
-    assert cloud.returncode == 2 and "start_from: pi-1.model" in said, said
+    assert cloud.returncode == 2 and "--set start_from=pi-1.model" in said, said
     copy = shutil.copytree(held, tmp_path / "pi-1.model")
     start("cloud", f"--set=start_from={copy}")
     wait_until((tmp_path / "state/house.model").exists)
