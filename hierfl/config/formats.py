@@ -369,9 +369,6 @@ def make_change_marks(data: Mapping[str, Any]) -> RawConfig:
     }
 
 
-IGNORED_TARGETS_MARK = "ignores_token_targets"
-
-
 def may_have_own_loader(tree: Mapping[str, Any]) -> bool:
     """Return whether a raw configuration names a user's data function or task."""
     names = (get_dotted_value(tree, key) for key in ("task", "data.dataset", "data.dataset.name"))

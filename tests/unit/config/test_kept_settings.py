@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ import yaml
 
 from hierfl.config import Config, load_config
 from hierfl.config.environment import EnvironmentFingerprint
-from hierfl.config.formats import RUN_FORMAT_VERSION
+from hierfl.config.formats import RUN_FORMAT_VERSION, upgrade_config
 from hierfl.config.former_keys import FORMER_KEYS
 from hierfl.config.kept_settings import (
     adopt_reader_settings,
@@ -85,3 +86,25 @@ def test_keys_of_the_past_are_only_on_the_page_about_upgrading() -> None:
         assert f"| `{name}` |" not in reference and f".{name}` |" not in reference
     for key in FORMER_KEY_NAMES:
         assert "| `{}` | `{}` |".format(*list_key_names(key)) in upgrading
+
+
+@pytest.mark.parametrize(
+    ("release", "model_release", "kept"),
+    [
+        ("0.9.0", "0.9.0", "evaluated"),
+        ("0.9.0", "0.10.0", None),
+        ("0.10.0", "0.10.0", None),
+    ],
+)
+def test_only_a_run_of_0_9_0_evaluates_a_dropped_batch(
+    tmp_path: Path, release: str, model_release: str, kept: str | None
+) -> None:
+    stored = {"format": 7, "data": {"dataset": "rows:load"}, "edges": [{"name": "e", "devices": 1}]}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored | {"release": release}))
+    (tmp_path / "model.json").write_text(json.dumps(stored | {"release": model_release}))
+    config = load_config(tmp_path / "config.yaml")
+    assert config.data.short_test_batch == kept
+    assert list_kept_settings(config, tmp_path).get("data.short_test_batch") == kept
+    for_nodes = yaml.safe_load(config.to_node_yaml())
+    assert not for_nodes["data"].get("short_test_batch"), "earlier releases ignore only null keys"
+    assert upgrade_config(for_nodes)["data"]["short_test_batch"] == kept
