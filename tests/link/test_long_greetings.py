@@ -119,7 +119,7 @@ def test_edges_and_queries_get_all_classes() -> None:
 
 def test_a_late_child_can_send_a_long_summary_during_the_run() -> None:
     enrolment = EnrolmentServer(ParentListener("127.0.0.1:0", ["pi"]))
-    with enrolment, LinkGrid("", ["pi"], enrolment=enrolment) as grid:
+    with LinkGrid("", ["pi"], enrolment=enrolment) as grid:
         enrolment.publish_summary(b"all facts", lambda child, summary: "")
         client = EnrolmentClient(grid.open(max_frame=MAX_FRAME), "pi", patience=LIMIT_S)
         assert client.enrol(bytes(1 << 20)) == b"all facts"
