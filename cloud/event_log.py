@@ -10,6 +10,7 @@ from hierfl.cloud.views.base import Event, TrainingStarted, View
 from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD
 from hierfl.file_names import RunFiles
+from hierfl.quoting import escape_surrogates
 
 
 class EventLogWriter(View):
@@ -47,6 +48,11 @@ class EventLogWriter(View):
                 self._append_event(line.wall_s, line.node, line.text, bad=line.is_fault)
 
     def _append_event(self, wall_s: float, node: str, what: str, *, bad: bool) -> None:
-        line = {"wall_s": round(wall_s, 3), "node": node, "what": what, "bad": bad}
+        line = {
+            "wall_s": round(wall_s, 3),
+            "node": node,
+            "what": escape_surrogates(what),
+            "bad": bad,
+        }
         with self._file.open("a", encoding="utf-8") as file:
             file.write(f"{json.dumps(line)}\n")

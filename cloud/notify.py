@@ -13,7 +13,7 @@ from http.client import InvalidURL
 from queue import Full, Queue
 from urllib.parse import quote
 
-from hierfl.quoting import escape_unprintable
+from hierfl.quoting import escape_surrogates, escape_unprintable
 from hierfl.redaction import hide_address
 
 log = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ def open_notifier(target: str | None) -> Iterator[Callable[[str], None]]:
 
     def enqueue(message: str) -> None:
         try:
-            messages.put_nowait(message)
+            messages.put_nowait(escape_surrogates(message))
         except Full:
             log.warning("notify: the queue is full, a message is dropped")
 
@@ -81,7 +81,7 @@ def _pipe_to_command(command: str, message: str) -> None:
     subprocess.run(
         command,
         shell=True,
-        input=f"{message}\n".encode(errors="backslashreplace"),
+        input=f"{message}\n".encode(),
         timeout=SEND_TIMEOUT_S,
         check=True,
         stdout=subprocess.DEVNULL,

@@ -9,12 +9,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from hierfl.quoting import escape_unprintable, format_shell_command
+from hierfl.quoting import escape_surrogates, escape_unprintable, format_shell_command
 from hierfl.redaction import hide_url_passwords
 
 
 class HierflError(Exception):
-    """Base of all expected errors; the passwords of URLs are removed from their texts.
+    """Base of all expected errors.
+
+    Their texts go to other nodes and into files. So the passwords of URLs are removed, and the
+    bytes of a file name that are not UTF-8 are escaped.
 
     Args:
         message: what happened, naming the file, the key or the peer.
@@ -24,8 +27,8 @@ class HierflError(Exception):
     exit_code = 1
 
     def __init__(self, message: str, hint: str | None = None) -> None:
-        message = hide_url_passwords(message)
-        hint = hint and hide_url_passwords(hint)
+        message = escape_surrogates(hide_url_passwords(message))
+        hint = hint and escape_surrogates(hide_url_passwords(hint))
         super().__init__(message)
         self.message = message
         self.hint = hint
@@ -141,6 +144,21 @@ MAX_ERROR_LINES = 40
 
 MAX_MESSAGE_CHARS = 1000
 """The maximum number of characters of a peer's message that are logged."""
+
+MAX_SENT_MESSAGE_BYTES = 2500
+"""The most bytes of a message for a peer. gRPC's metadata hold 8 kB, and triple non-ASCII bytes."""
+
+
+def format_for_peer(message: str, max_bytes: int = MAX_SENT_MESSAGE_BYTES) -> str:
+    r"""Return a message for people as valid UTF-8 that is short enough for a frame or a status.
+
+    >>> format_for_peer("M\udce4rz.csv is empty"), format_for_peer("März is empty", max_bytes=5)
+    ('M\\udce4rz.csv is empty', 'M...')
+    """
+    data = escape_surrogates(message).encode()
+    if len(data) > max_bytes:
+        data = data[: max_bytes - len(b"...")] + b"..."
+    return data.decode(errors="ignore")  # the cut may be inside a character
 
 
 def sanitize_peer_message(message: str) -> str:

@@ -37,6 +37,15 @@ def escape_unprintable(text: str) -> str:
     )
 
 
+def escape_surrogates(text: str) -> str:
+    r"""Escape surrogates, which UTF-8 cannot encode; they stand for invalid bytes in file names.
+
+    >>> escape_surrogates("M\udce4rz.csv")
+    'M\\udce4rz.csv'
+    """
+    return text.encode(errors="backslashreplace").decode()
+
+
 # -- YAML ------------------------------------------------------------------------------------------
 
 
@@ -183,7 +192,7 @@ def format_csv_line(cells: Iterable[object], end: str = "\r\n") -> str:
     line = io.StringIO()
     # Before Python 3.13, only the line breaks that are part of the writer's own end are quoted.
     csv.writer(line, lineterminator="\r\n").writerow(map(escape_spreadsheet_cell, cells))
-    return _escape_surrogates(line.getvalue()).removesuffix("\r\n") + end
+    return escape_surrogates(line.getvalue()).removesuffix("\r\n") + end
 
 
 def write_xlsx_row(sheet: Any, row: int, cells: Iterable[object]) -> bool:
@@ -203,7 +212,7 @@ def write_xlsx_row(sheet: Any, row: int, cells: Iterable[object]) -> bool:
         if isinstance(value, int | float):
             problem = sheet.write(row, column, value)
         else:
-            problem = _write_xlsx_text(sheet, row, column, _escape_surrogates(str(value)))
+            problem = _write_xlsx_text(sheet, row, column, escape_surrogates(str(value)))
         if problem:
             return False
     return True
@@ -216,11 +225,6 @@ def _write_xlsx_text(sheet: Any, row: int, column: int, text: str) -> int:
         # rich string, of which it wants three.
         return int(sheet.write_rich_string(row, column, text[0], text[1:-1], text[-1]))
     return int(sheet.write_string(row, column, text))
-
-
-def _escape_surrogates(text: str) -> str:
-    """Escape surrogates, which UTF-8 cannot encode; they stand for invalid bytes in file names."""
-    return text.encode(errors="backslashreplace").decode()
 
 
 # -- documents -------------------------------------------------------------------------------------

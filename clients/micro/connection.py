@@ -22,7 +22,7 @@ from hierfl.clients.micro.frames import (
     MessageKind,
     count_frame_bytes,
 )
-from hierfl.errors import PayloadError, sanitize_peer_message
+from hierfl.errors import PayloadError, format_for_peer, sanitize_peer_message
 
 SERIAL_POLL_S = 0.5
 """Seconds within which a wait at a serial port notices that the connection was ended."""
@@ -98,7 +98,7 @@ class BoardConnection(ABC):
 
     def refuse(self, reason: str) -> None:
         """Tell the board why it takes no part, and end the connection."""
-        body = reason.encode()[:1000].decode(errors="ignore").encode()
+        body = format_for_peer(reason, max_bytes=1000).encode()
         with suppress(BoardLost):
             self.request(MessageKind.ERROR, body, REFUSAL_TIMEOUT_S)
         self.end()

@@ -282,7 +282,8 @@ def fingerprint_app_code(folder: Path) -> str:
             content = hashlib.sha256(read_user_file(file)).hexdigest()
         except OSError as error:
             raise ConfigError(str(file), f"cannot be read: {error.strerror}") from None
-        digest.update(f"{file.relative_to(folder).as_posix()} {content}\n".encode())
+        line = f"{file.relative_to(folder).as_posix()} {content}\n"
+        digest.update(line.encode(errors="surrogateescape"))
     return digest.hexdigest()
 
 

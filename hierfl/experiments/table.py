@@ -100,7 +100,8 @@ class ExperimentTable:
         }
         with report_write_errors(folder):
             for ending, content in files.items():
-                (folder / f"table.{ending}").write_text(content, encoding="utf-8")
+                file = folder / f"table.{ending}"
+                file.write_text(content, encoding="utf-8", errors="backslashreplace")
         return self.text
 
 

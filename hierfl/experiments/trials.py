@@ -27,7 +27,7 @@ import yaml
 from hierfl.api.run import run
 from hierfl.config import Config, load_config
 from hierfl.config.dotted_keys import flatten_to_dotted_keys, replace_config_values
-from hierfl.config.formats import FIRST_RELEASE_KEYS, PER_NODE_KEYS
+from hierfl.config.formats import FIRST_RELEASE_KEYS, PER_NODE_KEYS, UNNUMBERED_CHANGES
 from hierfl.config.hosts import can_use_any_gpu
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.read import read_raw_config
@@ -47,7 +47,7 @@ from hierfl.process.manager import (
     make_exit_error,
 )
 from hierfl.process.replace_file import replace_file
-from hierfl.quoting import escape_unprintable, format_path_argument
+from hierfl.quoting import escape_surrogates, escape_unprintable, format_path_argument
 from hierfl.runs.code_record import describe_code_change
 from hierfl.runs.earlier_results import has_results, move_results_aside
 from hierfl.runs.folder import RESULT_FILES, claim_run_folder, report_write_errors
@@ -184,8 +184,10 @@ def make_trial_in_folder(
     stored_file = folder / RunFiles.CONFIG
     config = inherit_reader_settings(config, folder, resumes=True)
     stored = _load_resolved_config(stored_file) if stored_file.exists() else config
-    if stored.data.token_targets is None:  # 0.8.0 has added this trial to an earlier experiment
-        config = replace_config_values(config, {"data.token_targets": None})
+    for change in UNNUMBERED_CHANGES:
+        # The release with the change may have added this trial to an earlier experiment.
+        if getattr(stored.data, change.name) is None:
+            config = replace_config_values(config, {change.key: None})
     if changed := describe_differences(_flatten_config(stored), _flatten_config(config)):
         raise ConfigError(
             "--out",
@@ -478,7 +480,7 @@ def _append_to_log(trial: ExperimentTrial, text: str) -> None:
     with suppress(OSError):
         (trial.folder / TRIAL_LOG_FILE).parent.mkdir(exist_ok=True)
         with (trial.folder / TRIAL_LOG_FILE).open("a", encoding="utf-8") as log:
-            log.write(f"{text}\n")
+            log.write(f"{escape_surrogates(text)}\n")
 
 
 def _remove_files(folder: Path, *names: str) -> None:

@@ -18,7 +18,7 @@ from hierfl.config.digest import ConfigDigest, describe_digest_difference, descr
 from hierfl.config.environment import EnvironmentFingerprint, suggest_difference_fix
 from hierfl.config.kept_settings import DERIVED_KEYS
 from hierfl.config.option_groups import fold_alike
-from hierfl.errors import LinkError
+from hierfl.errors import LinkError, format_for_peer
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import HEARTBEAT_S, MAX_CALL_BYTES, compute_ping_intervals
@@ -76,7 +76,7 @@ class AdmissionRefused(Exception):
     """
 
     def __init__(self, reason: str, code: pb.Goodbye.Code = pb.Goodbye.REFUSED) -> None:
-        super().__init__(reason)
+        super().__init__(format_for_peer(reason))
         self.code = code
         self.child: ChildRecord | None = None
 

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 
 import grpc
 
-from hierfl.errors import sanitize_peer_message
+from hierfl.errors import format_for_peer, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionRefused, CallContext
@@ -298,4 +298,4 @@ class EnrolmentServer:
 
 
 def _make_refusal(reason: str, code: pb.Goodbye.Code = pb.Goodbye.REFUSED) -> pb.EnrolReply:
-    return pb.EnrolReply(goodbye=pb.Goodbye(code=code, reason=reason))
+    return pb.EnrolReply(goodbye=pb.Goodbye(code=code, reason=format_for_peer(reason)))

@@ -8,7 +8,7 @@ from functools import cache, partial
 
 import grpc
 
-from hierfl.errors import DataError, PeerRefused
+from hierfl.errors import DataError, PeerRefused, format_for_peer
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import MAX_CALL_BYTES
@@ -74,7 +74,7 @@ class EnrolmentClient(ParentConnector):
             hello=self.make_hello(),
             facts=facts,
             key=key,
-            remarks=remarks,
+            remarks=map(format_for_peer, remarks),
             marks=marks,
             full_facts=full_facts,
             class_shares=class_shares,
@@ -117,7 +117,8 @@ class EnrolmentClient(ParentConnector):
 
     def sit_out(self, reason: str) -> None:
         """Tell the parent that this node takes no part in the run; see `enrol` for errors."""
-        self._send_with_retries(pb.EnrolRequest(hello=self.make_hello(), sits_out=reason))
+        request = pb.EnrolRequest(hello=self.make_hello(), sits_out=format_for_peer(reason))
+        self._send_with_retries(request)
 
     @contextmanager
     def report_progress(self, progress: Callable[[], Sequence[bytes]]) -> Iterator[None]:

@@ -20,7 +20,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDic
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from hierfl.errors import ConfigError, format_pip_command, sanitize_peer_message
+from hierfl.errors import ConfigError, format_for_peer, format_pip_command, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link.frames import CHUNK_BYTES, WireFrame
 
@@ -255,10 +255,15 @@ def message_from_bytes(data: bytes) -> Message:
         raise ValueError(f"not a Flower message: {sanitize_peer_message(str(error))}") from error
 
 
+MAX_ERROR_REASON_BYTES = 32 << 10
+"""The longest reason in an error reply; it fits into a frame, however small the model is."""
+
+
 def make_error_reply(message: Message, reason: str) -> Message:
     """Return an error reply to a message, as Flower does when a ClientApp raises."""
-    printable = reason.encode(errors="replace").decode()  # file names may have invalid characters
-    return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, printable), reply_to=message)
+    # A strategy may read the whole reason, so only a frame's limit shortens it.
+    text = format_for_peer(reason, max_bytes=MAX_ERROR_REASON_BYTES)
+    return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, text), reply_to=message)
 
 
 class _SerializedContent(NamedTuple):

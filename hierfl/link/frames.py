@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeVar
 from google.protobuf.message import Message as ProtobufMessage
 
 from hierfl.config.option_groups import shorten_fingerprint
-from hierfl.errors import LinkError, ParentFailed, RunAlreadyFinished
+from hierfl.errors import LinkError, ParentFailed, RunAlreadyFinished, format_for_peer
 from hierfl.link import link_pb2 as pb
 from hierfl.link.deflate import FrameInflater
 
@@ -174,7 +174,8 @@ def encode_progress(data: bytes) -> bytes:
 
 def encode_goodbye(code: pb.Goodbye.Code, reason: str, best: int = 0) -> bytes:
     """Return the last frame of a stream, whose code tells the child what to do next."""
-    return pb.Frame(goodbye=pb.Goodbye(code=code, reason=reason, best=best)).SerializeToString()
+    goodbye = pb.Goodbye(code=code, reason=format_for_peer(reason), best=best)
+    return pb.Frame(goodbye=goodbye).SerializeToString()
 
 
 def choose_goodbye(error: BaseException | None) -> tuple[pb.Goodbye.Code, str]:

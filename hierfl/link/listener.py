@@ -20,7 +20,7 @@ import grpc
 import grpc.aio
 
 from hierfl.config.addresses import split_address
-from hierfl.errors import LinkError
+from hierfl.errors import LinkError, format_for_peer
 from hierfl.link import frames, joining
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import (
@@ -299,6 +299,7 @@ class ParentListener:
             await asyncio.sleep(REFUSAL_DELAY_S)
             code = refusal.code
             reason = str(refusal)
+        reason = format_for_peer(reason)
         verdict = pb.Verdict(code=code, reason=reason, time=time.time(), padding=padding)
         if not code:
             verdict.common = self.admission.common

@@ -10,7 +10,7 @@ from traceback import walk_tb
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
-from hierfl.errors import HierflError, PayloadError, sanitize_peer_message
+from hierfl.errors import HierflError, PayloadError, format_for_peer, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.flower_compat import (
@@ -98,10 +98,7 @@ class RequestResponder:
             except Exception as error:  # the edge continues the round without this device
                 what = f"round {request.round}, step {request.step}"
                 reason = log_failure(error, what, self._is_private)
-                self._last_step_reply = (
-                    request,
-                    pb.Failure(reason=reason.encode(errors="replace").decode()),
-                )
+                self._last_step_reply = request, pb.Failure(reason=format_for_peer(reason))
         return self._last_step_reply[1]
 
     def clear_cache(self) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from hierfl.errors import LinkError, PayloadError, sanitize_peer_message
+from hierfl.errors import LinkError, PayloadError, format_for_peer, sanitize_peer_message
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import MAX_FRAME_BYTES
@@ -321,7 +321,7 @@ class VoteExchange:
             batch.is_counting = True
             self._count(batch, step, [])
         elif vote.failure:
-            frame = frames.encode_step_frame(pb.Failure(reason=vote.failure))
+            frame = frames.encode_step_frame(pb.Failure(reason=format_for_peer(vote.failure)))
             for seat in [batch.seats[name] for name in vote.ballots]:
                 self._vacate_seat(seat)
                 self._send(seat, frame)

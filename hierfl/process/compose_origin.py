@@ -84,4 +84,4 @@ def make_container_prefix(name: str) -> str:
 
 def hash_text(text: str) -> str:
     """Return the first six hexadecimal digits of a text's SHA-256."""
-    return hashlib.sha256(text.encode()).hexdigest()[:6]
+    return hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:6]

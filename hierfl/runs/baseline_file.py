@@ -7,14 +7,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
-from pydantic import BaseModel, Field, FiniteFloat, model_validator
+from pydantic import BaseModel, Field, FiniteFloat, PlainSerializer, model_validator
 
 from hierfl.config.sections import METRIC_MODES
 from hierfl.file_names import RunFiles
-from hierfl.quoting import escape_unprintable
+from hierfl.quoting import escape_surrogates, escape_unprintable
 from hierfl.units import format_metric
 
 Count = Annotated[int, Field(ge=0, lt=1 << 63)]
+
+Text = Annotated[str, PlainSerializer(escape_surrogates)]
+"""A text with names of classes, which may be those of folders and so not be valid UTF-8."""
 
 _ROUNDING_TOLERANCE = 1e-9
 """A model must beat a baseline by more than this share of the baseline's value."""
@@ -28,7 +31,7 @@ class Baseline(BaseModel):
         metrics: its metrics, by name; the first is the one that decides if a model is better.
     """
 
-    rule: str
+    rule: Text
     metrics: dict[str, FiniteFloat]
 
     def describe(self) -> str:
@@ -49,7 +52,7 @@ class ClassCounts(BaseModel):
         predictions: how often each class was predicted, [c]; None if `confusion` tells, or unknown.
     """
 
-    names: list[str]
+    names: list[Text]
     unit: str
     targets: list[Count]
     hits: list[Count]
@@ -95,7 +98,7 @@ class BaselineRecord(BaseModel):
     round: int
     baselines: list[Baseline] = []
     classes: ClassCounts | None = None
-    notes: list[str] = []
+    notes: list[Text] = []
 
     def describe_unbeaten_baseline(
         self, metrics: Mapping[str, float | None], kind: str = "last"

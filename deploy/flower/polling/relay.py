@@ -18,7 +18,7 @@ from pathlib import Path
 
 import grpc
 
-from hierfl.errors import HierflError, LinkError, RunFailed
+from hierfl.errors import HierflError, LinkError, RunFailed, format_for_peer
 from hierfl.link.bind import add_rpc_handler, bind_server
 
 RELAY_RPC_METHOD = "/hierfl.link.v1.Relay/Ask"
@@ -63,7 +63,7 @@ def serve_relay(socket: Path, answer: Callable[[bytes], bytes]) -> Iterator[None
         try:
             return answer(request)
         except HierflError as error:  # `send_relay_request` raises it again in the caller
-            context.abort(EXPECTED_ERROR_STATUS, str(error))
+            context.abort(EXPECTED_ERROR_STATUS, format_for_peer(str(error)))
             raise
 
     socket.parent.mkdir(mode=0o700, exist_ok=True)

@@ -14,6 +14,7 @@ from hierfl.errors import PayloadError
 from hierfl.flower.classic import classic_pb2 as pb
 from hierfl.flower.older_messages import NO_ARRAYS_KEY, OLDER_WEIGHT_KEY
 from hierfl.link.frames import MAX_PAYLOADS
+from hierfl.quoting import escape_surrogates
 
 JOIN_METHOD = "/flwr.proto.FlowerService/Join"
 
@@ -81,7 +82,7 @@ def encode_failure(kind: str, reason: str) -> bytes:
     status = getattr(result, kind).status
     # "Not implemented" for this kind, since Flower reads an unknown code as a success.
     status.code = list(RECORD_STEMS).index(kind) + 1
-    status.text = reason.encode(errors="replace").decode()
+    status.text = escape_surrogates(reason)
     return result.SerializeToString()
 
 

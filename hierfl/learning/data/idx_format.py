@@ -56,11 +56,8 @@ def _map_uncompressed_copy(path: Path) -> npt.NDArray[np.uint8]:
     file_stat = path.stat()
     # Size and modification time are in the key, so a replaced file gets a new copy.
     cache_key = f"{path.resolve()} {file_stat.st_size} {file_stat.st_mtime_ns}"
-    copy = (
-        get_cache_folder()
-        / "unpacked"
-        / f"{hashlib.sha256(cache_key.encode()).hexdigest()[:16]}.npy"
-    )
+    digest = hashlib.sha256(cache_key.encode(errors="surrogateescape")).hexdigest()
+    copy = get_cache_folder() / "unpacked" / f"{digest[:16]}.npy"
     try:
         copy.parent.mkdir(parents=True, exist_ok=True)
         with copy.with_suffix(".lock").open("ab") as lock:

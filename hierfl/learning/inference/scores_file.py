@@ -15,7 +15,7 @@ from typing import IO, Any
 from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.learning.inference.base_predictor import SampleScores
-from hierfl.quoting import format_csv_line, write_xlsx_row
+from hierfl.quoting import escape_surrogates, format_csv_line, write_xlsx_row
 
 ScoresWriter = Callable[[SampleScores, str], None]
 
@@ -86,7 +86,7 @@ def _open_text_output(out: Path | None, as_json: bool) -> Iterator[OpenedOutput]
         def add(row: Any) -> None:
             if as_json:
                 known = {name: _replace_non_finite(value) for name, value in row.items()}
-                stream.write(f"{json.dumps(known, ensure_ascii=False)}\n")
+                stream.write(f"{escape_surrogates(json.dumps(known, ensure_ascii=False))}\n")
             else:
                 stream.write(format_csv_line(map(_format_csv_cell, row), line_end))
 

@@ -228,7 +228,8 @@ def hash_network_files(folder: Path) -> str:
     hasher = hashlib.sha256()
     for path in list_network_files(folder):
         with (folder / path).open("rb") as file:
-            hasher.update(path.encode() + hashlib.file_digest(file, "sha256").digest())
+            hasher.update(path.encode(errors="surrogateescape"))
+            hasher.update(hashlib.file_digest(file, "sha256").digest())
     return hasher.hexdigest()
 
 

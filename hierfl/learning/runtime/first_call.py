@@ -47,7 +47,8 @@ def first_call_lock(description: str) -> Iterator[None]:
         description: names the user's code that the block calls. Processes share a lock if they have
             the same description and the same project folder.
     """
-    name = hashlib.sha256(f"{get_search_folders()[0]}\0{description}".encode()).hexdigest()[:16]
+    key = f"{get_search_folders()[0]}\0{description}".encode(errors="surrogateescape")
+    name = hashlib.sha256(key).hexdigest()[:16]
     # The "turn" lock queues the processes. The "done" lock marks a success; the operating system
     # releases both when their holder dies, so that a crash leaves no stale lock.
     with ExitStack() as turn, ExitStack() as done:

@@ -276,9 +276,9 @@ def test_a_webhook_is_posted_to() -> None:
         thread.start()
         with open_notifier(f"http://127.0.0.1:{server.server_port}/my hook") as tell:
             tell("pi-5 is missing")
-            tell("pi-5 is back")
+            tell("pi-5 lacks M\udce4rz.csv")  # Latin-1; strict JSON has no lone surrogates
         thread.join(20)
-    assert heard == [{"text": "pi-5 is missing"}, {"text": "pi-5 is back"}]
+    assert heard == [{"text": "pi-5 is missing"}, {"text": "pi-5 lacks M\\udce4rz.csv"}]
 
 
 def test_a_run_in_memory_has_no_nodes_to_show(tmp_path: Path) -> None:
