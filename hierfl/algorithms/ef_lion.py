@@ -31,7 +31,6 @@ import numpy as np
 from hierfl.algorithms import options
 from hierfl.algorithms.aggregation import (
     AGGREGATION_METHODS,
-    BLOCK_COORDINATES,
     BallotAggregator,
     SliceReader,
     check_scales,
@@ -53,8 +52,7 @@ from hierfl.codecs import Codec, Float32, Rounding, Sign
 from hierfl.codecs.scales import ScalesCodec
 from hierfl.errors import PayloadError
 from hierfl.numerics import signs, tally
-from hierfl.numerics.accelerator import move_to_device_of
-from hierfl.numerics.buffers import iter_blocks
+from hierfl.numerics.accelerator import iter_cache_blocks, move_to_device_of
 from hierfl.numerics.layout import Layout
 
 BETA_1 = np.float32(0.9)
@@ -120,13 +118,19 @@ class EFLion(Algorithm):
         for in the whole round.
         """
         residual = state["residual"]
-        residual += np.float32(at.weight) * gradient
+        for block in iter_cache_blocks(residual):
+            part = residual[block]
+            part += np.float32(at.weight) * gradient[block]
         scales_payload = b""
         if at.step == 1:
             scales_payload = self.scales_codec.encode(abs(residual))
             state["scales"] = move_to_device_of(residual, self.scales_codec.decode(scales_payload))
         bits = at.signs(residual)
-        residual -= state["scales"] * move_to_device_of(residual, signs.unpack(bits, self.layout.d))
+        for block in iter_cache_blocks(residual):
+            sent = move_to_device_of(residual, signs.unpack_block(bits, block))
+            sent *= state["scales"][block]
+            part = residual[block]
+            part -= sent
         return scales_payload + bits.tobytes()
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
@@ -278,15 +282,20 @@ class EFLionRound(TallyRound):
         """
         state = self._state
         mean = self.combine(at)
-        self._sum_of_means += mean
         steps = max(self._algorithm.settings.steps, at.step)  # with `round_time` there may be more
         gain = compute_correction_gain(steps, at.lr)
-        for block in iter_blocks(self._d, BLOCK_COORDINATES):
-            corrected = mean[block] + gain * (state["common"][block] - state["own"][block])
+        # In place where possible, since all devices wait for this loop.
+        for block in iter_cache_blocks(mean):
+            self._sum_of_means[block] += mean[block]
+            corrected = state["common"][block] - state["own"][block]
+            corrected *= gain
+            corrected += mean[block]
             momentum = state["momentum"][block]
-            mean[block] = BETA_1 * momentum + (1 - BETA_1) * corrected
+            direction = np.multiply(BETA_1, momentum, out=mean[block])
+            direction += (1 - BETA_1) * corrected
             momentum *= BETA_2
-            momentum += (1 - BETA_2) * corrected
+            corrected *= 1 - BETA_2
+            momentum += corrected
         bits = at.signs(mean)
         self._tally.add(bits)
         return bits.tobytes()
@@ -297,8 +306,9 @@ class EFLionRound(TallyRound):
         bits = self._ballots[device]
 
         def vector(block: slice) -> np.ndarray:
-            part = bits[block.start // 8 : signs.count_packed_bytes(block.stop)]
-            return scales(block) * signs.unpack(part, block.stop - block.start)
+            scaled = signs.unpack_block(bits, block)
+            scaled *= scales(block)
+            return scaled
 
         return vector
 

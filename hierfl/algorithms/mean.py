@@ -9,6 +9,7 @@ import numpy as np
 from hierfl.algorithms.base import Algorithm, Change, EdgeRound, State, Step, WeightedReport
 from hierfl.codecs import AnyCodec, Qsgd, error_feedback
 from hierfl.errors import PayloadError
+from hierfl.numerics.accelerator import iter_cache_blocks
 from hierfl.numerics.buffers import iter_blocks
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.wireless import RadioChannel
@@ -18,9 +19,6 @@ MAX_BALLOT_MAGNITUDE = np.float32(2.0**96)
 
 _BLOCK_COORDINATES = 1 << 18
 """The number of coordinates that are added at a time."""
-
-_MOMENTUM_BLOCK_COORDINATES = 1 << 15
-"""Fewer for a momentum, so that the three vectors of a block fit into the CPU's L2 cache."""
 
 
 class SampleWeightedMean:
@@ -124,9 +122,7 @@ def update_momentum(momentum: np.ndarray, gradient: np.ndarray, beta: float) -> 
     array([5.], dtype=float32)
     """
     share = np.float32(beta)
-    d = len(momentum)
-    block_size = _MOMENTUM_BLOCK_COORDINATES if isinstance(momentum, np.ndarray) else d
-    for block in iter_blocks(d, block_size):
+    for block in iter_cache_blocks(momentum):
         part = momentum[block]
         part *= share
         part += (1 - share) * gradient[block]  # a temporary vector of the block's size

@@ -8,11 +8,15 @@ identically, and the functions of this module. The class of vectors on an accele
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from typing import Protocol
 
 import numpy as np
 
-from hierfl.numerics.buffers import PackedBits, Vector
+from hierfl.numerics.buffers import PackedBits, Vector, iter_blocks
+
+CACHE_BLOCK_COORDINATES = 1 << 15
+"""The blocks of a few float32 vectors with this size fit into a CPU's L2 cache together."""
 
 
 class AcceleratorVector(Protocol):
@@ -32,6 +36,16 @@ class AcceleratorVector(Protocol):
 
     def to_host(self) -> np.ndarray:
         """Return a copy in the host's memory."""
+
+
+def iter_cache_blocks(vector: np.ndarray) -> Iterator[slice]:
+    """Yield the slices in which to apply several element-wise operations to a vector.
+
+    On the host, each operation then finds the result of the last one in the cache, and needs no
+    temporary whole vector. An accelerator gets a single slice. Slices begin at multiples of 8.
+    """
+    d = len(vector)
+    return iter_blocks(d, CACHE_BLOCK_COORDINATES if isinstance(vector, np.ndarray) else d)
 
 
 def is_finite(values: Vector | AcceleratorVector) -> bool:

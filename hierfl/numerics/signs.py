@@ -103,6 +103,16 @@ def unpack(bits: BytesLike, d: int) -> Vector:
     return signs.reshape(-1)[:d]
 
 
+def unpack_block(bits: PackedBits, block: slice) -> Vector:
+    """Return a slice of `unpack` as a new vector; the slice begins at a multiple of 8.
+
+    >>> unpack_block(np.array([0, 5], np.uint8), slice(8, 11))
+    array([-1.,  1., -1.], dtype=float32)
+    """
+    rows: Vector = _SIGNS_BY_BYTE.take(bits[_to_byte_slice(block)], axis=0)
+    return rows.reshape(-1)[: block.stop - block.start]
+
+
 def apply_sign_step(
     w: Vector, bits: BytesLike, lr: float | np.float32, held: BytesLike | None = None
 ) -> None:

@@ -1,4 +1,4 @@
-"""`ef-lion` works on slices of the model at edges and the cloud, with the bits of whole vectors."""
+"""`ef-lion` works on slices of the model at all nodes, with the bits of whole vectors."""
 
 import tracemalloc
 
@@ -9,6 +9,7 @@ from hierfl.algorithms import ef_lion
 from hierfl.algorithms.aggregation import AGGREGATION_METHODS, BallotAggregator
 from hierfl.algorithms.base import Settings, Step, WeightedReport
 from hierfl.codecs.scales import RowColumnMeans
+from hierfl.numerics.accelerator import CACHE_BLOCK_COORDINATES
 from hierfl.numerics.layout import Layout
 
 
@@ -30,6 +31,49 @@ def test_slices_of_scales_are_clipped_like_whole_vectors(method):
     readers = aggregator.clip_scale_readers(50, [row.__getitem__ for row in scales])
     for read, whole in zip(readers, aggregator.clip_scales([*scales]), strict=True):
         np.testing.assert_array_equal(read(slice(8, 40)), whole[8:40])
+
+
+def test_steps_over_several_blocks_have_the_bits_of_the_formulas():
+    layout = Layout(("w", "b"), ((3, CACHE_BLOCK_COORDINATES + 1), (10,)))
+    algorithm = ef_lion.EFLion(layout, Settings(steps=3))
+    generator = np.random.default_rng(0)
+    device = algorithm.device_state()
+    edge = algorithm.edge_state()
+    for array in edge.values():
+        array[:] = generator.standard_normal(layout.d, np.float32)
+    lr = np.float32(0.01)
+    correction = 1 / (1 + 60 * lr) * (edge["common"] - edge["own"])
+    momentum = edge["momentum"].copy()
+    residual = np.zeros(layout.d, np.float32)
+    round_ = algorithm.edge_round(edge, [1])
+    for step in (1, 2, 3):
+        at = Step(0, "east", 1, step, lr, weight=0.7, zeros="plus")
+        gradient = generator.standard_normal(layout.d, np.float32)
+        round_.add(0, algorithm.ballot(device, gradient, at))
+        decision = round_.decide(at)
+
+        residual += np.float32(0.7) * gradient
+        sent = np.where(residual < 0, -device["scales"], device["scales"])
+        residual -= sent
+        corrected = sent + correction
+        direction = ef_lion.BETA_1 * momentum + (1 - ef_lion.BETA_1) * corrected
+        momentum = ef_lion.BETA_2 * momentum + (1 - ef_lion.BETA_2) * corrected
+        assert device["residual"].tobytes() == residual.tobytes()
+        assert edge["momentum"].tobytes() == momentum.tobytes()
+        assert decision == np.packbits(direction < 0, bitorder="little").tobytes()
+
+
+def test_a_ballot_without_scales_needs_no_temporary_whole_vector():
+    layout = Layout(("w",), ((1000, 1001),))
+    algorithm = ef_lion.EFLion(layout, Settings(steps=2))
+    device = algorithm.device_state()
+    gradient = np.ones(layout.d, np.float32)
+    tracemalloc.start()
+    try:
+        algorithm.ballot(device, gradient, Step(0, "east-0", 1, 2, np.float32(0.01)))
+        assert tracemalloc.get_traced_memory()[1] < 0.5 * gradient.nbytes
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.medium
