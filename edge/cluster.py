@@ -50,7 +50,7 @@ from hierfl.planning.plan import RunPlan
 from hierfl.protocol.messages import Base, BaseAck, OutOfSync, Redo, Report
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.sample_weights import SampleWeights
-from hierfl.protocol.vectors import hash_model, vector_to_bytes
+from hierfl.protocol.vectors import vector_to_bytes
 from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.follower import InnerNodeFollower
@@ -223,7 +223,7 @@ class EdgeCluster(InnerNodeFollower):
             lambda: replace(
                 base, change=b"", model=vector_to_bytes(model), layout=layout.to_json()
             ),
-            hash_model(model),
+            self._model.hash,
             self._find_redo_request,
             max_examples=MAX_DEVICE_EXAMPLES,
             sample_weights=self._sample_weights,
@@ -321,7 +321,7 @@ class EdgeCluster(InnerNodeFollower):
         raise TooFewMembers(self.disk_failure)
 
     def _hash_base(self) -> str:
-        return hash_model(self.model)
+        return self._model.hash
 
     def _can_apply_change(self, round_: int, base: Base) -> bool:
         if not self._placed.can_repeat_round(base):
@@ -342,7 +342,7 @@ class EdgeCluster(InnerNodeFollower):
             self._account.record_skipped_round(self.run_id)
         self._enter_round(start)
         self._recovery.save_decisions(self.run_id, start.round - 1, self._checkpoints)
-        self._save_round_start()
+        self._model.hash_during(self._save_round_start)
         return True
 
     def _continue_finished_run(self, start: Step, base: Base) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 import numpy as np
@@ -15,6 +16,8 @@ from hierfl.planning.plan import RunPlan, make_plan
 from hierfl.protocol.messages import Base
 from hierfl.protocol.vectors import (
     FLOAT32_LE,
+    hash_model,
+    hash_model_during,
     vector_from_bytes,
     vector_to_bytes,
     view_finite_vector,
@@ -44,6 +47,17 @@ class ClusterModel:
         self.sends_model = False
         self._config = config
         self._has_model = False
+        self._hash = ""  # of `weights`, once it is computed
+
+    @property
+    def hash(self) -> str:
+        """The `hash_model` of the base."""
+        self._hash = self._hash or hash_model(self.weights)
+        return self._hash
+
+    def hash_during(self, work: Callable[[], None]) -> None:
+        """Call `work`, which must not replace the base, and compute `hash` meanwhile."""
+        self._hash = hash_model_during(self.weights, work)
 
     def apply_base(self, base: Base, is_first_round: bool) -> None:
         """Move to a round's starting model, sent whole or as a change.
@@ -63,7 +77,7 @@ class ClusterModel:
     def continue_finished_run(self, base: Base) -> None:
         """Take the rate of a round that extends a finished run, and any model that it brings."""
         if base.change and base.model:
-            self.weights = view_finite_vector(base.model, self.weights.size).copy()
+            self._set_weights(view_finite_vector(base.model, self.weights.size).copy())
         self.message = replace(self.message, lr=base.lr)
 
     def make_message(self, evaluate: bool) -> Base:
@@ -82,9 +96,13 @@ class ClusterModel:
     def set_model(self, plan: RunPlan, weights: np.ndarray, state: State) -> None:
         """Replace the plan, the base and the algorithm state."""
         self.plan = plan
-        self.weights = weights
+        self._set_weights(weights)
         self.state = state
         self._has_model = True
+
+    def _set_weights(self, weights: np.ndarray) -> None:
+        self.weights = weights
+        self._hash = ""
 
     def _load_whole_model(self, base: Base, is_first_round: bool) -> None:
         layout, weights = decode_whole_model(base)
@@ -102,4 +120,4 @@ class ClusterModel:
         if base.edges:
             self.plan.algorithm.receive(self.state, base.edges)
         self.plan.algorithm.observe(self.state, change)
-        self.weights = add_decoded(self.weights, change) if exact is None else exact
+        self._set_weights(add_decoded(self.weights, change) if exact is None else exact)

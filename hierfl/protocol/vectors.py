@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import threading
+from collections.abc import Callable
+from contextlib import suppress
 
 import numpy as np
 
@@ -10,6 +13,9 @@ from hierfl.errors import PayloadError
 from hierfl.numerics.accelerator import is_finite
 
 FLOAT32_LE = np.dtype("<f4")
+
+MIN_THREADED_HASH_COORDINATES = 1 << 18
+"""A smaller model is hashed so quickly that a thread gains too little."""
 
 
 def vector_to_bytes(vector: np.ndarray) -> bytes:
@@ -55,3 +61,21 @@ def is_still_finite(buffers: np.ndarray, before: np.ndarray) -> bool:
 def hash_model(base: np.ndarray) -> str:
     """Return the SHA-256, in hex, of a flat model as little-endian float32."""
     return hashlib.sha256(base.astype(FLOAT32_LE, copy=False).data).hexdigest()
+
+
+def hash_model_during(base: np.ndarray, work: Callable[[], None]) -> str:
+    """Call `work`, and return the `hash_model` of `base`, which `work` must not change.
+
+    A large model is hashed meanwhile in a thread, which has ended when this returns or raises.
+    """
+    hashes: list[str] = []
+    thread = threading.Thread(target=lambda: hashes.append(hash_model(base)), name="hash")
+    if base.size >= MIN_THREADED_HASH_COORDINATES:
+        with suppress(RuntimeError):  # the process may have no more threads
+            thread.start()
+    try:
+        work()
+    finally:
+        if thread.is_alive():
+            thread.join()
+    return hashes[0] if hashes else hash_model(base)

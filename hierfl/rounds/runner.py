@@ -45,7 +45,7 @@ from hierfl.protocol.quantities import (
     decode_quantities,
 )
 from hierfl.protocol.sample_weights import SampleWeights
-from hierfl.protocol.vectors import hash_model
+from hierfl.protocol.vectors import hash_model_during
 from hierfl.rounds.aggregation import ChildResult, ModelUpdate, RoundReports
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory, GroupEvaluation
@@ -463,7 +463,8 @@ class RoundRunner:
         state = self.state
         algorithm = self.plan.algorithm
         # Write first: after a crash, no child may be ahead of the parent's checkpoint.
-        self.write_state(state, self.count_own_traffic(), self._count_own_faults())
+        write = partial(self.write_state, state, self.count_own_traffic(), self._count_own_faults())
+        base_hash = hash_model_during(state.base, write)
         round_ = state.round
         last = Round(state.opening)
 
@@ -483,7 +484,7 @@ class RoundRunner:
             round_,
             complete(state.make_change_base(lr)),
             lambda: complete(state.make_whole_base(lr, algorithm)),
-            hash_model(state.base),
+            base_hash,
             redo,
             max_examples=MAX_CHILD_EXAMPLES,
             sample_weights=self.sample_weights,

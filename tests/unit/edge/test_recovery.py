@@ -1,5 +1,6 @@
 """What an edge's checkpoint brings back, and where it finds its last round's decisions."""
 
+import hashlib
 from dataclasses import replace
 
 import numpy as np
@@ -52,6 +53,24 @@ def test_a_new_process_has_the_model_and_sends_the_same_change(start_edge):
     assert model.weights.tolist() == [2, 1, 4]
     assert model.make_message(evaluate=False) == base
     assert recovery.parent_opening == b"mean gradient"
+
+
+def test_the_hash_follows_each_way_of_replacing_the_base(start_edge):
+    recovery, model, _ = start_edge([1, 2, 3])
+    checkpoint = recovery.make_checkpoint("run", 1)
+    change = model.plan.downlink.encode(np.array([1, -1, 1], np.float32))
+
+    def assert_hash_of(weights):
+        assert model.hash == hashlib.sha256(np.array(weights, "<f4").tobytes()).hexdigest()
+
+    model.hash_during(lambda: None)
+    assert_hash_of([1, 2, 3])
+    model.apply_base(Base(0, change), is_first_round=False)
+    assert_hash_of([2, 1, 4])
+    model.continue_finished_run(Base(0, change, model=np.array([5, 6, 7], "<f4").tobytes()))
+    assert_hash_of([5, 6, 7])
+    recovery.restore_checkpoint(checkpoint, BEFORE)
+    assert_hash_of([1, 2, 3])
 
 
 def test_only_a_new_process_takes_the_checkpoints_counts(start_edge):
