@@ -1,6 +1,6 @@
 """The step of a device that has a machine to itself: with all its cores, and with an SD card.
 
-    python -m benchmarks.device_speed [cores] [card] [demo] [tiny] [--pairs 3]
+    python -m benchmarks.device_speed [cores] [lion] [card] [demo] [tiny] [--pairs 3]
 
 Each row compares two ways in alternating runs, and prints the pair with the median ratio. A step
 includes its share of the round's end. It needs Linux and idle cores.
@@ -61,6 +61,11 @@ ROWS: dict[str, tuple[str, Callable[[], float], Callable[[], float]]] = {
     "cores": (
         "a CNN of 1.7 million parameters with `auto`, beside a plain PyTorch loop",
         partial(measure_step, [*LARGE, AUTO]),
+        measure_plain_step,
+    ),
+    "lion": (
+        "the same with `ef-lion`",
+        partial(measure_step, [*LARGE, AUTO, "algorithm.name=ef-lion"]),
         measure_plain_step,
     ),
     "card": (
