@@ -159,7 +159,7 @@ class ParentConnector:
     stream_bytes: StreamBytes = field(default_factory=StreamBytes)
 
     @property
-    def hello_fields(self) -> dict[str, str]:
+    def hello_fields(self) -> dict[str, Any]:
         """The fields of `Hello` with which the child identifies itself in each call."""
         names = "name", "plan", "common", "token", "federation", "instance"
         return {name: getattr(self, name) for name in names} | self.model_holders
