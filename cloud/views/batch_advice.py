@@ -28,7 +28,7 @@ def format_batch_advice(advice: Mapping[str, Any] | None) -> Iterator[str]:
     yield f"To save about {advice['saved_share']:.0%} of the time, set this under `algorithm`:"
     yield _format_key(advice, "batch_size")
     if "speeds" in advice:
-        yield "Also replace `speeds`, so that simulated times follow the batch as the demo's CNN does:"
+        yield "Also replace `speeds`, so that its times follow the batch as with the demo's CNN:"
         yield _format_key(advice, "speeds")
 
 

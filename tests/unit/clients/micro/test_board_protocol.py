@@ -6,6 +6,7 @@ After a deliberate change, run this file as a script in an empty folder: it prin
 from __future__ import annotations
 
 import re
+import struct
 from collections import ChainMap
 from pathlib import Path
 
@@ -63,6 +64,23 @@ def record_run() -> str:
 
 def test_the_page_has_the_bytes_of_a_run() -> None:
     assert record_run() in PAGE.read_text()
+
+
+def test_a_board_is_asked_for_its_own_batch_size() -> None:
+    Path("rows.csv").write_text("x,y\n" + "1,2\n3,6\n" * 10)
+    sizes = {"*": 3, "b-2": 5}
+    keys = make_topology(Path(), "regression", model="linear", algorithm={"batch_size": sizes})
+    keys["data"] |= {"dataset": {"csv": {"target": "y"}}}
+    config = make_config(keys)
+    for name, size in (("b-1", 3), ("b-2", 5)):
+        board = BoardInProcess(Path())
+        board.request(MessageKind.HELLO, GREETING)
+        data = summarize_board_data(config, board.request)
+        trainer = BoardTrainer(config, board.request, data.facts, data, name)
+        trainer.begin_round("run", 1, BaseSource.WEIGHTS)
+        trainer.compute_ballot(Step(1, name, 1, 1, np.float32(0.125), zeros="plus"))
+        request, _ = board.exchanges[-1]
+        assert struct.unpack_from("<I", request, 6 + 12) == (size,)  # after three floats
 
 
 def test_both_sides_and_the_page_have_the_same_numbers() -> None:

@@ -1,0 +1,180 @@
+"""Runs in memory whose devices have different batch sizes, and the advice in simulated time."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch.nn.functional import cross_entropy, linear
+from torch.utils.data import DataLoader, TensorDataset
+
+from hierfl import Classification
+from hierfl.cloud.views.batch_advice import format_batch_advice
+from tests.federation.memory_runs import ROUNDS, STEPS, model, run
+from tests.federation.test_simulated_costs import time_round
+from tests.system import tiny
+
+EXAMPLES = {"east-0": 40, "east-1": 100, "east-2": 160, "west-0": 200}
+SIZES = {"east-0": 30, "east-1": 3, "east-2": 12, "west-0": 5}
+BY_DEVICE = "algorithm.batch_size={'*': 5, east-*: 12, east-0: 30, east-1: 3}"
+OWN_DATA = ("data.partition.kind=own", f"task={__name__}:RecordingTask")
+
+passes = defaultdict(list)
+loader_sizes = {}
+
+
+class RecordingTask(Classification):
+    """Records the weights and the batch of each pass."""
+
+    def load(self, node):
+        self.name = node.name
+        return super().load(node)
+
+    def loss(self, module, batch):
+        if module.training:
+            weights = {name: value.detach().clone() for name, value in module.named_parameters()}
+            passes[self.name].append((weights, batch))
+        return super().loss(module, batch)
+
+
+def load_own(name, batch_size):
+    loader_sizes[name] = batch_size
+    (inputs, labels), test = tiny.load()
+    count = EXAMPLES.get(name, 10)
+    return DataLoader(TensorDataset(inputs[:count], labels[:count]), batch_size), test
+
+
+def load_common(batch_size):
+    loader_sizes["common"] = batch_size
+    return tiny.load()
+
+
+@pytest.fixture(autouse=True)
+def forget_records():
+    passes.clear()
+    loader_sizes.clear()
+
+
+def run_own(out, *sets):
+    return run(out, *OWN_DATA, f"data.dataset={__name__}:load_own", BY_DEVICE, *sets)
+
+
+@pytest.mark.some(1)
+@pytest.mark.parametrize(
+    "sets",
+    [
+        ["algorithm.name=hier-signsgd", "hosts={both: [east-0, east-1]}"],
+        ["algorithm.name=dc-hier-signsgd"],
+        ["algorithm.name=hier-fedavg", "algorithm.options={local_steps: 2}"],
+        ["algorithm.name=ef-lion", "mobility={probability: 0.5}"],
+        ["algorithm.name=ef-fedavg", "adapt={steps: 2, alone: true}"],
+    ],
+    ids=" ".join,
+)
+def test_each_pass_of_a_device_has_the_devices_size(tmp_path, caplog, sets):
+    run_own(tmp_path, *sets)
+    for name, size in SIZES.items():
+        assert len(passes[name]) >= ROUNDS * STEPS
+        assert {len(batch[0]) for _, batch in passes[name]} == {size}
+        assert loader_sizes[name] == size
+    assert "not used" not in caplog.text
+
+
+def test_a_devices_weight_is_its_samples_and_not_its_batch(tmp_path):
+    """One step of `hier-sgd` against PyTorch, on the minibatches that the devices have drawn."""
+    algorithm = "algorithm={name: hier-sgd, lr: 0.5, momentum: 0, rounds: 1, edge_steps: 1}"
+    run(tmp_path, *OWN_DATA, f"data.dataset={__name__}:load_own", algorithm, BY_DEVICE)
+    weights = passes["east-0"][1][0]
+    first, first_bias, last, last_bias = (value.requires_grad_() for value in weights.values())
+    for name, examples in EXAMPLES.items():
+        _, (inputs, labels) = passes[name][1]  # the first pass is the trial at the start
+        hidden = linear(inputs.flatten(1), first, first_bias).relu()
+        loss = cross_entropy(linear(hidden, last, last_bias), labels)
+        (loss * examples / sum(EXAMPLES.values())).backward()
+    saved = load_file(tmp_path / "model.safetensors")
+    for name, parameter in weights.items():
+        torch.testing.assert_close(saved[name], parameter - 0.5 * parameter.grad)
+
+
+def test_a_common_loader_gets_the_smallest_size(tmp_path):
+    run(tmp_path, f"data.dataset={__name__}:load_common", BY_DEVICE)
+    assert loader_sizes == {"common": 3}
+
+
+def test_equal_sizes_give_the_model_of_the_plain_number(tmp_path):
+    plain = run(tmp_path / "plain", "algorithm.batch_size=9")
+    equal = run(tmp_path / "equal", "algorithm.batch_size={east-*: 9, west-0: 9}")
+    other = run(tmp_path / "other", "algorithm.batch_size={east-*: 9, west-0: 8}")
+    assert model(plain) == model(equal) != model(other)
+
+
+def test_the_clock_and_the_plan_follow_the_batch(tmp_path):
+    result = run(tmp_path, BY_DEVICE, "speeds={'*': 1s + 100ms/sample}")
+    assert time_round(result) == pytest.approx((STEPS * (1 + 3),) * 2, rel=0.01)
+
+
+def test_the_clock_counts_only_the_samples_that_a_device_has(tmp_path):
+    result = run(
+        tmp_path,
+        "algorithm.batch_size=1000",
+        "speeds={'*': 10ms/sample}",
+        "edges=[{name: a, devices: 4}]",
+    )
+    assert result.summary["wall_s"] == pytest.approx(ROUNDS * STEPS * 1.25, rel=0.01)
+
+
+FLEET = ("algorithm.batch_size=32", "edges=[{name: east, devices: 4}, {name: west, devices: 2}]")
+ONE_SLOW = "speeds={'*': 23ms + 0.84ms/sample, east-0: 0.4x, east-3: 3.2x}"
+
+
+def paste_advice(result):
+    """Return the printed lines as `--set` options."""
+    lines = format_batch_advice(result.summary["batch_advice"])
+    keys = [line.strip().replace(": ", "=", 1) for line in lines if line.startswith(" ")]
+    return [f"algorithm.{key}" if key.startswith("batch") else key for key in keys]
+
+
+@pytest.mark.some(3)
+@pytest.mark.parametrize(
+    ("sets", "awaited"),
+    [
+        ([ONE_SLOW], ["east-3"]),
+        (["speeds={'*': 50ms, east-3: 160ms}"], ["east-3"]),
+        (["speeds={'*': 1ms/sample, west-*: 3x}"], ["west-0", "west-1"]),
+        ([ONE_SLOW, "links={nodes: {east-0: {delay: 40ms}}}"], ["east-3"]),
+        ([ONE_SLOW, "algorithm.name=hier-fedavg", "algorithm.options.local_steps=3"], ["east-3"]),
+        (["speeds={'*': 1ms/sample}", "hosts={pair: [west-0, west-1]}"], ["west-0", "west-1"]),
+    ],
+)
+def test_the_pasted_advice_saves_what_it_says(tmp_path, sets, awaited):
+    first = run(tmp_path / "first", *FLEET, *sets)
+    advice = first.summary["batch_advice"]
+    assert advice["awaited"] == awaited
+    second = run(tmp_path / "second", *FLEET, *sets, *paste_advice(first))
+    saved_share = 1 - second.summary["wall_s"] / first.summary["wall_s"]
+    assert saved_share == pytest.approx(advice["saved_share"], abs=0.03)
+    assert "batch_advice" not in second.summary
+
+
+@pytest.mark.some(4)
+@pytest.mark.parametrize(
+    "sets",
+    [
+        ["speeds={'*': 50ms}"],
+        ["speeds={'*': 50ms, east-3: 60ms}"],
+        ["speeds={'*': 50ms}", "links={nodes: {east-3: {delay: 40ms}}}"],
+        [ONE_SLOW, "links={nodes: {west-1: {delay: 100ms}}}"],
+        [ONE_SLOW, "links={nodes: {west: {delay: 500ms}}}"],
+        [ONE_SLOW, "links={device: {up: 1kbit}}"],
+        [ONE_SLOW, "algorithm.batch_size=8"],
+        [ONE_SLOW, "quorum.devices=0.5"],
+        [ONE_SLOW, "algorithm.participation=0.5"],
+        [ONE_SLOW, "algorithm.round_time=1s"],
+        ["speeds={'*': 1ms/sample, east-3: 160ms}"],
+    ],
+    ids=" ".join,
+)
+def test_no_advice_where_other_sizes_would_not_shorten_the_run(tmp_path, sets):
+    assert "batch_advice" not in run(tmp_path, *FLEET, *sets).summary
