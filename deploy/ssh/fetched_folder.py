@@ -74,14 +74,14 @@ class FetchedFolder:
         own_number = int(run.path.name) if run.path.name.isdecimal() else 1
         return self._add_copy(self.path / str(max(own_number, last_number + 1)), source)
 
-    def place_model(self, model: RemoteFolder) -> Path:
-        """Return the folder of the copy of a node's model: under its own name, if that is free."""
-        stamps = (model.stamps[name] for name in (RunFiles.DESCRIPTION, RunFiles.WEIGHTS))
-        source = " ".join([model.path.name, *stamps])
-        for name, copy in self._record.copies.items():
+    def place_model(self, model: RemoteFolder, name: str) -> Path:
+        """Return the folder of the copy of a node's model: under the given name, if it is free."""
+        stamps = (model.stamps[file] for file in (RunFiles.DESCRIPTION, RunFiles.WEIGHTS))
+        source = " ".join([name, *stamps])
+        for path, copy in self._record.copies.items():
             if copy.source == source:
-                return self.path / name
-        folder = self.path / NODES_FOLDER / model.path.name
+                return self.path / path
+        folder = self.path / NODES_FOLDER / name
         return self._add_copy(find_unused_path(folder) if folder.exists() else folder, source)
 
     def _add_copy(self, folder: Path, source: str) -> Path:

@@ -5,23 +5,20 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from hierfl.config import CLOUD
 from hierfl.deploy.ssh.deployment import Deployment
+from hierfl.deploy.ssh.fetched_folder import NODES_FOLDER
+from hierfl.deploy.ssh.lost_models import LostModel, format_start_command, list_lost_models
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.deploy.ssh.survey import HostSurvey, HubRuns, RunFailure
+from hierfl.deploy.ssh.survey import HostSurvey, HubRuns, RunFailure, check_same_federation
 from hierfl.deploy.ssh.unit_state import KILLED_FOR_MEMORY, UnitState
 from hierfl.deploy.ssh.units import list_host_units
-from hierfl.errors import HierflError
+from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
-from hierfl.quoting import format_shell_command
-from hierfl.runs.descent import describe_model, is_lost
 from hierfl.runs.repeated import (
-    find_last_model,
-    find_run_model,
     format_run_history,
     read_kept_evaluation,
     read_summary_or_empty,
@@ -69,7 +66,7 @@ class FederationHealth:
         next_run: which run comes next, and when.
         history: a line for each of the last finished runs.
         warnings: the warnings about the last run's result.
-        kept_models: the `host`, `folder` and `model` of each model that the hub has lost.
+        kept_models: the nodes' models from which the hub's model does not descend.
         nodes: the nodes of the hosts file, and other nodes that the cloud misses.
     """
 
@@ -81,7 +78,7 @@ class FederationHealth:
     next_run: str | None = None
     history: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    kept_models: list[dict[str, str]] = field(default_factory=list)
+    kept_models: list[LostModel] = field(default_factory=list)
     nodes: list[NodeHealth] = field(default_factory=list)
 
     def to_json(self) -> dict[str, Any]:
@@ -93,22 +90,30 @@ def judge_federation(
     deployment: Deployment, answers: Mapping[RemoteShell, HostSurvey | HierflError]
 ) -> FederationHealth:
     """Return the health of a federation, given each host's survey or error."""
+    health = FederationHealth(deployment.config.name)
+    if silent := [remote.name for remote in answers if isinstance(answers[remote], HierflError)]:
+        health.problems.append(f"{join_names(silent)} cannot be asked; see the errors below.")
     surveys = {remote: found for remote, found in answers.items() if isinstance(found, HostSurvey)}
     hub = surveys.get(deployment.hub) if deployment.hub else None
+    for remote, survey in surveys.items():
+        try:
+            if survey.units:
+                check_same_federation(survey.federation, deployment.config)
+        except RunFailed as error:
+            health.problems.append(f"{remote.name}: {error.message}.\n{error.hint}")
+            hub = None if survey is hub else hub
     runs = hub.runs if hub else None
-    health = FederationHealth(deployment.config.name)
-    absences = runs.describe_absent_nodes() if runs else {}
-    if runs and runs.finished and deployment.config.repeat is None:
-        absences = {}  # devices exit after a single run
+    # The hub knows best, since --set or an edit may have changed the topology on this machine.
+    repeats = runs.folders != [runs.outline] if runs and runs.folders else deployment.config.repeat
+    # Devices exit after a single run.
+    absences = runs.describe_absent_nodes() if runs and not runs.is_over else {}
     health.nodes = [*_list_nodes(deployment, surveys, absences)]
-    if silent := [remote.name for remote in answers if remote not in surveys]:
-        health.problems.append(f"{join_names(silent)} cannot be asked; see the errors below.")
-    health.problems += _describe_unit_problems(deployment, health.nodes)
+    health.problems += _describe_unit_problems(deployment, health.nodes, bool(repeats))
     if hub and runs:
         _add_runs(health, deployment, runs, hub.now)
         overdue = runs.describe_absent_nodes(hub.now - RECONNECT_GRACE_S)
         health.problems += _describe_absences(deployment, health.nodes, overdue)
-    health.kept_models = [*_list_kept_models(surveys, runs)]
+    health.kept_models = list_lost_models(surveys, runs)
     health.problems += _describe_kept_models(deployment, health.kept_models)
     return health
 
@@ -126,22 +131,25 @@ def _list_nodes(
         yield NodeHealth(name, None, None, None, {name: absence})
 
 
-def _describe_unit_problems(deployment: Deployment, nodes: list[NodeHealth]) -> Iterator[str]:
+def _describe_unit_problems(
+    deployment: Deployment, nodes: list[NodeHealth], repeats: bool
+) -> Iterator[str]:
     """Yield a problem for each group of nodes that have the same fault."""
     names_by_fault = defaultdict[str, list[str]](list)
     for node in nodes:
-        if node.state and (fault := _describe_unit_fault(deployment, node.state)):
+        may_exit = not repeats and node.name not in deployment.config.tree.children
+        if node.state and (fault := _describe_unit_fault(deployment, node.state, may_exit)):
             names_by_fault[fault].append(node.name)
     for fault, names in names_by_fault.items():
         yield f"{join_names(names)}: {fault}"
 
 
-def _describe_unit_fault(deployment: Deployment, state: UnitState) -> str:
+def _describe_unit_fault(deployment: Deployment, state: UnitState, may_exit: bool) -> str:
     """Return what is wrong with a unit, and the remedy; "" if nothing is wrong."""
     install = deployment.format_command("", "--apply")
     if state.condition == "not installed":
         return f"not installed.\nInstall: {install}"
-    if state.condition == "stopped" or (state.condition == "done" and deployment.config.repeat):
+    if state.condition == "stopped" or (state.condition == "done" and not may_exit):
         return f"stopped.\nStart: {deployment.format_command('start')}"
     if state.condition not in ("restarting", "failed"):
         return ""
@@ -196,6 +204,10 @@ def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, n
         written = pause["written"]
     elif status and runs.unfinished in runs.locked and now - status["written"] > _RUN_SILENCE_S:
         written = status["written"]
+    elif is_cloud_up and cloud and not (pause or runs.locked or runs.is_over):
+        # It neither trains nor waits for a run, as when its certificate is not valid yet.
+        silent_s = min(cloud.age_s, now - runs.changed_at)
+        written = now - silent_s if silent_s > _RUN_SILENCE_S else None
     if written is not None:
         logs = deployment.format_command("logs")
         health.problems.append(
@@ -213,56 +225,31 @@ def _get_state(runs: HubRuns) -> str:
     return "running" if run in runs.locked else "stopped"
 
 
-def read_hub_model(runs: HubRuns) -> dict[str, Any]:
-    """Return the description of the hub's model in use; {} if the hub has no such model."""
-    weights = find_last_model(runs.outline)
-    if weights is None and runs.finished == [runs.outline]:
-        weights = find_run_model(runs.outline)
-    with suppress(OSError, ValueError, TypeError):
-        return dict(json.loads(weights.with_suffix(".json").read_bytes())) if weights else {}
-    return {}
-
-
 def _describe_model_in_use(runs: HubRuns) -> dict[str, Any] | None:
-    weights = find_last_model(runs.outline)
-    run = weights.parent if weights else runs.outline
-    if not (summary := read_summary_or_empty(run)):
+    weights = runs.find_model()
+    if weights is None or not (summary := read_summary_or_empty(weights.parent)):
         return None
+    run = weights.parent
     round_, metrics = read_kept_evaluation(run)
     return {
         "run": runs.get_number(run),
         "round": round_,
         "metrics": metrics,
-        "model_sha256": read_hub_model(runs).get("model_sha256"),
+        "model_sha256": runs.read_model().get("model_sha256"),
         "adaptation": summary.get("adaptation"),
     }
 
 
-def _list_kept_models(
-    surveys: Mapping[RemoteShell, HostSurvey], runs: HubRuns | None
-) -> Iterator[dict[str, str]]:
-    """Yield the nodes' models that the hub's model does not descend from."""
-    hub_model = read_hub_model(runs) if runs else {}
-    # Nodes store a run's model before the hub has finished that run.
-    is_hub_settled = runs is not None and not runs.locked and not (hub_model and runs.unfinished)
-    for remote, survey in surveys.items():
-        for folder, description in survey.models.items():
-            is_candidate = is_hub_settled or not folder.endswith(".model")
-            if is_candidate and is_lost(description, hub_model):
-                yield {"host": remote.name, "folder": folder, "model": describe_model(description)}
-
-
-def _describe_kept_models(deployment: Deployment, kept: list[dict[str, str]]) -> Iterator[str]:
-    copies_by_model = defaultdict[str, list[dict[str, str]]](list)
+def _describe_kept_models(deployment: Deployment, kept: list[LostModel]) -> Iterator[str]:
+    copies_by_model = defaultdict[str, list[LostModel]](list)
     for copy in kept:
-        copies_by_model[copy["model"]].append(copy)
+        copies_by_model[copy.model].append(copy)
     for model, copies in copies_by_model.items():
-        hosts = join_names([*dict.fromkeys(copy["host"] for copy in copies)])
-        folder = copies[0]["folder"]
-        start = format_shell_command("--set", f"start_from=results/nodes/{folder}")
+        hosts = join_names([*dict.fromkeys(copy.host for copy in copies)])
+        start = format_start_command(deployment, f"results/{NODES_FOLDER}/{copies[0].fetched_as}")
         yield (
-            f"The hub does not go on from {model}, which is on {hosts} as {folder}.\n"
+            f"The hub does not go on from {model}, which is on {hosts} as {copies[0].folder}.\n"
             f"Go on from it: {deployment.format_fetch_command()}\n"
-            f"and then: {deployment.format_command('', '--apply')} {start}\n"
+            f"and then: {start}\n"
             f"Or give it up: {deployment.format_command('train', '--accept-loss')}"
         )

@@ -84,17 +84,18 @@ def download_files(
 
     Args:
         remote: the host's shell.
-        writers: by the files' absolute paths. A file that has vanished is left out.
+        writers: by the files' absolute paths.
         scratch: the folder in which the archive waits until it is complete.
 
     Raises:
-        RunFailed: if the connection is lost, or the archive is damaged.
+        RunFailed: if the connection is lost, or the host cannot read a file.
         OSError: if this machine's disk is full.
     """
     by_member = {str(path.relative_to("/")): writer for path, writer in writers.items()}
     names = "".join(f"{name}\0" for name in by_member).encode(errors="surrogateescape")
     # With the code 1, tar says that a file has grown meanwhile, as the metrics of a run do.
-    script = "tar --null --hard-dereference --ignore-failed-read -C / -T - -cf - || [ $? = 1 ]"
+    # Such a file has another stamp by now, so the next fetch copies it again.
+    script = "tar --null --hard-dereference -C / -T - -cf - || [ $? = 1 ]"
     with TemporaryFile(dir=scratch) as archive:
 
         def restart(_: object) -> None:

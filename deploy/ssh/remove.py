@@ -27,6 +27,7 @@ _SENTENCE_BY_KEPT_KIND = {
     "work": "the app's files stay in {}",
     "data": "the data stay in {}",
     "python": "{} stays, because it has this host's `python`",
+    "venv": "{} stays, because hierfl has not made it; pip can uninstall hierfl there",
     "other": "{} stays, because it has data or other files",
     "rest": "{} stays, with data, downloads, privacy ledgers or another federation's runs",
 }

@@ -10,10 +10,7 @@ from typing import Any
 from hierfl.cloud.metrics import figures_text
 from hierfl.deploy.ssh.deployment import Deployment, check_hosts_succeeded, print_host_error
 from hierfl.deploy.ssh.health import FederationHealth, NodeHealth, judge_federation
-from hierfl.deploy.ssh.inventory import InventoryHost
-from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.deploy.ssh.survey import HostSurvey, check_same_federation, survey_host
-from hierfl.deploy.ssh.units import get_cloud_run_folder, list_host_units
+from hierfl.deploy.ssh.survey import survey_deployment
 from hierfl.errors import HierflError
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import parse_adaptation_record
@@ -43,22 +40,6 @@ def show_status(deployment: Deployment, as_json: bool = False) -> bool:
             print_host_error(remote, answer)
     check_hosts_succeeded(answers)
     return not health.problems
-
-
-def survey_deployment(
-    deployment: Deployment, outline: Path
-) -> dict[RemoteShell, HostSurvey | HierflError]:
-    """Return each host's survey or error; the hub's runs get their outline in a local folder."""
-    config = deployment.config
-
-    def survey(remote: RemoteShell, host: InventoryHost) -> HostSurvey:
-        runs = get_cloud_run_folder(config, host) if remote is deployment.hub else ""
-        answer = survey_host(remote, host, list_host_units(config, host), runs, outline)
-        if host.nodes:
-            check_same_federation(answer.federation, config)
-        return answer
-
-    return deployment.query_hosts(survey)
 
 
 def format_health(health: FederationHealth) -> Iterator[str]:

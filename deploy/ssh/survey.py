@@ -15,22 +15,28 @@ import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import yaml
 
 from hierfl.config import Config
+from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.ssh import LineSplitter, RemoteShell
 from hierfl.deploy.ssh.unit_state import UnitState
-from hierfl.deploy.ssh.units import SystemdUnit, get_unit_file_path
-from hierfl.errors import RunFailed
+from hierfl.deploy.ssh.units import (
+    SystemdUnit,
+    get_cloud_run_folder,
+    get_unit_file_path,
+    list_host_units,
+)
+from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.quoting import format_shell_command
 from hierfl.runs.failure import read_failure
-from hierfl.runs.repeated import list_runs
+from hierfl.runs.repeated import find_last_model, find_run_model, list_runs
 from hierfl.runs.status import describe_absent_nodes, parse_status
 
 WATCH_INTERVAL_S = 1.0
@@ -77,11 +83,13 @@ class HubRuns:
         outline: the local outline of that folder. Of many runs it has the last three, the one whose
             model is in use, and the last one that has failed.
         locked: the folders in the outline whose run a process of the cloud is working on.
+        changed_at: when a file in one of the runs was last created or deleted; 0: there is no run.
     """
 
     path: str
     outline: Path
     locked: frozenset[Path]
+    changed_at: float
 
     @property
     def folders(self) -> list[Path]:
@@ -98,6 +106,27 @@ class HubRuns:
     def unfinished(self) -> Path | None:
         """The last run, if it is not finished."""
         return next((run for run in self.folders[-1:] if run not in self.finished), None)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the cloud has no `repeat`, and has finished its only run."""
+        return self.finished == [self.outline]
+
+    def find_model(self) -> Path | None:
+        """Return the weights file of the model in use, in the outline; None if there is none."""
+        return find_run_model(self.outline) if self.is_over else find_last_model(self.outline)
+
+    def locate_model_run(self) -> PurePosixPath | None:
+        """Return the folder on the hub of the run whose model is in use; None if there is none."""
+        weights = self.find_model()
+        return weights and PurePosixPath(self.path, weights.parent.relative_to(self.outline))
+
+    def read_model(self) -> dict[str, Any]:
+        """Return the description of the model in use; {} if the hub has no such model."""
+        weights = self.find_model()
+        with suppress(OSError, ValueError, TypeError):
+            return dict(json.loads(weights.with_suffix(".json").read_bytes())) if weights else {}
+        return {}
 
     def get_number(self, run: Path) -> int | None:
         """Return the number of a run in the outline; None without `repeat`."""
@@ -183,6 +212,18 @@ def survey_host(
     output = bytearray()
     remote.run_as_root(script, sink=output.extend, on_retry=lambda _: output.clear())
     return _parse_survey(output.decode(errors="replace"), units, outline)
+
+
+def survey_deployment(
+    deployment: Deployment, outline: Path
+) -> dict[RemoteShell, HostSurvey | HierflError]:
+    """Return each host's survey or error; the hub's runs get their outline in a local folder."""
+
+    def survey(remote: RemoteShell, host: InventoryHost) -> HostSurvey:
+        runs = get_cloud_run_folder(deployment.config, host) if remote is deployment.hub else ""
+        return survey_host(remote, host, list_host_units(deployment.config, host), runs, outline)
+
+    return deployment.query_hosts(survey)
 
 
 def watch_hub(
@@ -284,7 +325,9 @@ def _parse_survey(output: str, units: Sequence[SystemdUnit], outline: Path | Non
     if outline is not None and lines["runs"]:
         _write_outline(outline, [*lines["read"], *lines["seen"]])
         locked = frozenset(outline / run for run in lines["locked"])
-        runs = HubRuns(lines["runs"][0], outline, locked)
+        runs = HubRuns(
+            lines["runs"][0], outline, locked, max(map(float, lines["changed"]), default=0)
+        )
     return HostSurvey(now, parse_federation_name(lines["federation"]), states, models, runs)
 
 

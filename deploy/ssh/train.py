@@ -121,7 +121,7 @@ def _start_run(hub: _Hub, cloud: UnitState, runs: HubRuns, accept_loss: bool) ->
             f"the cloud on {hub.host.name} has a release of hierfl that keeps to its schedule",
             f"Install this release first: {deployment.format_command('', '--apply')}",
         )
-    starts_over = deployment.config.repeat is None and bool(runs.finished)
+    starts_over = runs.is_over
     if starts_over and deployment.config.app is not None:
         raise ConfigError(
             "app",
@@ -140,9 +140,14 @@ def _start_run(hub: _Hub, cloud: UnitState, runs: HubRuns, accept_loss: bool) ->
     earlier = hub.call(lambda remote, _: remote.run_as_root(script, request.to_json().encode()))
     if starts_over:
         print(f"The last run stays in {earlier.strip()} on {hub.host.name}.", flush=True)
-        # The edges first, or they would tell the devices that the run is over.
-        _restart_nodes(deployment, "edge")
-        _restart_nodes(deployment, "device")
+        try:
+            # The edges first, or they would tell the devices that the run is over.
+            _restart_nodes(deployment, "edge")
+            _restart_nodes(deployment, "device")
+        except BaseException:
+            stop, start = map(deployment.format_command, ("stop", "start"))
+            print(f"Some nodes have not started over. Run {stop}, and {start}", file=sys.stderr)
+            raise
     print(f"A run is requested on {hub.host.name}. Ctrl-C stops only the watching.", flush=True)
 
 

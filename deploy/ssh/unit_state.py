@@ -36,6 +36,7 @@ class UnitState:
         restarts: how often systemd has restarted the node since it was last started by a command.
         exit_code: the exit code of the node's last process; 0 while it runs.
         cause: why a node is restarting or has failed, with its own advice on further lines.
+        age_s: seconds since the node's last process was started; 0 if that is not known.
     """
 
     condition: UnitCondition
@@ -43,6 +44,7 @@ class UnitState:
     restarts: int = 0
     exit_code: int = 0
     cause: str = ""
+    age_s: float = 0.0
 
     @classmethod
     def from_properties(
@@ -65,12 +67,14 @@ class UnitState:
         elif active == "inactive" and "Deployed" not in properties:
             condition = "not installed"
         elif active == "inactive":
-            condition = "stopped" if exit_code else "done"
+            # `hierfl deploy stop` disables a unit, and systemd then forgets its exit code.
+            is_disabled = properties.get("UnitFileState") == "disabled"
+            condition = "stopped" if exit_code or is_disabled else "done"
         elif "auto-restart" in sub_state or (restarts >= MIN_RESTARTS and age_s < stable_after_s):
             condition = "restarting"
         if condition not in ("failed", "restarting"):
             cause = ""
-        return cls(condition, f"{active} ({sub_state})", restarts, exit_code, cause)
+        return cls(condition, f"{active} ({sub_state})", restarts, exit_code, cause, round(age_s))
 
     def describe(self) -> str:
         """Return the state in a few words, with the first line of its cause."""

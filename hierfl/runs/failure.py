@@ -27,7 +27,7 @@ def record_failure(folder: Path) -> Iterator[None]:
         with suppress(OSError):
             file.parent.mkdir(exist_ok=True)
             # The first cause stays: a launcher knows only that its cloud has ended.
-            with file.open("x", encoding="utf-8", errors="replace") as stream:
+            with file.open("x", encoding="utf-8", errors="backslashreplace") as stream:
                 stream.write(f"{_describe_error(error)}\n")
         raise
 

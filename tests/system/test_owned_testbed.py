@@ -95,6 +95,7 @@ def test_from_the_installation_to_the_removal(tmp_path: Path) -> None:
             lab.hierfl("predict", "results", "check.csv", cwd=tmp_path).stdout.count("\n") == rows
         )
         owner.type("report", "results")
+        owner.type("evaluate", "results", "--name", "pump-2", "--data", "check.csv")
         predicted = pi.run(*shlex.split(owner.lines.pop(0).removesuffix(" --follow")))
         readings = (tmp_path / "data/pump-2/readings.csv").read_text()
         assert predicted.stdout.count("\n") == readings.count("\n"), predicted

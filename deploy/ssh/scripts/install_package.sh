@@ -35,6 +35,11 @@ install_all() {
 
 # The input is read before the lock is taken, which a dead connection would hold for hours.
 mkdir -p "$venv"
+# `hierfl deploy remove` must leave a folder that had the owner's files before hierfl came.
+if [ ! -e "$package" ] && [ ! -e "$venv/installed" ] &&
+  [ -n "$(find -H "$venv" -mindepth 1 -maxdepth 1 ! -name 'incoming.*' ! -name lost+found)" ]; then
+  : > "$venv/not-made-by-hierfl"
+fi
 incoming=$(mktemp -d "$venv/incoming.XXXXXX")
 trap 'rm -rf "$incoming"' EXIT
 tar -xpf - -C "$incoming"

@@ -30,7 +30,7 @@ remove_paths() {
     if holds_data "$path"; then
       echo "kept data $path"
     else
-      kib=$((${kib:-0} + $(du -skx "$path" | cut -f 1)))
+      kib=$((${kib:-0} + $(du -sk "$path" | cut -f 1)))
       rm -rf --one-file-system "$path"
     fi
   done
@@ -80,12 +80,20 @@ remove_venv() {
     return 0
     ;;
   esac
-  # The folder itself may be a disk or a home, so only the parts of a venv are removed.
-  cd "$venv"
-  for part in bin etc include lib lib64 man share pyvenv.cfg pip-cache incoming.* package installed; do
-    set -- "$@" "$venv/$part"
+  for path in "$venv"/* "$venv"/.[!.]*; do
+    case ${path##*/} in
+      bin | etc | include | lib | lib64 | man | share | pyvenv.cfg | .gitignore) set -- "$@" "$path" ;;
+      pip-cache | incoming.* | package | installed) set -- "$@" "$path" ;;
+      lost+found) ;;
+      *)
+        # Up to 0.10.0 there was no such mark, but a home or /usr/local has other folders.
+        if [ "$path" = "$venv/not-made-by-hierfl" ] || { [ -d "$path" ] && ! holds_data "$path"; }; then
+          echo "kept venv $venv"
+          return 0
+        fi
+        ;;
+    esac
   done
-  cd /
   remove_paths "$venv" "$@"
   remove_if_empty other "$venv"
 }

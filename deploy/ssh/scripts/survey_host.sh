@@ -15,7 +15,7 @@ cd /
 
 print_unit() {
   properties=$(systemctl show --property=LoadState,ActiveState,SubState,Result,NRestarts \
-    --property=ExecMainStatus,ExecMainStartTimestampMonotonic "$1")
+    --property=ExecMainStatus,ExecMainStartTimestampMonotonic,UnitFileState "$1")
   echo "$properties" | sed "s/^/unit $1 /"
   [ ! -f "$config/started/${1%.service}" ] || echo "unit $1 Deployed=yes"
   if echo "$properties" | grep -qE '^(NRestarts=[1-9]|Result=[^s]|Result=s[^u])'; then
@@ -63,6 +63,7 @@ print_runs() {
     # Before the files: a run that ends meanwhile must not look as if its cloud had died.
     lock=$folder/$run/.lock
     if [ -f "$lock" ] && ! flock --shared --nonblock "$lock" true; then echo "locked $run"; fi
+    stat -c 'changed %Y' "$folder/$run" 2>/dev/null || true
     for name in $read_names; do print_file read "$run/$name" "$folder/$run/$name"; done
     for name in $seen_names; do print_file seen "$run/$name" "$folder/$run/$name"; done
   done

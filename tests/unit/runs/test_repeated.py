@@ -26,7 +26,7 @@ from hierfl.runs.repeated import (
     format_run_history,
 )
 from hierfl.runs.strict_json import REQUIRED_LINKS
-from tests.unit.run_folders import a_run
+from tests.unit.run_folders import a_run, write_run
 
 NOON = datetime(2026, 3, 1, 12).timestamp()
 HOUR = 3600.0
@@ -229,3 +229,10 @@ def test_a_run_that_a_power_cut_has_emptied_gives_no_model(tmp_path):
         a_run(tmp_path, name, done=True)
     (tmp_path / "2/summary.json").write_bytes(b"")
     assert find_last_model(tmp_path) == tmp_path / "1/model.safetensors"
+
+
+def test_the_history_has_the_score_of_the_model_that_was_kept(tmp_path) -> None:
+    run = write_run(tmp_path / "1", [0.9, 0.5])
+    (run / "best.safetensors").touch()
+    (run / "best.json").write_text('{"round": 1, "metrics": {"accuracy": 0.9, "loss": 0.1}}')
+    assert format_run_history(tmp_path)[0].endswith(": accuracy 0.9, loss 0.1")

@@ -200,6 +200,7 @@ def test_a_venv_without_pip_is_completed(host: InventoryHost, tmp_path: Path) ->
     with pytest.raises(RunFailed, match=r"none-1-py3-none-any\.whl"):  # from pip
         apply_desired_state(RemoteShell(host, None), DesiredHostState(CONFIG, host), print, package)
     assert list(venv.glob("lib/python*/site-packages/pip"))
+    assert (venv / "not-made-by-hierfl").exists()
 
 
 def put_program(tmp_path: Path, name: str, text: str) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import load_config
+from hierfl.runs.device_models import choose_device_model
 from hierfl.runs.model_choice import choose_model
 from tests.unit.deploy.ssh.shelf import TREE, describe_model, hash_files, write_file
 from tests.unit.run_folders import write_run
@@ -69,7 +70,9 @@ def test_the_loss_of_the_hub_loses_no_model(shelf, hierfl) -> None:
     shelf.switch_off("hub")
     done = hierfl(*FETCH)
     assert done.code == 0 and "hub: error: cannot be reached" in done.err
-    assert read_models_in_use() == {"c"} and "Nothing is new" in hierfl(*FETCH).out
+    assert read_models_in_use() == {"c"}
+    shelf.switch_off("pi-1")
+    assert "Nothing is new" in hierfl(*FETCH).out and read_models_in_use() == {"c"}
 
     (shelf.folder / "hub/off").unlink()
     shutil.rmtree(shelf.runs)
@@ -93,8 +96,32 @@ def test_an_older_model_of_a_node_does_not_hide_the_last_run(shelf, hierfl) -> N
 def test_a_kept_model_arrives_where_the_advice_says(shelf, hierfl) -> None:
     shelf.finish_run(1, describe_model("a"))
     kept = shelf.store_model("pi-2", "pi-2.kept-z0000000", describe_model("z", "y"))
-    assert hierfl(*FETCH).code == 0
+    late = shelf.store_model("pi-1", "pi-1.model", describe_model("z", "y"))
+    start = "--set start_from=results/nodes/pi-1.kept-z0000000"
+    assert start in hierfl("deploy", "status", "tree.yaml").out
+    assert start.replace("results", "out") in hierfl(*FETCH).out
+    assert hash_files(OUT / "nodes/pi-1.kept-z0000000") == hash_files(late)
     assert hash_files(OUT / "nodes/pi-2.kept-z0000000") == hash_files(kept)
+
+
+def test_a_hub_that_has_started_from_scratch_is_noticed(shelf, hierfl) -> None:
+    shelf.finish_run(2, describe_model("b", "a"))
+    assert "warning" not in hierfl(*FETCH).out
+    shutil.rmtree(shelf.runs)
+    shelf.finish_run(1, describe_model("z"))
+    assert (
+        "that model: hierfl deploy tree.yaml --apply --set start_from=out/2" in hierfl(*FETCH).out
+    )
+
+
+def test_the_devices_own_models_go_with_their_run(shelf, hierfl) -> None:
+    shelf.finish_run(1, describe_model("a"))
+    write_file(shelf.finish_run(2, describe_model("b", "a")) / "config.yaml", TREE + "adapt: {}")
+    own = shelf.store_model("pi-1", "pi-1.model", describe_model("b", "a"))
+    shelf.store_model("pi-2", "pi-2.model", describe_model("a"))
+    assert hierfl(*FETCH, "--set", "adapt={}").code == 0
+    assert hash_files(choose_device_model(OUT, "pi-1").folder) == hash_files(own)
+    assert [path.name for path in OUT.glob("*/checkpoints/*")] == ["pi-1.model"]
 
 
 @pytest.mark.parametrize(
@@ -121,7 +148,7 @@ def test_the_files_of_a_server_app_arrive_without_its_data(shelf, hierfl) -> Non
     app = Path(__file__).parents[4] / "examples/flower-app"
     tree = TREE.replace("model: mlp\ndata: {dataset: digits}", f"app: {{path: {app}}}")
     Path("tree.yaml").write_text(tree)
-    shelf.finish_run(".", describe_model("a"))
+    shelf.begin_run(".", 3)  # it has failed after saving
     for name in ("final model.pt", "data/rows.csv"):
         write_file(shelf.folder / "hub/state/work/cloud" / name, name)
     assert hierfl(*FETCH).code == 0

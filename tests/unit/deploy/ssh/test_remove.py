@@ -83,8 +83,12 @@ def test_data_that_came_with_the_code_stay(hub, hierfl) -> None:
     assert [*hash_files(hub / "config")] == ["code/study/data/hub/rows.csv"]
 
 
-def test_an_environment_that_hierfl_has_not_made_stays(hub, hierfl) -> None:
-    (hub / "venv/installed").unlink()
+@pytest.mark.parametrize("name", ["", "not-made-by-hierfl", ".ssh/authorized_keys"])
+def test_an_environment_that_hierfl_has_not_made_stays(hub, hierfl, name) -> None:
+    if name:
+        write_file(hub / "venv" / name, "")
+    else:
+        (hub / "venv/installed").unlink()
     assert hierfl(*REMOVE).code == 0 and (hub / "venv/lib/torch.so").exists()
 
 

@@ -135,11 +135,11 @@ def test_a_node_may_take_a_while_to_connect_after_a_run(trained, hierfl) -> None
 
 
 def test_devices_may_exit_only_after_a_single_run(shelf, hierfl) -> None:
-    shelf.finish_run(".", {"model_sha256": "a"})
-    shelf.write_status(".", 40, absent={"pi-1": ""})
     shelf.set_unit("pi-1", "hierfl-device@pi-1", ActiveState="inactive", SubState="dead")
     assert "pi-1: stopped.\n  Start: hierfl deploy start tree.yaml" in hierfl(*STATUS).out
     shelf.run_once_only()
+    shelf.finish_run(".", {"model_sha256": "a"})
+    shelf.write_status(".", 40, absent={"pi-1": ""})
     done = hierfl(*STATUS, "--check")
     assert done.code == 0 and "accuracy 90.00% (round 7)" in done.out
 
@@ -149,7 +149,7 @@ def test_a_model_that_the_hub_has_lost_is_named_until_it_goes_on(trained, hierfl
     trained.store_model("pi-1", "pi-1.kept-z0000000", old)
     trained.store_model("pi-2", "pi-2.model", old)
     done = hierfl(*STATUS, "--check")
-    assert done.code == 1 and "model z0000000 (3 runs" in done.out and "pi-1 and pi-2" in done.out
+    assert done.code == 1 and "model z0000000 (3 runs" in done.out and "pi-1, pi-2" in done.out
     assert "tree.yaml --apply --set start_from=results/nodes/pi-1.kept-z0000000" in done.out
     trained.finish_run(2, describe_model("b", "x", "y", "z"))
     assert hierfl(*STATUS, "--check").code == 0
@@ -184,5 +184,23 @@ def test_all_machines_log_in_at_once(shelf, hierfl, monkeypatch) -> None:
 def test_another_federation_is_not_taken_for_this_one(trained, hierfl) -> None:
     write_file(trained.folder / "hub/config/topology.yaml", "name: '101'\n")
     done = hierfl(*STATUS)
-    assert done.code == 1 and "has the federation 101, not site" in done.err
+    assert done.code == 0 and "hub: this machine has the federation 101, not site" in done.out
     assert "accuracy" not in done.out
+
+
+def test_a_stopped_single_run_is_not_well(shelf, hierfl) -> None:
+    shelf.run_once_only()
+    shelf.begin_run(".", 12)
+    shelf.set_unit("hub", "hierfl-cloud", ActiveState="inactive")
+    shelf.set_unit("pi-1", "hierfl-device@pi-1", ActiveState="inactive", UnitFileState="disabled")
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 1 and "- cloud, pi-1: stopped." in done.out
+
+
+def test_a_cloud_that_neither_trains_nor_waits_is_not_well(shelf, hierfl) -> None:
+    run = shelf.finish_run(1, describe_model("a"))
+    write_program(shelf.folder / "hub/bin/cut", "echo 9000.5")  # its uptime
+    shelf.set_unit("hub", "hierfl-cloud", ExecMainStartTimestampMonotonic=1)
+    assert hierfl(*STATUS, "--check").code == 0
+    os.utime(run, (1, 1))
+    assert "The cloud has not responded since" in hierfl(*STATUS).out

@@ -138,3 +138,9 @@ def test_a_flower_app_is_followed_but_not_started_over(shelf, play, hierfl) -> N
     assert done.code == 0 and "The run is finished. accuracy 50.00%" in done.out
     done = hierfl(*TRAIN)
     assert done.code == 2 and "the Flower app's run is finished" in done.err
+
+
+def test_the_hub_and_not_the_local_topology_says_whether_runs_repeat(trained, play, hierfl) -> None:
+    trained.run_once_only()
+    play(lambda: trained.finish_run(2, describe_model("b", "a")))
+    assert hierfl(*TRAIN).code == 0 and (trained.runs / "1/summary.json").exists()

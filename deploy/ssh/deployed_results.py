@@ -1,0 +1,88 @@
+"""Selects the runs and models on a deployment's machines that `hierfl deploy fetch` brings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from hierfl.deploy.ssh.deployment import Deployment
+from hierfl.deploy.ssh.lost_models import list_lost_models
+from hierfl.deploy.ssh.remote_results import RemoteFolder, list_remote_results
+from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.deploy.ssh.survey import HostSurvey, survey_deployment
+from hierfl.errors import HierflError
+from hierfl.file_names import RunFiles
+
+_RESULT_FILES = (RunFiles.SUMMARY, RunFiles.LATEST_WEIGHTS, RunFiles.BEST_WEIGHTS)
+
+
+class DeployedResults:
+    """What is worth fetching from a deployment's machines, which the constructor asks.
+
+    Attributes:
+        errors: of the hosts that could not be asked.
+        hub: the shell of the cloud's host.
+        runs: the hub's runs that have a result, oldest first.
+        has_hub_model: whether one of these runs is finished.
+        app_files: the files that a ServerApp has saved in the last of these runs, or None.
+        device_models: the devices' own models that go with the hub's model in use.
+        device_models_run: the path on the hub of the run that has that model.
+        node_models: the models that the hub lacks, each with the name of its copy.
+    """
+
+    def __init__(self, deployment: Deployment) -> None:
+        config = deployment.config
+        self.hub = deployment.hub
+        with TemporaryDirectory() as folder:
+            answers = survey_deployment(deployment, Path(folder, "runs"))
+            surveys = {
+                key: found for key, found in answers.items() if isinstance(found, HostSurvey)
+            }
+            hub_runs = surveys[self.hub].runs if self.hub in surveys else None
+            lost = list_lost_models(surveys, hub_runs)
+            hub_model = hub_runs.read_model() if hub_runs else {}
+            self.device_models_run = hub_runs.locate_model_run() if hub_runs else None
+        listed = deployment.query_hosts(partial(list_remote_results, config=config), surveys)
+        listings = {remote: found for remote, found in listed.items() if isinstance(found, list)}
+        self.errors = {
+            remote: found
+            for remote, found in (*answers.items(), *listed.items())
+            if isinstance(found, HierflError)
+        }
+        self._select_runs(listings.get(self.hub, []) if self.hub else [])
+        self.device_models: list[tuple[RemoteShell, RemoteFolder]] = []
+        self.node_models: list[tuple[RemoteShell, RemoteFolder, str]] = []
+        lost_names = {(model.host, model.folder): model.fetched_as for model in lost}
+        has_own_models = config.has_device_models or config.adapt is not None
+        for remote, folders in listings.items():
+            for model in filter(_is_whole_model, folders):
+                name = model.path.name
+                sha256 = surveys[remote].models.get(name, {}).get("model_sha256")
+                is_in_use = model.path.suffix == ".model"
+                is_device = model.path.stem not in config.tree.children
+                lost_name = lost_names.get((remote.name, name))
+                if lost_name or not (is_in_use and self.has_hub_model):
+                    self.node_models.append((remote, model, lost_name or name))
+                elif has_own_models and is_device and sha256 == hub_model.get("model_sha256"):
+                    self.device_models.append((remote, model))
+
+    def _select_runs(self, folders: Sequence[RemoteFolder]) -> None:
+        begun = [run for run in folders if run.kind == "run" and RunFiles.CONFIG in run.stamps]
+        app_folders = (folder for folder in folders if folder.kind == "app" and folder.stamps)
+        self.app_files = next(app_folders, None) if begun else None
+        self.runs = [
+            run
+            for run in begun
+            if not run.stamps.keys().isdisjoint(_RESULT_FILES)
+            or (self.app_files and run is begun[-1])
+        ]
+        self.has_hub_model = any(RunFiles.SUMMARY in run.stamps for run in self.runs)
+
+
+def _is_whole_model(folder: RemoteFolder) -> bool:
+    return folder.kind == "model" and folder.stamps.keys() >= {
+        RunFiles.WEIGHTS,
+        RunFiles.DESCRIPTION,
+    }

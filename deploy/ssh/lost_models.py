@@ -1,0 +1,54 @@
+"""Finds the models on a deployment's machines from which the hub's model does not descend."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from hierfl.deploy.ssh.deployment import Deployment
+from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.deploy.ssh.survey import HostSurvey, HubRuns
+from hierfl.runs.descent import TracedModel, is_lost
+from hierfl.runs.kept_models import KEPT
+
+
+@dataclass(frozen=True)
+class LostModel:
+    """A node's model that no run goes on from.
+
+    Attributes:
+        host: the node's host.
+        folder: the name of the model's folder there.
+        model: a few words on the model.
+        fetched_as: the name of its copy among the nodes' models that `deploy fetch` brings.
+    """
+
+    host: str
+    folder: str
+    model: str
+    fetched_as: str
+
+
+def list_lost_models(
+    surveys: Mapping[RemoteShell, HostSurvey], runs: HubRuns | None
+) -> list[LostModel]:
+    """Return the lost models in the hosts' surveys; `runs` is None if the hub has not answered."""
+    hub_model = runs.read_model() if runs else {}
+    # Nodes store a run's model before the hub has finished that run.
+    is_hub_settled = runs is not None and not runs.locked and not (hub_model and runs.unfinished)
+    lost = []
+    for remote, survey in surveys.items():
+        for folder, description in survey.models.items():
+            node, _, kind = folder.rpartition(".")
+            is_in_use = kind == "model"
+            if (is_hub_settled or not is_in_use) and is_lost(description, hub_model):
+                model = TracedModel.from_description(description)
+                # The node gives its model this name as soon as it gets the hub's.
+                fetched_as = f"{node}.{KEPT}-{model.id}" if is_in_use and hub_model else folder
+                lost.append(LostModel(remote.name, folder, model.describe(), fetched_as))
+    return lost
+
+
+def format_start_command(deployment: Deployment, start: object) -> str:
+    """Return the command that lets the hub go on from a fetched model."""
+    return deployment.format_command("", "--apply", "--set", f"start_from={start}")
