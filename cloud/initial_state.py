@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from hierfl.algorithms.outvoted_classes import describe_outvoted_children
@@ -220,7 +221,7 @@ class CloudInitialState:
         # A resumed run has its base in the checkpoints. With `repeat`, it must still find out
         # whether it can be compared with the last model.
         needs_former = config.repeat and config.start_from and config.start_from.exists()
-        descent = open_run_descent(config, out, is_resumed=bool(resumed_run))
+        open_descent = partial(open_run_descent, config, out, is_resumed=bool(resumed_run))
         if resumed_run and not needs_former:
             config = config.model_copy(update={"start_from": None})
         data = separate_cloud_task(config, data)
@@ -244,7 +245,7 @@ class CloudInitialState:
             for warning in record_resumed_code(config, out):
                 log.warning("%s", warning)
         initial = cls(data.task, model, plan, test, checkpoints, run, faults, common, former)
-        initial = initial.with_descent(descent)
+        initial = initial.with_descent(open_descent(is_start_unfit=start.is_start_unfit))
         if config.data.is_own:
             if stored is not None:
                 enrolled = load_data_findings(enrolment_store.join_run(run))

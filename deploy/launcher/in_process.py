@@ -272,7 +272,9 @@ def run_with_loaded_data(
         former=former,
         warnings=warnings,
         class_skew=findings.class_skew,
-        descent=open_run_descent(config, out, is_resumed=False),
+        descent=open_run_descent(
+            config, out, is_resumed=False, is_start_unfit=start.is_start_unfit
+        ),
     )
     read_energy = None if simulation is None else simulation.energy.summarize_energy
     app = make_server_app(config, initial, out, view, read_energy)

@@ -27,7 +27,7 @@ from hierfl.quoting import escape_unprintable, quote_shell_path
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.descent import Fate, TracedModel
 from hierfl.runs.earlier_results import link_or_copy
-from hierfl.runs.kept_models import trace_model_folder
+from hierfl.runs.kept_models import mark_as_copy, trace_model_folder
 from hierfl.runs.repeated import find_last_model, find_run_model, list_runs
 from hierfl.units import format_bytes, format_count
 
@@ -66,6 +66,8 @@ def fetch_results(deployment: Deployment, out: Path) -> None:
             if isinstance(download, HierflError):
                 print_host_error(remote, download)
         check_hosts_succeeded(downloads)
+        for copy in copies:
+            mark_as_copy(copy)
         rescued = None if results.has_hub_model else _choose_node_model(out)
         _replace_common_model(out, rescued)
     lines = [*_describe_copies(fetched, copies), *_suggest_commands(deployment, out, rescued)]
@@ -117,7 +119,7 @@ def _choose_node_model(out: Path) -> Path | None:
     ]
 
     def rank(copy: Path) -> tuple[int, float]:
-        return models[copy].history.runs, (copy / RunFiles.DESCRIPTION).stat().st_mtime
+        return models[copy].history.runs, (copy / RunFiles.WEIGHTS).stat().st_mtime
 
     return max(candidates, key=rank, default=None)
 

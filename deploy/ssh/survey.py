@@ -119,7 +119,9 @@ class HubRuns:
     def locate_model_run(self) -> PurePosixPath | None:
         """Return the folder on the hub of the run whose model is in use; None if there is none."""
         weights = self.find_model()
-        return weights and PurePosixPath(self.path, weights.parent.relative_to(self.outline))
+        if weights is None:
+            return None
+        return PurePosixPath(self.path, weights.parent.relative_to(self.outline))
 
     def read_model(self) -> dict[str, Any]:
         """Return the description of the model in use; {} if the hub has no such model."""

@@ -265,7 +265,7 @@ def select_deploy_command(arguments: Sequence[str]) -> list[str]:
 
 def _split_arguments(arguments: Sequence[str]) -> tuple[list[str], list[list[str]]]:
     """Return the words that are no options, and each option with its value."""
-    words = []
+    words: list[str] = []
     options = []
     remaining = iter(arguments)
     for word in remaining:

@@ -17,6 +17,7 @@ from typing import Unpack
 
 import grpc
 
+from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.option_groups import shorten_fingerprint
 from hierfl.errors import LinkError, RunFailed
 from hierfl.link import frames
@@ -90,7 +91,7 @@ class LinkGrid(BaseGrid, StreamHandler):
         self._abort_reason = ""
         self._throttle = LogThrottle()
         self._make_welcome: Callable[..., bytes] = lambda **fields: b""
-        self._common_fits_frame = True
+        self._devices_common: str | None = None
         self._methods: dict[str, grpc.RpcMethodHandler] = {}
         self._continues_runs = False
         self._is_review_queued = False
@@ -134,7 +135,10 @@ class LinkGrid(BaseGrid, StreamHandler):
         run = run or uuid.uuid4().hex
         common = shorten_fingerprint(common, MAX_CALL_BYTES // 2)  # a probe's verdict has it too
         welcome_bytes = len(model) + len(common) + frames.GREETING_RESERVE_BYTES
-        self._common_fits_frame = not common or welcome_bytes <= max_frame
+        if common and welcome_bytes > max_frame:
+            # A device reads only the descent. An edge has no model, and no limit that follows it.
+            descent = EnvironmentFingerprint.from_text(common).descent
+            self._devices_common = EnvironmentFingerprint(descent=descent).to_text()
         self._make_welcome = partial(
             frames.encode_welcome, run=run, model=model, max_frame=max_frame, common=common
         )
@@ -333,9 +337,8 @@ class LinkGrid(BaseGrid, StreamHandler):
     def welcome(self, child: ChildRecord, hello: pb.Hello, outbox: FrameOutbox) -> None:
         asks_usage = self.roster.usage.is_open
         replaced = {"run": hello.run} if self._continues_runs and hello.run else {}
-        if hello.model and not self._common_fits_frame:
-            # Only edges read the field. They have no model, and so no limit that depends on it.
-            replaced["common"] = ""
+        if hello.model and self._devices_common is not None:
+            replaced["common"] = self._devices_common
         outbox.put_nowait(
             self._make_welcome(
                 node_id=child.node_id,

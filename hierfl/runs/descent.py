@@ -53,6 +53,9 @@ class Descent:
         left: the ids of the cloud's own models that it has left to go on from `start_from`.
         loss_accepted_at: `--accept-loss` has given up the other models of runs before this time.
         is_upgraded: whether the first runs were of a release that did not record their start.
+        start: the id of the last model that the cloud has taken from `start_from`, or has tried.
+        start_origin: the id of the first ancestor of that model.
+        is_copy: whether the model is a copy that a node has kept aside, or that was rescued.
     """
 
     ancestors: TupleOf[StrictText] = ()
@@ -62,6 +65,9 @@ class Descent:
     left: TupleOf[StrictText] = ()
     loss_accepted_at: Timestamp = 0.0
     is_upgraded: bool = False
+    start: StrictText = ""
+    start_origin: StrictText = ""
+    is_copy: bool = False
 
     @classmethod
     def from_json(cls, value: object) -> Descent | None:
@@ -132,6 +138,11 @@ class TracedModel:
         """The model's descent or, if that is unknown, the descent of a first run."""
         return self.descent or Descent()
 
+    @property
+    def origin(self) -> str:
+        """The id of the model's first ancestor or, if it has none, its own id."""
+        return next(iter(self.history.ancestors), self.id)
+
     def judge(self, older: TracedModel) -> Fate:
         """Return what it means for an older model if this model takes its place."""
         if older.id and older.id in (self.id, *self.history.ancestors):
@@ -148,6 +159,8 @@ class TracedModel:
         """Return whether an older model has the same first ancestor, and a place in the gap."""
         ours = self.history
         theirs = older.history
+        if theirs.is_copy:  # it was judged while its place was known
+            return False
         place = theirs.omitted + len(theirs.ancestors)
         return 0 < place <= ours.omitted and theirs.ancestors[:1] == ours.ancestors[:1]
 

@@ -11,6 +11,7 @@ import logging
 import re
 import shutil
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from hierfl.file_names import RunFiles
@@ -56,8 +57,7 @@ def keep_model(folder: Path, model: TracedModel, fate: Fate) -> None:
     try:
         shutil.rmtree(partial, ignore_errors=True)
         shutil.copytree(folder, partial, copy_function=link_or_copy)
-        if model.descent is None:
-            _add_empty_descent(find_common_model(partial) / RunFiles.DESCRIPTION)
+        mark_as_copy(partial)
         replace_folder(copy, partial)
     finally:
         shutil.rmtree(partial, ignore_errors=True)
@@ -68,10 +68,18 @@ def keep_model(folder: Path, model: TracedModel, fate: Fate) -> None:
     _delete_surplus_copies(folder, copy)
 
 
-def _add_empty_descent(file: Path) -> None:
-    """Mark a model of an earlier release, so that any cloud takes it; see `is_new_start`."""
-    description = json.loads(file.read_bytes()) | make_descent_entry(Descent())
-    replace_file(file, json.dumps(description, indent=2).encode() + b"\n")
+def mark_as_copy(folder: Path) -> None:
+    """Mark a model folder of repeated runs, so that any cloud takes it; see `is_new_start`.
+
+    Raises:
+        OSError: if the folder cannot be written to.
+    """
+    model = trace_model_folder(folder)
+    if model.is_repeated and not model.history.is_copy:
+        file = find_common_model(folder) / RunFiles.DESCRIPTION
+        entry = make_descent_entry(replace(model.history, is_copy=True))
+        description = json.loads(file.read_bytes()) | entry
+        replace_file(file, json.dumps(description, indent=2).encode() + b"\n")
 
 
 def _delete_surplus_copies(folder: Path, newest: Path) -> None:

@@ -25,7 +25,8 @@ def is_new_start(start: Path, last: Path) -> bool:
     """Return whether a cloud with runs of its own shall go on from `start_from` instead.
 
     It does so once for a model of repeated runs that its last model does not descend from. Any
-    other model, such as a pretrained one, starts only the first run.
+    other model, such as a pretrained one, starts only the first run. So does a folder whose own
+    federation goes on training: of that family, only a copy that a node has kept is taken again.
 
     Args:
         start: the weights file of `start_from`.
@@ -34,6 +35,10 @@ def is_new_start(start: Path, last: Path) -> bool:
     given = TracedModel.from_weights(start)
     own = TracedModel.from_weights(last)
     if not (given.id and given.is_repeated and start.is_file()):
+        return False
+    if given.id == own.history.start:
+        return False
+    if given.origin == own.history.start_origin and not given.history.is_copy:
         return False
     # Releases up to 0.10.0 have not recorded whether their first run began with that model.
     if given.descent is None and (own.descent is None or own.descent.is_upgraded):
@@ -47,7 +52,7 @@ def has_other_start(run: Path, start: Path) -> bool:
     """Return whether an unfinished run has begun with another model than the weights `start`."""
     descent = read_run_descent(run)
     model_id = TracedModel.from_weights(start).id
-    return bool(descent and model_id and model_id not in descent.ancestors)
+    return bool(descent and model_id and model_id not in (*descent.ancestors, descent.start))
 
 
 def read_run_descent(run: Path) -> Descent | None:
@@ -58,13 +63,16 @@ def read_run_descent(run: Path) -> Descent | None:
         return None
 
 
-def open_run_descent(config: Config, out: Path, is_resumed: bool) -> Descent | None:
+def open_run_descent(
+    config: Config, out: Path, is_resumed: bool, is_start_unfit: bool = False
+) -> Descent | None:
     """Return the descent of the run in `out`, and store it there; None without `repeat`.
 
     Args:
         config: the run's configuration, whose `start_from` is the run's first model.
         out: the run folder, which exists.
         is_resumed: whether the first model comes from checkpoints; `start_from` may have changed.
+        is_start_unfit: whether the run begins from scratch, because `start_from` has not fitted.
 
     Raises:
         HierflError: if the file cannot be written.
@@ -75,7 +83,10 @@ def open_run_descent(config: Config, out: Path, is_resumed: bool) -> Descent | N
         return stored
     start = None if config.start_from is None else resolve_model_file(config.start_from)
     others = [run for run in list_runs(out.parent) if run != out] if out.name.isdecimal() else []
-    return _save_descent(out, _derive_descent(start, others))
+    descent = _derive_descent(start, others)
+    if is_start_unfit:  # the nodes must keep all their models, and the start is not tried again
+        descent = replace(descent, ancestors=(), omitted=0, runs=1, left=())
+    return _save_descent(out, descent)
 
 
 def accept_loss_of_models(out: Path, descent: Descent) -> Descent:
@@ -98,15 +109,14 @@ def _derive_descent(start: Path | None, runs: list[Path]) -> Descent:
     history = parent.history
     last = find_last_model(runs[0].parent) if runs else None
     continued: list[Path] = []
-    is_upgraded = history.is_upgraded
     if start and last and last.parent in runs and start.parent.resolve() == last.parent.resolve():
         # The later runs have failed or were worse. Earlier releases have left only their folders.
         continued = runs if parent.descent is None else runs[runs.index(last.parent) :]
-        is_upgraded |= parent.descent is None
     ancestors = _list_unique([*history.ancestors, *_list_model_ids(continued), parent.id])
     left = _list_unique([*history.left, *_list_model_ids(runs if last and not continued else [])])
     surplus = max(0, len(ancestors) - MAX_ANCESTORS)
     recent = filter(None, map(read_run_descent, continued))
+    is_untraced = not history.began_at  # the parent is of a release up to 0.10.0
     earlier_runs = history.runs if parent.is_repeated else 0
     return Descent(
         ancestors=(*ancestors[:1], *ancestors[1 + surplus :]),
@@ -115,7 +125,9 @@ def _derive_descent(start: Path | None, runs: list[Path]) -> Descent:
         began_at=time.time(),
         left=tuple(model_id for model_id in left if model_id not in ancestors)[-MAX_LEFT_MODELS:],
         loss_accepted_at=max(descent.loss_accepted_at for descent in (history, *recent)),
-        is_upgraded=is_upgraded,
+        is_upgraded=history.is_upgraded or (is_untraced and bool(continued or history.is_copy)),
+        start=history.start if continued else parent.id,
+        start_origin=history.start_origin if continued else parent.origin,
     )
 
 

@@ -123,3 +123,11 @@ def test_a_late_child_can_send_a_long_summary_during_the_run() -> None:
         enrolment.publish_summary(b"all facts", lambda child, summary: "")
         client = EnrolmentClient(grid.open(max_frame=MAX_FRAME), "pi", patience=LIMIT_S)
         assert client.enrol(bytes(1 << 20)) == b"all facts"
+
+
+def test_a_device_gets_the_descent_of_a_fingerprint_that_is_too_long() -> None:
+    common = replace(make_fingerprint(3000), descent={"runs": 2}).to_text()
+    with LinkGrid("127.0.0.1:0", ["pi"]) as grid:
+        address = grid.open(model="model", max_frame=MAX_FRAME, common=common)
+        with RawChild(address, hello("pi", model="model")) as child:
+            assert child.welcomed().common == '{"descent":{"runs":2}}'

@@ -312,7 +312,9 @@ def prepare_initial_model(
             model = build_flat_model(config, data.task, facts)
             doubt = f"the training starts from scratch, as the data have changed: {error.message}"
             log.warning("%s", doubt)
-            initial = InitialModel(model, facts, error.message, doubts=(doubt,))
+            initial = InitialModel(
+                model, facts, error.message, doubts=(doubt,), is_start_unfit=True
+            )
     move_model_and_task(initial.model, data.task, select_compute_device(config, CLOUD), data.data)
     useful_threads = count_useful_threads(config, initial.model.module, initial.facts)
     initial.model.threads = choose_threads(config, CLOUD, useful_threads)

@@ -94,6 +94,7 @@ class InitialModel:
             the former predictions; None: there are none, or they are not needed.
         is_scaling_matched: false if the weights were trained with another scaling than in `facts`.
         doubts: the warnings about the result that were logged while the model was built.
+        is_start_unfit: whether the model is new, because `start_from` has not fitted.
     """
 
     model: FlatModel
@@ -102,6 +103,7 @@ class InitialModel:
     former_facts: Facts | None = None
     is_scaling_matched: bool = True
     doubts: tuple[str, ...] = ()
+    is_start_unfit: bool = False
 
 
 @dataclass(frozen=True)

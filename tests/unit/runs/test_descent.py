@@ -17,7 +17,7 @@ from hierfl.config.run_folders import find_last_model
 from hierfl.errors import HierflError, PayloadError
 from hierfl.runs import model_folder, run_descent
 from hierfl.runs.descent import make_descent_entry
-from hierfl.runs.kept_models import MAX_COPIES, review_held_models
+from hierfl.runs.kept_models import MAX_COPIES, mark_as_copy, review_held_models
 from hierfl.runs.repeated import NextRun
 from hierfl.runs.run_descent import accept_loss_of_models, open_run_descent
 from hierfl.telemetry.progress import (
@@ -35,13 +35,13 @@ def plan(hub, start=None):
     return NextRun.from_config(CONFIG.model_copy(update={"start_from": start}), hub)
 
 
-def train(hub, start=None, nights=1, *, accept_loss=False, is_worse=False, is_old=False):
+def train(hub, start=None, nights=1, *, accept_loss=False, is_worse=False, is_old=False, fits=True):
     """Write the folders of some runs as a cloud does, or one of 0.10.0; return the last folder."""
     for _ in range(nights):
         planned = plan(hub, start)
         run = planned.folder
         run.mkdir(parents=True, exist_ok=True)
-        descent = None if is_old else open_run_descent(planned.config, run, is_resumed=False)
+        descent = None if is_old else open_run_descent(planned.config, run, False, not fits)
         if accept_loss:
             descent = accept_loss_of_models(run, descent)
         weights = safetensors.numpy.save({"w": np.array([next(_numbers)], np.float32)})
@@ -120,6 +120,43 @@ def test_a_lost_model_stays_and_the_hub_goes_on_from_it_once(hub, node, loss, is
     assert {*map(read_weights, list_copies(node, "retired"))} == {precious, left}
     planned = plan(hub, start)
     assert planned.config.start_from == last / "model.safetensors" and planned.schedule is not None
+
+
+def test_a_run_from_scratch_after_an_unfit_start_replaces_no_model(hub, node):
+    store(node, last := train(hub, nights=2))
+    store(node, train(hub, fits=False))
+    (kept,) = list_copies(node)
+    assert read_weights(kept) == read_weights(last)
+    store(node, train(hub, kept, fits=False))
+    assert kept.exists() and plan(hub, kept).schedule is not None  # no runs back to back
+
+
+def test_a_start_that_goes_on_training_is_taken_only_once(hub):
+    pilot = train(hub.with_name("pilot")).parent
+    last = train(hub, pilot, nights=2)
+    train(pilot, nights=2)
+    assert plan(hub, pilot).config.start_from == last / "model.safetensors"
+
+
+def test_a_kept_model_outlasts_the_list_of_ancestors(hub, node, monkeypatch):
+    monkeypatch.setattr(run_descent, "MAX_ANCESTORS", 4)
+    backup = shutil.copytree(train(hub, nights=2).parent, hub.with_name("backup"))
+    store(node, train(hub))
+    for _ in range(9):
+        store(node, train(backup))
+    (kept,) = list_copies(node)
+    start = shutil.copytree(kept, hub.with_name("copy"))
+    assert plan(backup, start).schedule is None
+    last = train(backup, start, nights=9)
+    assert plan(backup, start).config.start_from == last / "model.safetensors"
+
+
+def test_an_old_start_in_the_topology_does_not_undo_a_recovery(hub, node):
+    first = train(hub.with_name("first"), is_old=True)
+    store(node, train(hub.with_name("lost"), first, nights=3, is_old=True))
+    mark_as_copy(node)
+    last = train(hub, node, nights=2)
+    assert plan(hub, first).config.start_from == last / "model.safetensors"
 
 
 def test_a_stale_start_from_does_not_hide_the_next_loss(hub, node):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import load_config
+from hierfl.runs.descent import TracedModel
 from hierfl.runs.device_models import choose_device_model
 from hierfl.runs.model_choice import choose_model
 from tests.unit.deploy.ssh.shelf import TREE, describe_model, hash_files, write_file
@@ -100,8 +101,10 @@ def test_a_kept_model_arrives_where_the_advice_says(shelf, hierfl) -> None:
     start = "--set start_from=results/nodes/pi-1.kept-z0000000"
     assert start in hierfl("deploy", "status", "tree.yaml").out
     assert start.replace("results", "out") in hierfl(*FETCH).out
-    assert hash_files(OUT / "nodes/pi-1.kept-z0000000") == hash_files(late)
-    assert hash_files(OUT / "nodes/pi-2.kept-z0000000") == hash_files(kept)
+    for name, source in (("pi-1", late), ("pi-2", kept)):
+        weights = OUT / f"nodes/{name}.kept-z0000000/model.safetensors"
+        assert weights.read_bytes() == (source / "model.safetensors").read_bytes()
+        assert TracedModel.from_weights(weights).history.is_copy
 
 
 def test_a_hub_that_has_started_from_scratch_is_noticed(shelf, hierfl) -> None:
