@@ -34,13 +34,13 @@ CASES = build_covering_array()
 
 QUICK_CHOICES = (
     "container=gzip missing=linear balance=on personal=on keep_best=on adapt=on minimums=on "
-    "participation=on privacy=secure-sum algorithm=ef-lion",
+    "participation=on privacy=secure-sum algorithm=ef-lion batch_sizes=on",
     "task=regression window=on forecast=on standardize=device repeat=on regions=on quorum=on "
     "round_time=on strategy=on",
     "task=reconstruction alarms=on partition=unbalanced evaluate_at=cloud overlap=on channel=on",
     "reader=npz encoder=on start_from=on mobility=on selection=on threads=on",
     "privacy=shared-noise balance=on",
-    "resume=on joining=on failover=on strategy=on",
+    "resume=on joining=on failover=on strategy=on batch_sizes=on",
 )
 QUICK_CASES = [make_plain_case(parse_choices(text)) for text in QUICK_CHOICES]
 """A few cases in which each feature appears; `make test` runs those without processes."""

@@ -60,7 +60,7 @@ def test_a_fast_device_with_a_slow_link_gets_no_larger_batch():
 
 def test_a_slow_link_and_a_busy_machine_are_no_slow_device():
     assert advise([0.05] * 4, link_s=[0.01, 0.01, 0.01, 0.07]) is None
-    assert advise([0.05] * 4, wall_s=MIXED_S[1:] + [0.05]) is None
+    assert advise([0.05] * 4, wall_s=[*MIXED_S[1:], 0.05]) is None
 
 
 @pytest.mark.parametrize(("cores", "is_advised"), [(2, False), (4, True)])
