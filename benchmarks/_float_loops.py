@@ -64,6 +64,7 @@ class PlainProblem:
     def compute_gradient(self, devices: Sequence[torch.Tensor]) -> torch.Tensor:
         """Return `gradient`: the mean over a minibatch of each device, weighted by its samples."""
         size = self.config.algorithm.batch_size
+        assert isinstance(size, int), "these loops have one batch size for all devices"
         drawn = [
             own[torch.randint(len(own), (size,), generator=self._generator)] for own in devices
         ]
