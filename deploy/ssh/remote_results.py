@@ -12,9 +12,9 @@ from typing import IO
 from hierfl.config import CLOUD, Config
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.scripts import build_script_call
+from hierfl.deploy.ssh.sent_paths import is_inside_folder
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.survey import check_same_federation, parse_federation_name
-from hierfl.deploy.ssh.trials.archives import is_inside_folder
 from hierfl.deploy.ssh.units import get_cloud_run_folder, get_unit_file_path
 from hierfl.errors import RunFailed
 

@@ -8,6 +8,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 
 from hierfl.config import CLOUD
+from hierfl.deploy.ssh.sent_paths import is_inside_folder
 from hierfl.errors import RunFailed
 from hierfl.file_names import RunFiles
 
@@ -69,9 +70,3 @@ def _choose_local_name(path: str) -> str:
     if name in LOCAL_FILES or not is_inside_folder(name):
         return ""
     return FETCHED_SUMMARY if name == RunFiles.SUMMARY else name
-
-
-def is_inside_folder(name: str) -> bool:
-    """Return whether a relative path stays inside its folder, also on Windows."""
-    parts = name.replace("\\", "/").split("/")
-    return not {"", ".", ".."} & {*parts} and not any(Path(part).drive for part in parts)
