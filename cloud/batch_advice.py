@@ -63,21 +63,21 @@ def advise_on_batch_sizes(
         expected_s = max(expected_s, _estimate_cpu_s(processes, sizes, recent))
     slowest = max(processes, key=lambda work: work.compute_s + work.other_s)
     saved_s = (slowest.compute_s + slowest.other_s - expected_s) * summary.rounds
-    faster_s = [work.compute_s for work in processes if work.estimate_time_factor(sizes) > 1]
+    faster_s = [work.step_s for work in processes if work.estimate_time_factor(sizes) > 1]
     if saved_s <= MIN_SAVED_SHARE * summary.wall_s or not faster_s:
         return None
     usual_s = median_low(faster_s)
-    if slowest.compute_s < MIN_TIME_RATIO * usual_s:  # it is late because of its link
+    if slowest.step_s < MIN_TIME_RATIO * usual_s:  # it is late for its link, or has more steps
         return None
     awaited = [
         work
-        for work in sorted(processes, key=lambda work: -work.compute_s)
-        if work.estimate_time_factor(sizes) < 1 and work.compute_s >= MIN_TIME_RATIO * usual_s
+        for work in sorted(processes, key=lambda work: -work.step_s)
+        if work.estimate_time_factor(sizes) < 1 and work.step_s >= MIN_TIME_RATIO * usual_s
     ]
     present = {name: config.algorithm.batch_size_of(name) for name in config.tree.devices}
     advice = {
         "awaited": [name for work in awaited for name in work.batch_sizes],
-        "time_ratio": round(awaited[0].compute_s / usual_s, 1),
+        "time_ratio": round(awaited[0].step_s / usual_s, 1),
         "saved_share": round(min(saved_s / summary.wall_s, 1.0), 2),
         "batch_size": _name_exceptions(present | sizes),
     }
@@ -145,6 +145,7 @@ def _list_measured_work(config: Config, recent: RecentWork) -> list[ProcessWork]
             sizes,
             compute_s=sum(steps[name] * step_s[name] for name in sizes),
             other_s=max(other_s[name] for name in sizes),
+            steps=sum(steps[name] for name in sizes),
         )
         for sizes in _group_by_process(config, devices)
     ]
@@ -178,6 +179,7 @@ def _list_simulated_work(config: Config, local_steps: int, summary: Summary) -> 
             sizes,
             compute_s=sum(steps[name] * local_steps * gradient_s[name] for name in sizes),
             other_s=max(other_s[name] for name in sizes),
+            steps=sum(steps[name] for name in sizes),
             fixed_samples=max(_count_fixed_samples(config, name) for name in sizes),
         )
         for sizes in _group_by_process(config, devices)
