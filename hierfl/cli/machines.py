@@ -154,7 +154,7 @@ def compose(
         str | None,
         typer.Option(
             metavar="CIDR",
-            help="Take the addresses of the nodes' networks from this range: 10.200.0.0/16.",
+            help="Take the addresses of the nodes' networks from this private IPv4 range.",
         ),
     ] = None,
 ) -> None:

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from hierfl import Classification
 from hierfl.cloud.views.batch_advice import format_batch_advice
 from tests.federation.memory_runs import ROUNDS, STEPS, model, run
-from tests.federation.test_simulated_costs import time_round
+from tests.federation.round_times import time_round
 from tests.system import tiny
 
 EXAMPLES = {"east-0": 40, "east-1": 100, "east-2": 160, "west-0": 200}

@@ -8,25 +8,13 @@ from itertools import product
 import pytest
 
 from hierfl.config import load_config
-from hierfl.planning.plan import collect_config_notes, make_plan, resolve_config
+from hierfl.planning.plan import collect_config_notes, resolve_config
 from hierfl.planning.simulation_notes import describe_plan_gaps
-from hierfl.preflight.cost import estimate_cost
-from hierfl.preflight.cost_command import read_scenario
-from hierfl.preflight.describe import build_configured_model
 from tests.federation.memory_runs import ROUNDS, STEPS, run
+from tests.federation.round_times import time_round
 
 SLOW = pytest.mark.slow
 TREE = ("model={mlp: {hidden: [256]}}", "edges=[{name: a, devices: 3}, {name: b, devices: 3}]")
-
-
-def time_round(result):
-    """Return a round's seconds by the simulated clock, and by `hierfl plan`."""
-    config = result.config
-    model = build_configured_model(config)
-    plan = make_plan(config, model.layout, model.buffer_layout.d)
-    scenario = read_scenario(config, None, None, None, None, None, None)
-    *_, before, last = result.axis("time")
-    return last - before, estimate_cost(config, plan, scenario).round_s
 
 
 def count_wire_bits(sizes, acknowledged):

@@ -106,19 +106,21 @@ class VirtualThread:
     """A `threading.Thread` in the process that starts it."""
 
     ident = None
+    _is_started = False
 
     def __init__(self, target: Callable[..., object], args: Iterable[Any] = (), **_: Any) -> None:
         self._function = lambda: target(*args)
         self._ended = threading.Event()
 
     def start(self) -> None:
+        self._is_started = True
         SYSTEM.scheduler.start_thread(SYSTEM.scheduler.process, self._run)
 
     def join(self, timeout: float | None = None) -> None:
         self._ended.wait(timeout)
 
     def is_alive(self) -> bool:
-        return not self._ended.is_set()
+        return self._is_started and not self._ended.is_set()
 
     def _run(self) -> None:
         try:

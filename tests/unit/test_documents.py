@@ -185,7 +185,9 @@ def commands(text: str) -> Iterator[str]:
 def check(line: str) -> None:
     """Fail unless the command of a line exists, with all its options."""
     command: click.Command = COMMANDS
-    words = iter(shlex.split(line.partition(" #")[0])[1:])
+    words = shlex.split(line.partition(" #")[0])[1:]
+    if " ".join(words[:2]) in COMMANDS.commands:  # an action of `deploy`
+        words[:2] = [" ".join(words[:2])]
     for word in words:
         if isinstance(command, click.Group) and not word.startswith("-"):
             assert word in command.commands, line

@@ -268,9 +268,10 @@ def test_a_reader_that_does_not_read_holds_up_nobody(tmp_path: Path) -> None:
 def test_earlier_runs_of_a_federation_that_goes_on_are_events(tmp_path: Path) -> None:
     summary = finished().summary.to_json()
     for name, accuracy in {"1": 0.5, "2": 0.75}.items():
+        metrics = summary["metrics"] | {"accuracy": accuracy}
         (tmp_path / name).mkdir()
         (tmp_path / name / "config.yaml").write_text("")
-        (tmp_path / name / "summary.json").write_text(json.dumps(summary | {"accuracy": accuracy}))
+        (tmp_path / name / "summary.json").write_text(json.dumps(summary | {"metrics": metrics}))
     (tmp_path / "3").mkdir()
     config = CONFIG.model_copy(update={"repeat": Repeat(every="24h")})
     with page(tmp_path / "3", config=config) as (url, _):
