@@ -31,7 +31,15 @@ from benchmarks.time_to_score.links import measure_echo
 from benchmarks.time_to_score.real_runs import RealRunner, start_process_manager
 from benchmarks.time_to_score.recipes import FEDAVG_ALGORITHMS, FLOWER
 from benchmarks.time_to_score.search import FIRST_SETTINGS, tune
-from benchmarks.time_to_score.study import CELLS, LION, Method, Study, list_methods, list_real_runs
+from benchmarks.time_to_score.study import (
+    CELLS,
+    LION,
+    UNTUNED_CELL,
+    Study,
+    list_methods,
+    list_real_runs,
+    list_searches,
+)
 from hierfl.learning.runtime.torch_settings import configure_torch
 
 STAGES = ("check", "tune", "train", "real", "report")
@@ -72,7 +80,7 @@ def check_links_and_clock(study: Study) -> None:
 def tune_algorithms(algorithms: list[str], out: Path) -> None:
     """Search the settings of some algorithms, cell by cell."""
     for cell, algorithm in product(CELLS, algorithms):
-        if Method(algorithm, "tuned") in list_methods(cell):
+        if algorithm in list_searches(cell):
             tune(algorithm, cell, out)
 
 
@@ -104,7 +112,7 @@ def print_report(out: Path) -> None:
             curves[method] = [study.measure_curve(recipe, cell, seed) for seed in SEEDS]
         print(report.format_cell(study, cell, curves), report.format_ratios(curves), sep="\n\n")
         print(report.format_searches(cell, out), end="\n\n")
-        if cell.link == "wifi":
+        if cell.link == "wifi" and cell != UNTUNED_CELL:
             curves_by_cell[cell] = curves
     print(report.format_real_runs(study))
     report.draw_curves(curves_by_cell, out / "time-to-score.png")

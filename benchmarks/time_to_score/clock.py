@@ -26,8 +26,8 @@ from hierfl.planning.plan import LinkPayloadSizes, make_plan
 ENVELOPE_BYTES = 40
 """What a message has beside its payload."""
 
-EXCHANGE_WORK_S = 0.007
-"""What the nodes compute in an exchange beside gradients: ballots, the decision and gRPC."""
+EXCHANGE_WORK_S = 0.013
+"""The time of an exchange beside gradients and the link, as in short real runs on a 2 GHz Xeon."""
 
 ROUND_WORK_S = 0.04
 """The same for the end of hierfl's round: reports, the average and checkpoints."""

@@ -31,6 +31,12 @@ FLEETS = {"equal": (0.05, 0.05, 0.05, 0.05), "mixed": (0.02, 0.05, 0.05, 0.16)}
 SPLITS = {
     "dir": "{kind: dirichlet, alpha: 0.3, within: edge}",
     "iid": "{kind: iid}",
+    "dir_all": "{kind: dirichlet, alpha: 0.3}",
+}
+SPLIT_TITLES = {
+    "dir": "Dirichlet 0.3 within each edge",
+    "iid": "IID",
+    "dir_all": "Dirichlet 0.3 across all devices",
 }
 
 
@@ -53,8 +59,13 @@ class Cell(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The cell's name in files and tables."""
+        """The cell's name in files."""
         return "-".join(self)
+
+    @property
+    def title(self) -> str:
+        """The cell's heading in tables and charts."""
+        return f"{SPLIT_TITLES[self.split]}, {self.fleet} devices"
 
     @property
     def usual_gradient_s(self) -> tuple[float, ...]:

@@ -17,8 +17,8 @@ from benchmarks.time_to_score.study import (
     LION,
     Method,
     Study,
-    list_methods,
     list_real_runs,
+    list_searches,
 )
 from hierfl.experiments.table_formats import format_markdown_table
 
@@ -36,16 +36,18 @@ CHART_COLOURS = {
 
 
 def format_times(curves: Sequence[Curve]) -> str:
-    """Return the mean and range of the seconds to the target, or how many seeds have missed it.
+    """Return the mean and range of the seconds to the target, or each seed's if one misses it.
 
-    A mean of only the seeds that reach the target would flatter the method.
+    A mean of only the seeds that reach the target would flatter the method. A miss has its best
+    accuracy in brackets.
     """
     seconds = [curve.find_cost(TARGET_ACCURACY)[0] for curve in curves]
-    if misses := seconds.count(math.inf):
-        accuracy = fmean(curve.accuracy[-1] for curve in curves)
-        end = fmean(curve.seconds[-1] for curve in curves)
-        return f"{misses} missed: {accuracy:.1%} after {end:.0f}"
-    return f"{fmean(seconds):.1f} ({min(seconds):.1f} to {max(seconds):.1f})"
+    if math.inf not in seconds:
+        return f"{fmean(seconds):.1f} ({min(seconds):.1f} to {max(seconds):.1f})"
+    return ", ".join(
+        f"{time:.1f}" if time < math.inf else f"missed ({max(curve.accuracy):.1%})"
+        for time, curve in zip(seconds, curves, strict=True)
+    )
 
 
 def format_cell(study: Study, cell: Cell, curves_by_method: CellCurves) -> str:
@@ -61,7 +63,12 @@ def format_cell(study: Study, cell: Cell, curves_by_method: CellCurves) -> str:
             [method.name, times, f"{accuracy:.1%}", f"{megabytes:.2f}", str(real_runs), recipe]
         )
     target = f"{TARGET_ACCURACY:.0%}"
-    header = [cell.name, f"s to {target}", f"at {FIXED_TIME_S:g} s", f"MB to {target}"]
+    header = [
+        f"{cell.title}, {cell.link}",
+        f"s to {target}",
+        f"at {FIXED_TIME_S:g} s",
+        f"a device's MB to {target}",
+    ]
     return format_markdown_table([*header, "real runs", "settings"], rows)
 
 
@@ -71,7 +78,7 @@ def format_ratios(curves_by_method: CellCurves) -> str:
         method: fmean(curve.find_cost(TARGET_ACCURACY)[0] for curve in curves)
         for method, curves in curves_by_method.items()
     }
-    fedavg_s = min(seconds[method] for method in BASELINES)
+    fedavg_s = min(seconds[method] for method in BASELINES if method in seconds)
     lines = [f"{LION.name}: {seconds[LION] / fedavg_s:.2f} of FedAvg's time"]
     if advised_s := seconds.get(ADVISED_LION):
         shares = f"{advised_s / fedavg_s:.2f} of FedAvg's time, {advised_s / seconds[LION]:.2f}"
@@ -82,11 +89,10 @@ def format_ratios(curves_by_method: CellCurves) -> str:
 def format_searches(cell: Cell, out: Path) -> str:
     """Return each search's number of trials, and how many neighbours of its best are untried."""
     lines = []
-    for method in list_methods(cell):
-        if method.variant == "tuned":
-            search = tune(method.algorithm, cell, out)
-            counts = f"{len(search.ranks)} trials, {len(search.untried)} neighbours untried"
-            lines.append(f"{method.algorithm}: {counts}")
+    for algorithm in list_searches(cell):
+        search = tune(algorithm, cell, out)
+        counts = f"{len(search.ranks)} trials, {len(search.untried)} neighbours untried"
+        lines.append(f"{algorithm}: {counts}")
     return "\n".join(lines)
 
 
@@ -132,8 +138,7 @@ def draw_curves(curves_by_cell: Mapping[Cell, CellCurves], file: Path) -> None:
                 panel.plot(curve.seconds, percent, style, color=colour, linewidth=1)
                 lines_by_name[method.name] = panel.plot([], [], color=colour)[0]
         panel.axhline(100 * TARGET_ACCURACY, color="black", linestyle=":")
-        data = "IID" if cell.split == "iid" else "Dirichlet 0.3"
-        panel.set(title=f"{data}, {cell.fleet} devices", xlim=(0, 70), ylim=(76, 89))
+        panel.set(title=cell.title, xlim=(0, 70), ylim=(76, 89))
         panel.set(xlabel="seconds", ylabel="test accuracy, %")
     figure.legend(lines_by_name.values(), lines_by_name.keys(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=90)

@@ -20,8 +20,8 @@ from benchmarks.time_to_score.conditions import (
     compute_gradient_s,
     fit_batch,
 )
-from benchmarks.time_to_score.recipes import FEDAVG_ALGORITHMS, FLOWER, Recipe
-from benchmarks.time_to_score.training import list_scored_rounds, load_scorer, train_recipe
+from benchmarks.time_to_score.recipes import FLOWER, Recipe
+from benchmarks.time_to_score.training import load_scorer, train_recipe
 from hierfl.errors import RunFailed
 
 SCHEDULE_FACTOR = math.sqrt(2)
@@ -30,6 +30,7 @@ SGD_LR_FACTORS = (50, 100)
 """The rates at which SGD is tried, as multiples of Adam's."""
 
 GRADIENTS_PER_ROUND = 15
+MAX_SCORED_ROUNDS = 48
 
 
 class Settings(NamedTuple):
@@ -112,12 +113,15 @@ def list_neighbours(settings: Settings, cell: Cell) -> Iterator[list[Settings]]:
     if settings.algorithm == FLOWER and cell.fleet == "mixed":
         others = {"steps", "both"} - {settings.balance}  # `hier-fedavg` has tried `batches`
         yield [change(balance=balance) for balance in sorted(others)]
+    steps = (settings.local_steps // 2, settings.local_steps * 2) if settings.optimizer else ()
+    other_steps = [change(local_steps=count) for count in steps if count]
+    if cell.link != FIRST_CELL.link:  # the link matters most for these, and there are few trials
+        yield other_steps
     yield [change(lr=settings.lr * 2), change(lr=settings.lr / 2)]
     factors = (1 / SCHEDULE_FACTOR, SCHEDULE_FACTOR)
     yield [change(seconds=scale_schedule(settings.seconds, factor)) for factor in factors]
-    if settings.optimizer:
-        steps = (settings.local_steps // 2, settings.local_steps * 2)
-        yield [change(local_steps=count) for count in steps if count]
+    if cell.link == FIRST_CELL.link:
+        yield other_steps
     yield [change(batch=batch) for batch in (settings.batch * 2, settings.batch // 2) if batch]
     if settings.optimizer:
         at = MOMENTA.index(settings.momentum)
@@ -158,10 +162,21 @@ def descend(
         best = min(best, candidate, key=ranks.__getitem__)
 
 
+def list_scored_rounds(recipe: Recipe) -> list[int]:
+    """Return all rounds of FedAvg; of other methods, whose rounds are short, only some late ones.
+
+    >>> tuple(list_scored_rounds(Recipe(name, rounds=6)) for name in (FLOWER, "ef-lion"))
+    ([1, 2, 3, 4, 5, 6], [2, 3, 4, 5, 6])
+    """
+    rounds = recipe.rounds
+    if recipe.is_fedavg:
+        return [*range(1, rounds + 1)]
+    return sorted(range(rounds, (rounds - 1) // 3, -math.ceil(rounds / MAX_SCORED_ROUNDS)))
+
+
 def measure_trial(recipe: Recipe, split: str) -> Result:
     """Train until `TUNING_ACCURACY`; return that round or None, and the best held-out score."""
-    # A run that is good within a third of its schedule loses to a shorter schedule anyway.
-    scored = [round_ for round_ in list_scored_rounds(recipe.rounds) if 3 * round_ >= recipe.rounds]
+    scored = list_scored_rounds(recipe)
     scores: dict[int, float] = {}
 
     def score_model(round_: int, weights: np.ndarray) -> bool:
@@ -198,7 +213,11 @@ def tune(algorithm: str, cell: Cell, out: Path) -> SearchResult:
 
 def count_trials(algorithm: str, cell: Cell) -> int:
     """Return the most trials of a search. FedAvg, which has the most settings, gets the most."""
-    fedavg, others = {FIRST_CELL: (32, 8), Cell("dir", "mixed"): (12, 4)}.get(cell, (6, 3))
+    if cell.link != FIRST_CELL.link:
+        return 5
+    if cell.split != FIRST_CELL.split:
+        return 6
+    fedavg, others = (32, 8) if cell == FIRST_CELL else (12, 4)
     # With equal devices, `hier-fedavg` repeats Flower's search, and so needs no training.
     if algorithm == FLOWER or (algorithm == "hier-fedavg" and cell.fleet == "equal"):
         return fedavg
@@ -210,12 +229,9 @@ def _guess_first_settings(algorithm: str, cell: Cell, out: Path) -> Settings:
     steps_factor = 1.0
     if cell.link != "wifi":
         best = tune(algorithm, cell._replace(link="wifi"), out).best
-        if cell.link == "cable":
-            time_factor = 1 / SCHEDULE_FACTOR
-            steps_factor = 1 / 4
-        else:
-            time_factor = SCHEDULE_FACTOR if algorithm == "ef-fedavg" else 4
-            steps_factor = 4 if algorithm in FEDAVG_ALGORITHMS else 2
+        time_factor, steps_factor = (
+            (1 / 2, 1 / 4) if cell.link == "cable" else (2 * SCHEDULE_FACTOR, 4)
+        )
     elif cell.split != FIRST_CELL.split:
         best = tune(algorithm, cell._replace(split=FIRST_CELL.split), out).best
         time_factor = 1 / SCHEDULE_FACTOR

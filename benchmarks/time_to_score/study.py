@@ -16,7 +16,6 @@ from benchmarks.time_to_score.conditions import (
     FIXED_TIME_S,
     FLEETS,
     LINKS,
-    SPLITS,
     TARGET_ACCURACY,
     Cell,
 )
@@ -24,10 +23,14 @@ from benchmarks.time_to_score.curves import Curve
 from benchmarks.time_to_score.real_runs import RealRunner
 from benchmarks.time_to_score.recipes import FLOWER, Recipe
 from benchmarks.time_to_score.search import FIRST_CELL, FIRST_SETTINGS, make_recipe, tune
-from benchmarks.time_to_score.training import list_scored_rounds, load_scorer, train_recipe
+from benchmarks.time_to_score.training import load_scorer, train_recipe
+
+UNTUNED_CELL = Cell("dir_all", "equal")
+"""It has no search of its own, and takes the recipes of `FIRST_CELL`."""
 
 CELLS = (
-    *(Cell(split, fleet) for split, fleet in product(SPLITS, FLEETS)),
+    *(Cell(split, fleet) for split, fleet in product(("dir", "iid"), FLEETS)),
+    UNTUNED_CELL,
     *(FIRST_CELL._replace(link=link) for link in LINKS if link != FIRST_CELL.link),
 )
 """In the order of their importance."""
@@ -65,11 +68,21 @@ METHODS = (
 
 
 def list_methods(cell: Cell) -> list[Method]:
-    """Return a cell's methods. Equal devices get no advice, and some searches are not worth it."""
+    """Return a cell's methods. To save time, hierfl's are tuned only in the two main cells."""
+    if cell == UNTUNED_CELL:
+        return [BASELINES[0], LION]
     left_out = {ADVISED_LION} if cell.fleet == "equal" else {Method("hier-signsgd", "tuned")}
-    if cell.link != "wifi":
-        left_out |= {Method("ef-lion", "tuned"), Method("hier-signsgd", "tuned")}
+    if (cell.split, cell.link) != (FIRST_CELL.split, FIRST_CELL.link):
+        left_out |= {method for method in METHODS if method.variant == "tuned"}
+        # With equal devices, `hier-fedavg` shares the trials and trainings of Flower's.
+        left_out -= {*BASELINES} if cell.fleet == "equal" else {BASELINES[0]}
     return [method for method in METHODS if method not in left_out]
+
+
+def list_searches(cell: Cell) -> list[str]:
+    """Return the algorithms that are tuned for a cell."""
+    methods = [] if cell == UNTUNED_CELL else list_methods(cell)
+    return [method.algorithm for method in methods if method.variant == "tuned"]
 
 
 def list_real_runs() -> Iterator[tuple[Method, Cell]]:
@@ -103,6 +116,7 @@ class Study:
     def choose_recipe(self, method: Method, cell: Cell) -> Recipe:
         """Return a method's recipe for all seeds."""
         if method.variant == "tuned":
+            cell = FIRST_CELL if cell == UNTUNED_CELL else cell
             return make_recipe(tune(method.algorithm, cell, self._out).best, cell)
         recipe = make_default_recipe(method.algorithm)
         if method == ADVISED_LION:
@@ -134,7 +148,7 @@ class Study:
 
     def measure_learning(self, recipe: Recipe, split: str, seed: int) -> Result:
         """Return the scored `rounds` of a run, and the test `accuracy` after them."""
-        scores = _TestScores(recipe, seed)
+        scores = _TestScores(seed)
         cells = [cell for cell in CELLS if cell.split == split]
         fastest = min(cells, key=lambda cell: simulate_rounds(recipe, cell, recipe.rounds))
 
@@ -157,7 +171,7 @@ class Study:
         def run_until(last_round: int) -> Result:
             assert self._runner is not None
             result = self._runner.run_on_time(recipe, cell, seed, last_round)
-            scores = _TestScores(recipe, seed)
+            scores = _TestScores(seed)
             for round_ in range(1, last_round + 1):
                 scores.add_model(round_, self._runner.load_model(round_))
             return result | scores.result | {"recipe": recipe.describe()}
@@ -198,15 +212,14 @@ class Study:
 
 
 class _TestScores:
-    """Collects the test accuracy after the rounds that are scored."""
+    """Collects the test accuracy after each round."""
 
-    def __init__(self, recipe: Recipe, seed: int) -> None:
-        self._scored = list_scored_rounds(recipe.rounds)
+    def __init__(self, seed: int) -> None:
         self._seed = seed
         self.result: Result = {"rounds": [], "accuracy": []}
 
     def add_model(self, round_: int, weights: np.ndarray) -> None:
-        if round_ in self._scored:
+        if round_:
             scorer = load_scorer(self._seed, is_test=True)
             self.result["rounds"].append(round_)
             self.result["accuracy"].append(scorer.compute_accuracy(weights))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -27,20 +26,10 @@ from hierfl.learning.training.setup import build_flat_model, prepare_evaluation_
 from hierfl.learning.training.shared_data import make_shared_data_trainers
 from hierfl.link.memory_grid import MemoryGrid
 
-MAX_SCORED_ROUNDS = 48
 SCORING_BATCH = 500
 
 ModelObserver = Callable[[int, np.ndarray], bool]
 """Gets a round and the weights after it, float32[d], and returns whether the run should stop."""
-
-
-def list_scored_rounds(rounds: int) -> list[int]:
-    """Return evenly spaced rounds, which include the last.
-
-    >>> list_scored_rounds(3), list_scored_rounds(101)[:2]
-    ([1, 2, 3], [2, 5])
-    """
-    return sorted(range(rounds, 0, -math.ceil(rounds / MAX_SCORED_ROUNDS)))
 
 
 class Scorer:

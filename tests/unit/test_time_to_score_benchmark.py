@@ -1,6 +1,9 @@
 """The parts of `benchmarks.time_to_score` that decide its figures."""
 
 import math
+import subprocess
+import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,7 +13,6 @@ from benchmarks.time_to_score import search
 from benchmarks.time_to_score.clock import simulate_exchange, simulate_ideal_round
 from benchmarks.time_to_score.conditions import Cell, Link, compute_gradient_s
 from benchmarks.time_to_score.curves import Curve
-from benchmarks.time_to_score.links import measure_echo
 from benchmarks.time_to_score.real_runs import is_on_time
 from benchmarks.time_to_score.recipes import FLOWER, Recipe, make_config
 from benchmarks.time_to_score.report import format_times
@@ -31,8 +33,13 @@ def test_an_idle_channel_lets_no_burst_pass():
 
 
 def test_a_small_echo_is_never_earlier_than_the_link_allows():
+    # In a new process, since `select` fails on the high descriptors of a long test session.
+    code = "from benchmarks.time_to_score.links import Link, measure_echo\n"
+    code += "print(measure_echo(Link(8e4, 0.02), 100, repeats=1))"
+    root = Path(__file__).parents[2]
+    seconds = subprocess.check_output([sys.executable, "-c", code], cwd=root, timeout=120)
     # Load can only delay the echo, so this bound holds on every machine.
-    assert measure_echo(Link(8e4, 0.02), 100, repeats=1) > 0.02 + 2 * 100 * 8 / 8e4
+    assert float(seconds) > 0.02 + 2 * 100 * 8 / 8e4
 
 
 def test_large_messages_share_the_channel_until_their_end():
@@ -71,7 +78,7 @@ def test_a_curve_gives_its_first_crossing_and_its_latest_model():
 def test_a_seed_that_misses_the_target_is_not_left_out():
     reached = Curve([10], [1], [0.9], is_real=True)
     assert format_times([reached, reached._replace(seconds=[20])]) == "15.0 (10.0 to 20.0)"
-    assert format_times([reached, reached._replace(accuracy=[0.7])]) == "1 missed: 80.0% after 10"
+    assert format_times([reached, reached._replace(accuracy=[0.7])]) == "10.0, missed (70.0%)"
 
 
 def test_late_devices_or_links_invalidate_a_run():
