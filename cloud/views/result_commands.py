@@ -9,6 +9,8 @@ from pathlib import Path
 from hierfl.config import CLOUD, Config
 from hierfl.file_names import NodeFiles
 from hierfl.process.compose_origin import ORIGIN_VARIABLE, ComposeOrigin, make_copy_name
+from hierfl.process.program import is_deployed_service
+from hierfl.process.service_advice import FETCH_COMMAND
 from hierfl.quoting import format_bash_command, quote_shell_path
 
 _DEVICE_MODEL = NodeFiles(Path("/state"), "DEVICE").model
@@ -35,7 +37,9 @@ def format_predict_command(run: Path, config: Config | None, has_own_models: boo
 
 
 def suggest_copying_results(run: Path) -> Iterator[str]:
-    """Yield a line on how to copy a run folder out of Compose's volume; elsewhere, nothing."""
+    """Yield a line on how to copy a run folder from a hub or a Compose volume; else nothing."""
+    if is_deployed_service():
+        yield f"These paths are on the hub. To bring the results to your computer: {FETCH_COMMAND}"
     if ORIGIN_VARIABLE in os.environ:
         prefix = ComposeOrigin.from_environment().get_container_prefix(run)
         copy = ["docker", "cp", f"{prefix}-{CLOUD}:{run}", make_copy_name(prefix)]
