@@ -158,7 +158,7 @@ def _describe_absence(gone: Sequence[ChildPresence], parent: str, logs: Path) ->
     has_reached_parent = all(child.state != "missing" for child in gone)
     if is_deployed_service():  # systemd starts the nodes, and the reader is on another machine
         place = "" if has_reached_parent else f"not connected to {parent}; "
-        return f"{names} ({place}see `hierfl deploy status` and `hierfl deploy logs`)"
+        return f"{names} ({place}see `hierfl deploy logs TOPOLOGY`)"
     if has_reached_parent:
         return f"{names} (correct this, and start {'it' if len(gone) == 1 else 'them'} again)"
     remedy = (

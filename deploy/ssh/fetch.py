@@ -47,9 +47,7 @@ def fetch_results(deployment: Deployment, out: Path) -> None:
     for remote, error in results.errors.items():
         print_host_error(remote, error)
     if not (results.runs or results.node_models):
-        check_hosts_succeeded({remote: results.errors.get(remote) for remote in deployment.hosts})
-        train = deployment.format_command("train")
-        raise RunFailed("no machine has a result yet", f"Start a run, or follow it: {train}")
+        raise _explain_missing_results(deployment, out, has_errors=bool(results.errors))
     with open_fetched_folder(out, deployment.config) as fetched:
         former_weights = find_last_model(out)
         writers = defaultdict[RemoteShell, FileWriters](dict)
@@ -70,15 +68,27 @@ def fetch_results(deployment: Deployment, out: Path) -> None:
             mark_as_copy(copy)
         rescued = None if results.has_hub_model else _choose_node_model(out)
         _replace_common_model(out, rescued)
-    lines = [*_describe_copies(fetched, copies), *_suggest_commands(deployment, out, rescued)]
-    if results.has_hub_model:
-        older = [former_weights.parent] if former_weights else []
-        lines += _warn_of_lost_models(deployment, out, [*copies, *older])
+    older = [*copies, former_weights.parent] if former_weights else copies
+    warnings = [*_warn_of_lost_models(deployment, out, older)] if results.has_hub_model else []
+    lines = [*_describe_copies(fetched, copies), *_suggest_commands(out, rescued), *warnings]
+    if not warnings and (rescued or find_last_model(out)):
+        lines.append(f"Let a new hub go on from its model: {format_start_command(deployment, out)}")
     print(*map(escape_unprintable, lines), sep="\n")
     # A machine that is switched off is no failure: fetching is also the rescue when one is gone.
     errors = results.errors
     answered = [remote for remote in errors if not isinstance(errors[remote], HostUnreachable)]
     check_hosts_succeeded(dict.fromkeys(deployment.hosts) | {key: errors[key] for key in answered})
+
+
+def _explain_missing_results(deployment: Deployment, out: Path, has_errors: bool) -> RunFailed:
+    problem = "no machine has a result yet"
+    hint = f"Start a run, or follow it: {deployment.format_command('train')}"
+    if has_errors:
+        problem = "no machine that has answered has a result"
+        hint = "Repeat the command when the errors above are corrected."
+    if find_last_model(out) or (out / COMMON_MODEL_FOLDER).exists():
+        hint += f"\nA new hub can go on from {out}: {format_start_command(deployment, out)}"
+    return RunFailed(problem, hint)
 
 
 def _plan_runs(
@@ -152,12 +162,11 @@ def _describe_copies(fetched: FetchedFolder, copies: Sequence[Path]) -> Iterator
         yield f"{copy} is a node's {trace_model_folder(copy).describe()}."
 
 
-def _suggest_commands(deployment: Deployment, out: Path, rescued: Path | None) -> Iterator[str]:
+def _suggest_commands(out: Path, rescued: Path | None) -> Iterator[str]:
     weights = find_last_model(out)
     if in_use := rescued or (weights and weights.parent):
         yield f"{out} stands for the model in {in_use}."
         yield f"Apply it to new data: hierfl predict {quote_shell_path(out)} FILE"
-        yield f"Let a new hub go on from it: {format_start_command(deployment, out)}"
     if list_runs(out):
         yield f"See charts and details: hierfl report {quote_shell_path(out)}"
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from hierfl.config import CLOUD
+from hierfl.config.sections import Repeat
 from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.fetched_folder import NODES_FOLDER
 from hierfl.deploy.ssh.lost_models import LostModel, format_start_command, list_lost_models
@@ -68,6 +68,7 @@ class FederationHealth:
         warnings: the warnings about the last run's result.
         kept_models: the nodes' models from which the hub's model does not descend.
         nodes: the nodes of the hosts file, and other nodes that the cloud misses.
+        host_errors: why a host cannot be asked, by its name.
     """
 
     name: str
@@ -80,6 +81,7 @@ class FederationHealth:
     warnings: list[str] = field(default_factory=list)
     kept_models: list[LostModel] = field(default_factory=list)
     nodes: list[NodeHealth] = field(default_factory=list)
+    host_errors: dict[str, str] = field(default_factory=dict)
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields as plain data, with `is_well`."""
@@ -91,8 +93,11 @@ def judge_federation(
 ) -> FederationHealth:
     """Return the health of a federation, given each host's survey or error."""
     health = FederationHealth(deployment.config.name)
-    if silent := [remote.name for remote in answers if isinstance(answers[remote], HierflError)]:
-        health.problems.append(f"{join_names(silent)} cannot be asked; see the errors below.")
+    for remote, answer in answers.items():
+        if isinstance(answer, HierflError):
+            health.host_errors[remote.name] = answer.message
+    if health.host_errors:
+        health.problems.append(f"{join_names([*health.host_errors])} cannot be asked.")
     surveys = {remote: found for remote, found in answers.items() if isinstance(found, HostSurvey)}
     hub = surveys.get(deployment.hub) if deployment.hub else None
     for remote, survey in surveys.items():
@@ -164,15 +169,19 @@ def _describe_absences(
     deployment: Deployment, nodes: list[NodeHealth], overdue: Container[str]
 ) -> Iterator[str]:
     """Yield a problem for the overdue nodes whose absence no other problem explains."""
-    names = [
-        name
+    absences = {
+        name: absence
         for node in nodes
         if node.host is None or (node.state and node.state.condition == "running")
-        for name in node.absences
+        for name, absence in node.absences.items()
         if name in overdue
-    ]
-    if names:
-        yield f"The cloud misses {join_names(names)}.\nSee why: {deployment.format_command('logs')}"
+    }
+    if absences:
+        problem = f"{join_names([*absences])} take no part; their lines below say why"
+        if len(absences) == 1:
+            ((name, absence),) = absences.items()
+            problem = f"{name} is {absence}"
+        yield f"{problem}.\nSee the logs: {deployment.format_command('logs')}"
 
 
 def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, now: float) -> None:
@@ -192,8 +201,7 @@ def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, n
     if pause and pause.get("awaited"):
         health.next_run = pause["awaited"][0]
     elif is_cloud_up and (repeat := deployment.config.repeat):
-        schedule = repeat.model_dump(mode="json", exclude_none=True, exclude={"keep"})
-        health.next_run = f"follows by `repeat: {json.dumps(schedule)}`"
+        health.next_run = _describe_schedule(repeat)
     # The problem of a failed unit has the cause already, from the journal.
     if failure and not failure.is_overcome and not (cloud and cloud.cause):
         run = "The run" if failure.run is None else f"Run {failure.run}"
@@ -213,6 +221,12 @@ def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, n
         health.problems.append(
             f"The cloud has not responded since {format_time(written)}.\nSee its log: {logs}"
         )
+
+
+def _describe_schedule(repeat: Repeat) -> str:
+    if repeat.when is not None:
+        return f"when the devices have {repeat.when.rows} new rows"
+    return f"each day at {repeat.at}" if repeat.at else f"every {repeat.every or '24h'}"
 
 
 def _get_state(runs: HubRuns) -> str:
@@ -243,7 +257,8 @@ def _describe_model_in_use(runs: HubRuns) -> dict[str, Any] | None:
 def _describe_kept_models(deployment: Deployment, kept: list[LostModel]) -> Iterator[str]:
     copies_by_model = defaultdict[str, list[LostModel]](list)
     for copy in kept:
-        copies_by_model[copy.model].append(copy)
+        if not copy.is_awaited:
+            copies_by_model[copy.model].append(copy)
     for model, copies in copies_by_model.items():
         hosts = join_names([*dict.fromkeys(copy.host for copy in copies)])
         start = format_start_command(deployment, f"results/{NODES_FOLDER}/{copies[0].fetched_as}")

@@ -21,12 +21,14 @@ class LostModel:
         folder: the name of the model's folder there.
         model: a few words on the model.
         fetched_as: the name of its copy among the nodes' models that `deploy fetch` brings.
+        is_awaited: whether the hub has the model as `start_from`, and has yet to finish that run.
     """
 
     host: str
     folder: str
     model: str
     fetched_as: str
+    is_awaited: bool
 
 
 def list_lost_models(
@@ -36,6 +38,10 @@ def list_lost_models(
     hub_model = runs.read_model() if runs else {}
     # Nodes store a run's model before the hub has finished that run.
     is_hub_settled = runs is not None and not runs.locked and not (hub_model and runs.unfinished)
+    start_ids = {
+        TracedModel.from_description(hub.start_model).id for hub in surveys.values() if hub.runs
+    }
+    start_ids -= {"", TracedModel.from_description(hub_model).history.start}
     lost = []
     for remote, survey in surveys.items():
         for folder, description in survey.models.items():
@@ -45,7 +51,10 @@ def list_lost_models(
                 model = TracedModel.from_description(description)
                 # The node gives its model this name as soon as it gets the hub's.
                 fetched_as = f"{node}.{KEPT}-{model.id}" if is_in_use and hub_model else folder
-                lost.append(LostModel(remote.name, folder, model.describe(), fetched_as))
+                is_awaited = model.id in start_ids
+                lost.append(
+                    LostModel(remote.name, folder, model.describe(), fetched_as, is_awaited)
+                )
     return lost
 
 

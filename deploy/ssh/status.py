@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -52,7 +53,8 @@ def format_health(health: FederationHealth) -> Iterator[str]:
     if facts := [*_list_facts(health)]:
         yield ""
         width = max(len(label) for label, _ in facts)
-        yield from (f"{label:{width}}  {text}" for label, text in facts)
+        for (former_label, _), (label, text) in pairwise([("", ""), *facts]):
+            yield f"{'' if label == former_label else label:{width}}  {text}"
     yield ""
     host_width = max((len(node.host or "") for node in health.nodes), default=0)
     unit_width = max((len(node.unit or node.name) for node in health.nodes), default=0)
@@ -75,6 +77,8 @@ def _list_facts(health: FederationHealth) -> Iterator[tuple[str, str]]:
         yield "last failure", f"{run}{format_time(failure.time)}: {failure.cause.splitlines()[0]}"
     if health.next_run:
         yield "next run", health.next_run
+    for model in dict.fromkeys(kept.model for kept in health.kept_models if kept.is_awaited):
+        yield "recovery", f"the hub goes on from {model} in this run or the next"
     if len(health.history) > 1:
         yield from (("history", line) for line in health.history[-MAX_LISTED_LINES:])
     yield from (("warning", line) for line in health.warnings[:MAX_LISTED_LINES])
@@ -86,6 +90,8 @@ def describe_run(run: Mapping[str, Any]) -> str:
     """Return the number, the state and the round of `FederationHealth.run`."""
     number = "" if run["number"] is None else f"run {run['number']}: "
     progress = f", {describe_progress(run)}" if "training" in run else ""
+    if run["state"] != "finished" and not run.get("training"):
+        progress = ", before its first round"
     # The figures of a finished run's last round need not be those of the model in use.
     figures = run.get("figures") if run["state"] == "running" else ""
     return f"{number}{run['state']}{progress}" + (f", {figures}" if figures else "")
@@ -97,7 +103,7 @@ def _describe_model(model: Mapping[str, Any]) -> Iterator[str]:
     yield f"{score} ({run}round {model['round']})"
     record = parse_adaptation_record(model["adaptation"])
     if record and record.own_model_count and "used" in record.metrics:
-        count = f"{record.own_model_count} of {record.devices} devices use a model of their own"
+        count = f"devices with a model of their own, {record.own_model_count} of {record.devices}"
         yield f"{count}: the {record.describe_metric(['used'])}"
 
 

@@ -180,6 +180,7 @@ class HostSurvey:
         federation: the name in its installed topology; "": it has none.
         units: the state of each unit that was asked for.
         models: the content of each node's model.json, by the name of its model folder.
+        start_model: the same for the model that `start_from` has brought to the hub; {}: none.
         runs: the cloud's runs; None if they were not asked for.
     """
 
@@ -187,6 +188,7 @@ class HostSurvey:
     federation: str
     units: dict[SystemdUnit, UnitState]
     models: dict[str, dict[str, Any]]
+    start_model: dict[str, Any]
     runs: HubRuns | None
 
 
@@ -330,7 +332,9 @@ def _parse_survey(output: str, units: Sequence[SystemdUnit], outline: Path | Non
         runs = HubRuns(
             lines["runs"][0], outline, locked, max(map(float, lines["changed"]), default=0)
         )
-    return HostSurvey(now, parse_federation_name(lines["federation"]), states, models, runs)
+    start_model = models.pop("start_from", {})
+    federation = parse_federation_name(lines["federation"])
+    return HostSurvey(now, federation, states, models, start_model, runs)
 
 
 def _write_outline(outline: Path, lines: Sequence[str]) -> None:

@@ -189,7 +189,7 @@ class RunProgress:
         self._former_failure = failure and (failure.run, failure.time)
         self._restarts = cloud.restarts
         self._surveys_since_failure = 0
-        self._shown_lines: list[str] = []
+        self._shown_lines = set[str]()
 
     def update(self, cloud: UnitState, runs: HubRuns) -> bool:
         """Print the new lines of progress; return whether the run is finished.
@@ -199,11 +199,10 @@ class RunProgress:
         """
         if self.find_result(runs) is not None:
             return True
-        lines = [*_describe_progress(runs)]
-        for line in lines:
+        for line in _describe_progress(runs):
             if line not in self._shown_lines:
+                self._shown_lines.add(line)
                 print(escape_unprintable(line), flush=True)
-        self._shown_lines = lines
         self._check_for_failure(cloud, runs)
         return False
 

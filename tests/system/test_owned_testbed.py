@@ -65,6 +65,13 @@ def read_common_model(machine: Machine) -> dict:
     return json.loads(next(filter(Path.exists, files)).read_text())
 
 
+def kill_device_twice(pi: Machine) -> None:
+    for restarts in ("1", "2"):
+        pi.run("systemctl", "kill", "--signal", "KILL", "hierfl-device@pump-2")
+        state = "systemctl show --value -p NRestarts -p SubState hierfl-device@pump-2"
+        pi.wait("sh", "-c", f'[ "$({state} | xargs)" = "{restarts} running" ]')
+
+
 @pytest.mark.timeout(2400)
 def test_from_the_installation_to_the_removal(tmp_path: Path) -> None:
     make_data = [sys.executable, ROOT / "examples/faults/make_data.py"]
@@ -113,6 +120,10 @@ def test_from_the_installation_to_the_removal(tmp_path: Path) -> None:
         descent = json.loads((hub.root / STATE / "runs/site/1/model.json").read_text())["descent"]
         assert last_model[:8] in descent["ancestors"]
         assert not [*(pi.root / STATE).glob("nodes/*.kept-*")]
+
+        kill_device_twice(pi)
+        status = owner.type("deploy", "status", "site/topology.yaml")
+        assert "keeps failing, after 2 restarts: killed by SIGKILL" in status
 
         owner.type_next("hierfl deploy remove")
         assert not owner.lines

@@ -75,6 +75,7 @@ print_models() {
     [ -f "$description" ] || description=$model/model.json
     print_file model "${model##*/}" "$description"
   done
+  print_file model start_from "$config/code/start_from.json"
 }
 
 while :; do

@@ -123,7 +123,7 @@ def test_the_condition_of_a_unit(properties, log, age_s, condition, cause) -> No
 def test_a_missing_node_and_a_silent_cloud_need_the_owner(trained, hierfl) -> None:
     trained.write_pause(1, absent={"pi-2": "its \x1b[2J data"}, written=time.time() - 900)
     done = hierfl(*STATUS, "--check")
-    assert done.code == 1 and "The cloud misses pi-2." in done.out
+    assert done.code == 1 and "- pi-2 is missing since" in done.out
     assert "The cloud has not responded since" in done.out
     assert "; pi-2 is missing since " in done.out and "(its \\x1b[2J data)" in done.out
 
@@ -151,6 +151,9 @@ def test_a_model_that_the_hub_has_lost_is_named_until_it_goes_on(trained, hierfl
     done = hierfl(*STATUS, "--check")
     assert done.code == 1 and "model z0000000 (3 runs" in done.out and "pi-1, pi-2" in done.out
     assert "tree.yaml --apply --set start_from=results/nodes/pi-1.kept-z0000000" in done.out
+    write_file(trained.folder / "hub/config/code/start_from.json", old)
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 0 and "the hub goes on from model z0000000" in done.out
     trained.finish_run(2, describe_model("b", "x", "y", "z"))
     assert hierfl(*STATUS, "--check").code == 0
 
