@@ -35,7 +35,11 @@ MIN_SAVED_SHARE = 0.1
 
 
 def advise_on_batch_sizes(
-    config: Config, local_steps: int, recent: RecentWork | None, summary: Summary
+    config: Config,
+    local_steps: int,
+    recent: RecentWork | None,
+    summary: Summary,
+    examples: Mapping[str, int] | None = None,
 ) -> dict[str, Any] | None:
     """Return `Summary.batch_advice`; None if other batch sizes would not clearly shorten the run.
 
@@ -44,9 +48,14 @@ def advise_on_batch_sizes(
         local_steps: the number of gradients for one ballot.
         recent: the measured times of a run of real processes; None: there are none.
         summary: the run's summary.
+        examples: the devices' numbers of samples, where they are known; no batch is larger.
     """
     if config.is_noisy or list_boards(config.tree) or not _waits_for_all_devices(config):
         return None
+    present = {name: config.algorithm.batch_size_of(name) for name in config.tree.devices}
+    present = _limit_sizes(present, examples or {})
+    algorithm = config.algorithm.model_copy(update={"batch_size": present})
+    config = config.model_copy(update={"algorithm": algorithm})
     if config.is_simulated:
         processes = _list_simulated_work(config, local_steps, summary)
     elif recent is not None and summary.rounds >= MIN_MEASURED_ROUNDS:
@@ -74,16 +83,19 @@ def advise_on_batch_sizes(
         for work in sorted(processes, key=lambda work: -work.step_s)
         if work.estimate_time_factor(sizes) < 1 and work.step_s >= MIN_TIME_RATIO * usual_s
     ]
-    present = {name: config.algorithm.batch_size_of(name) for name in config.tree.devices}
     advice = {
         "awaited": [name for work in awaited for name in work.batch_sizes],
         "time_ratio": round(awaited[0].step_s / usual_s, 1),
         "saved_share": round(min(saved_s / summary.wall_s, 1.0), 2),
-        "batch_size": _name_exceptions(present | sizes),
+        "batch_size": _name_exceptions(present | _limit_sizes(sizes, examples or {})),
     }
     if config.is_simulated and not config.has_sample_speeds:
         advice["speeds"] = _name_exceptions({name: _split_speed(config, name) for name in present})
     return advice
+
+
+def _limit_sizes(sizes: Mapping[str, int], examples: Mapping[str, int]) -> dict[str, int]:
+    return {name: min(size, examples.get(name) or size) for name, size in sizes.items()}
 
 
 def _waits_for_all_devices(config: Config) -> bool:
@@ -145,7 +157,7 @@ def _list_measured_work(config: Config, recent: RecentWork) -> list[ProcessWork]
             sizes,
             compute_s=sum(steps[name] * step_s[name] for name in sizes),
             other_s=max(other_s[name] for name in sizes),
-            steps=sum(steps[name] for name in sizes),
+            steps=max(steps[name] for name in sizes),
         )
         for sizes in _group_by_process(config, devices)
     ]
@@ -179,7 +191,7 @@ def _list_simulated_work(config: Config, local_steps: int, summary: Summary) -> 
             sizes,
             compute_s=sum(steps[name] * local_steps * gradient_s[name] for name in sizes),
             other_s=max(other_s[name] for name in sizes),
-            steps=sum(steps[name] for name in sizes),
+            steps=max(steps[name] for name in sizes),
             fixed_samples=max(_count_fixed_samples(config, name) for name in sizes),
         )
         for sizes in _group_by_process(config, devices)

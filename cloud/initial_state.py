@@ -132,6 +132,7 @@ class CloudInitialState:
         class_skew: how much the devices' shares of the classes differ; see `class_shares`.
         descent: the models that the run builds on; None without `repeat`.
         kept_models: receives the nodes' reports of other models, also during the training.
+        device_examples: each device's number of samples; known only if all run in this process.
     """
 
     task: Task
@@ -147,6 +148,7 @@ class CloudInitialState:
     class_skew: float = 0.0
     descent: Descent | None = None
     kept_models: KeptModelReports = field(default_factory=KeptModelReports)
+    device_examples: dict[str, int] = field(default_factory=dict)
 
     def with_descent(self, descent: Descent | None) -> CloudInitialState:
         """Return a copy with the descent, which the nodes are sent as part of the environment."""

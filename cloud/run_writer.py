@@ -106,6 +106,7 @@ class RunWriter:
         self._clock = clock
         self._read_energy = read_energy
         self._model = initial.model
+        self._device_examples = initial.device_examples
         self._facts = initial.task.facts
         self._descent = initial.descent
         self._usable_by = choose_python_usage(initial.task)
@@ -347,7 +348,9 @@ class RunWriter:
         if count_useful_threads(config, self._model.module, self._facts) > 1:
             advice = describe_idle_cores(config, self._out, wall, evaluation_wait_s)
             summary = replace(summary, idle_cores=advice)
-        batch_advice = advise_on_batch_sizes(config, self._local_steps, self._recent_work, summary)
+        batch_advice = advise_on_batch_sizes(
+            config, self._local_steps, self._recent_work, summary, self._device_examples
+        )
         summary = replace(summary, batch_advice=batch_advice)
         if config.privacy is not None and not final.metrics:
             summary = replace(summary, no_metric=explain_missing_metric(config))

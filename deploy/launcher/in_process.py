@@ -272,6 +272,7 @@ def run_with_loaded_data(
         former=former,
         warnings=warnings,
         class_skew=findings.class_skew,
+        device_examples={name: trainer.examples for name, trainer in trainers.items()},
         descent=open_run_descent(
             config, out, is_resumed=False, is_start_unfit=start.is_start_unfit
         ),

@@ -38,7 +38,7 @@ class ProcessWork:
         compute_s: the seconds for all of their gradients; above 0.
         other_s: the seconds on the links and at the parents, which no batch size changes.
         fixed_samples: the fixed part of a gradient's time, in samples; may be infinite.
-        steps: the steps of all its devices in the round.
+        steps: the number of steps in the round.
     """
 
     batch_sizes: Mapping[str, int]
@@ -49,7 +49,7 @@ class ProcessWork:
 
     @property
     def step_s(self) -> float:
-        """The mean seconds for which one of its devices computes in a step."""
+        """The seconds for which the process computes in a step."""
         return self.compute_s / self.steps
 
     def estimate_time_factor(self, batch_sizes: Mapping[str, int]) -> float:

@@ -178,3 +178,8 @@ def test_the_pasted_advice_saves_what_it_says(tmp_path, sets, awaited):
 )
 def test_no_advice_where_other_sizes_would_not_shorten_the_run(tmp_path, sets):
     assert "batch_advice" not in run(tmp_path, *FLEET, *sets).summary
+
+
+def test_a_batch_beyond_a_devices_samples_makes_it_no_slower(tmp_path):
+    sets = ["speeds={'*': 1ms + 1ms/sample}", "algorithm.batch_size={'*': 5000, east-0: 50000}"]
+    assert "batch_advice" not in run(tmp_path, *FLEET, *sets).summary

@@ -63,8 +63,9 @@ def test_a_slow_link_and_a_busy_machine_are_no_slow_device():
     assert advise([0.05] * 4, wall_s=[*MIXED_S[1:], 0.05]) is None
 
 
-def test_equal_devices_get_no_advice_for_sharing_a_process():
-    assert advise([0.05] * 4, "hosts={laptop: [pi-0, pi-1, pi-2]}") is None
+def test_equal_devices_get_no_advice_for_a_regions_further_steps():
+    region = "{name: r, rounds: 3, edges: [{name: a, devices: 2}]}"
+    assert advise([0.05] * 4, f"edges=[{region}, {{name: b, devices: 2}}]") is None
 
 
 @pytest.mark.parametrize(("cores", "is_advised"), [(2, False), (4, True)])
