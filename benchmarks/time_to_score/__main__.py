@@ -32,11 +32,10 @@ from benchmarks.time_to_score.real_runs import RealRunner, start_process_manager
 from benchmarks.time_to_score.recipes import FEDAVG_ALGORITHMS, FLOWER
 from benchmarks.time_to_score.search import FIRST_SETTINGS, tune
 from benchmarks.time_to_score.study import (
-    CELLS,
     LION,
+    METHODS_BY_CELL,
     UNTUNED_CELL,
     Study,
-    list_methods,
     list_real_runs,
     list_searches,
 )
@@ -79,7 +78,7 @@ def check_links_and_clock(study: Study) -> None:
 
 def tune_algorithms(algorithms: list[str], out: Path) -> None:
     """Search the settings of some algorithms, cell by cell."""
-    for cell, algorithm in product(CELLS, algorithms):
+    for cell, algorithm in product(METHODS_BY_CELL, algorithms):
         if algorithm in list_searches(cell):
             tune(algorithm, cell, out)
 
@@ -88,8 +87,8 @@ def train_recipes(out: Path) -> None:
     """Train the recipe of each method and cell with each seed, without a network."""
     study = Study(out)
     distinct = {}
-    for cell in CELLS:
-        for method in list_methods(cell):
+    for cell in METHODS_BY_CELL:
+        for method in METHODS_BY_CELL[cell]:
             recipe = study.choose_recipe(method, cell)
             distinct[cell.split, recipe.name] = recipe
     with start_workers() as workers:
@@ -105,9 +104,9 @@ def print_report(out: Path) -> None:
     """Print all tables, and draw the cells with Wi-Fi."""
     study = Study(out)
     curves_by_cell = {}
-    for cell in CELLS:
+    for cell in METHODS_BY_CELL:
         curves = {}
-        for method in list_methods(cell):
+        for method in METHODS_BY_CELL[cell]:
             recipe = study.choose_recipe(method, cell)
             curves[method] = [study.measure_curve(recipe, cell, seed) for seed in SEEDS]
         print(report.format_cell(study, cell, curves), report.format_ratios(curves), sep="\n\n")

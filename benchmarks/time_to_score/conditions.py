@@ -22,7 +22,8 @@ USUAL_BATCH = 32
 FIXED_SHARE = 0.6
 """The share of a gradient of `USUAL_BATCH` samples that does not depend on the batch.
 
-On one core of a Xeon, the `cnn` needs 0.7, 1.4, 2.1 and 3.8 times as long for 8, 64, 128 and 256.
+On one core of a Xeon, the `cnn` has needed 0.7, 1.4, 2.1 and 3.8 times as long for 8, 64, 128
+and 256 samples.
 """
 
 FLEETS = {"equal": (0.05, 0.05, 0.05, 0.05), "mixed": (0.02, 0.05, 0.05, 0.16)}

@@ -15,6 +15,7 @@ from benchmarks.time_to_score.study import (
     ADVISED_LION,
     BASELINES,
     LION,
+    TUNED_EF_FEDAVG,
     Method,
     Study,
     list_real_runs,
@@ -29,7 +30,7 @@ CHART_COLOURS = {
     BASELINES[0]: "C0",
     LION: "C1",
     ADVISED_LION: "C3",
-    Method("ef-fedavg", "tuned"): "C2",
+    TUNED_EF_FEDAVG: "C2",
     Method("hier-signsgd", "defaults"): "C7",
 }
 """Float32 has matplotlib's first colour in all figures of the manual."""
@@ -138,7 +139,7 @@ def draw_curves(curves_by_cell: Mapping[Cell, CellCurves], file: Path) -> None:
                 panel.plot(curve.seconds, percent, style, color=colour, linewidth=1)
                 lines_by_name[method.name] = panel.plot([], [], color=colour)[0]
         panel.axhline(100 * TARGET_ACCURACY, color="black", linestyle=":")
-        panel.set(title=cell.title, xlim=(0, 70), ylim=(76, 89))
+        panel.set(title=cell.title, xlim=(0, 60), ylim=(74, 88))
         panel.set(xlabel="seconds", ylabel="test accuracy, %")
     figure.legend(lines_by_name.values(), lines_by_name.keys(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=90)

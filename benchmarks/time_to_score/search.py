@@ -60,7 +60,6 @@ FIRST_SETTINGS = {
     "hier-fedavg": Settings("hier-fedavg", 0.004, 64, 32, 24, "adam", 0.5),
     "ef-fedavg": Settings("ef-fedavg", 0.004, 45, 32, 6, "adam", 0.5),
     "ef-lion": Settings("ef-lion", 0.0015, 45),
-    "hier-signsgd": Settings("hier-signsgd", 0.001, 45),
 }
 
 FIRST_CELL = Cell("dir", "equal")
@@ -214,14 +213,14 @@ def tune(algorithm: str, cell: Cell, out: Path) -> SearchResult:
 def count_trials(algorithm: str, cell: Cell) -> int:
     """Return the most trials of a search. FedAvg, which has the most settings, gets the most."""
     if cell.link != FIRST_CELL.link:
-        return 5
+        return 5 if cell.link == "cable" else 3
     if cell.split != FIRST_CELL.split:
         return 6
     fedavg, others = (32, 8) if cell == FIRST_CELL else (12, 4)
     # With equal devices, `hier-fedavg` repeats Flower's search, and so needs no training.
     if algorithm == FLOWER or (algorithm == "hier-fedavg" and cell.fleet == "equal"):
         return fedavg
-    return 3 if algorithm == "hier-signsgd" else others
+    return others
 
 
 def _guess_first_settings(algorithm: str, cell: Cell, out: Path) -> Settings:
@@ -234,7 +233,7 @@ def _guess_first_settings(algorithm: str, cell: Cell, out: Path) -> Settings:
         )
     elif cell.split != FIRST_CELL.split:
         best = tune(algorithm, cell._replace(split=FIRST_CELL.split), out).best
-        time_factor = 1 / SCHEDULE_FACTOR
+        time_factor = 1 / SCHEDULE_FACTOR if cell.fleet == "equal" else 1 / 2
     else:
         best = tune(algorithm, FIRST_CELL, out).best
         time_factor = SCHEDULE_FACTOR

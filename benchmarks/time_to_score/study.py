@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,8 +12,6 @@ from benchmarks._stored_results import Result, load_or_measure
 from benchmarks.time_to_score.clock import simulate_rounds
 from benchmarks.time_to_score.conditions import (
     FIXED_TIME_S,
-    FLEETS,
-    LINKS,
     TARGET_ACCURACY,
     Cell,
 )
@@ -27,13 +23,6 @@ from benchmarks.time_to_score.training import load_scorer, train_recipe
 
 UNTUNED_CELL = Cell("dir_all", "equal")
 """It has no search of its own, and takes the recipes of `FIRST_CELL`."""
-
-CELLS = (
-    *(Cell(split, fleet) for split, fleet in product(("dir", "iid"), FLEETS)),
-    UNTUNED_CELL,
-    *(FIRST_CELL._replace(link=link) for link in LINKS if link != FIRST_CELL.link),
-)
-"""In the order of their importance."""
 
 ADVICE_ROUNDS = 8
 CLOCK_CHECK_ROUNDS = 3
@@ -52,50 +41,40 @@ class Method(NamedTuple):
         return f"{self.algorithm}, {self.variant}"
 
 
+BASELINES = (Method(FLOWER, "tuned"), Method("hier-fedavg", "tuned"))
 LION = Method("ef-lion", "defaults")
 ADVISED_LION = Method("ef-lion", "advised batches")
-BASELINES = (Method(FLOWER, "tuned"), Method("hier-fedavg", "tuned"))
-METHODS = (
-    *BASELINES,
-    LION,
-    ADVISED_LION,
-    Method("ef-lion", "tuned"),
-    Method("ef-fedavg", "defaults"),
-    Method("ef-fedavg", "tuned"),
-    Method("hier-signsgd", "defaults"),
-    Method("hier-signsgd", "tuned"),
-)
+TUNED_EF_FEDAVG = Method("ef-fedavg", "tuned")
+OTHER_DEFAULTS = (Method("ef-fedavg", "defaults"), Method("hier-signsgd", "defaults"))
 
+METHODS_BY_CELL = {
+    FIRST_CELL: (*BASELINES, LION, Method("ef-lion", "tuned"), TUNED_EF_FEDAVG, *OTHER_DEFAULTS),
+    Cell("dir", "mixed"): (*BASELINES, LION, ADVISED_LION, TUNED_EF_FEDAVG, *OTHER_DEFAULTS),
+    Cell("iid", "equal"): (*BASELINES, LION),
+    Cell("iid", "mixed"): (BASELINES[0], LION, ADVISED_LION),
+    UNTUNED_CELL: (BASELINES[0], LION),
+    Cell("dir", "equal", "cable"): (*BASELINES, LION, *OTHER_DEFAULTS),
+    Cell("dir", "equal", "slow"): (*BASELINES, LION, *OTHER_DEFAULTS),
+}
+"""The cells in the order of their importance. All methods in all cells would take hours."""
 
-def list_methods(cell: Cell) -> list[Method]:
-    """Return a cell's methods. To save time, hierfl's are tuned only in the two main cells."""
-    if cell == UNTUNED_CELL:
-        return [BASELINES[0], LION]
-    left_out = {ADVISED_LION} if cell.fleet == "equal" else {Method("hier-signsgd", "tuned")}
-    if (cell.split, cell.link) != (FIRST_CELL.split, FIRST_CELL.link):
-        left_out |= {method for method in METHODS if method.variant == "tuned"}
-        # With equal devices, `hier-fedavg` shares the trials and trainings of Flower's.
-        left_out -= {*BASELINES} if cell.fleet == "equal" else {BASELINES[0]}
-    return [method for method in METHODS if method not in left_out]
+REAL_METHODS_BY_CELL = {
+    FIRST_CELL: (LION, *BASELINES, TUNED_EF_FEDAVG),
+    Cell("dir", "mixed"): (LION, ADVISED_LION, *BASELINES, TUNED_EF_FEDAVG),
+    Cell("iid", "equal"): (LION, BASELINES[0]),
+}
+"""What runs with real processes; the rest is simulated."""
 
 
 def list_searches(cell: Cell) -> list[str]:
     """Return the algorithms that are tuned for a cell."""
-    methods = [] if cell == UNTUNED_CELL else list_methods(cell)
+    methods = () if cell == UNTUNED_CELL else METHODS_BY_CELL[cell]
     return [method.algorithm for method in methods if method.variant == "tuned"]
 
 
-def list_real_runs() -> Iterator[tuple[Method, Cell]]:
-    """Yield what runs with real processes, the most important first; the rest is simulated."""
-    stages = [
-        ("dir", [LION, BASELINES[0], ADVISED_LION]),
-        ("dir", [BASELINES[1]]),
-        ("iid", [LION, BASELINES[0]]),
-        ("dir", [Method("ef-fedavg", "tuned")]),
-    ]
-    for split, methods in stages:
-        for cell in (Cell(split, fleet) for fleet in FLEETS):
-            yield from ((method, cell) for method in methods if method in list_methods(cell))
+def list_real_runs() -> list[tuple[Method, Cell]]:
+    """Return each method that runs with real processes, with its cell."""
+    return [(method, cell) for cell, methods in REAL_METHODS_BY_CELL.items() for method in methods]
 
 
 def make_default_recipe(algorithm: str) -> Recipe:
@@ -149,7 +128,7 @@ class Study:
     def measure_learning(self, recipe: Recipe, split: str, seed: int) -> Result:
         """Return the scored `rounds` of a run, and the test `accuracy` after them."""
         scores = _TestScores(seed)
-        cells = [cell for cell in CELLS if cell.split == split]
+        cells = [cell for cell in METHODS_BY_CELL if cell.split == split]
         fastest = min(cells, key=lambda cell: simulate_rounds(recipe, cell, recipe.rounds))
 
         def measure() -> Result:
