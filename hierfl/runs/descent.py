@@ -181,18 +181,7 @@ def make_descent_entry(descent: Descent | None) -> dict[str, Any]:
     return {} if descent is None else {DESCENT_KEY: descent.to_json()}
 
 
-def descends_from(new: Mapping[str, Any], old: Mapping[str, Any]) -> bool:
-    """Return whether a model continues another, or is the same; both are parsed `model.json`."""
-    older = TracedModel.from_description(old)
-    return TracedModel.from_description(new).judge(older) is Fate.CONTINUED
-
-
 def is_lost(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
     """Return whether the owner must decide about a model, now that the cloud has the `new` one."""
     older = TracedModel.from_description(old)
     return older.is_repeated and TracedModel.from_description(new).judge(older) is Fate.LOST
-
-
-def describe_model(description: Mapping[str, Any]) -> str:
-    """Return a few words on the model of a parsed `model.json`."""
-    return TracedModel.from_description(description).describe()
