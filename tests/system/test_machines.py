@@ -116,6 +116,11 @@ def test_a_flower_app_on_three_machines(lab: Lab, tmp_path: Path, vote: bool | N
     last = json.loads(file.read_text().splitlines()[-1])
     assert last["round"] == 2 and last["eval_acc"] > 0.75
     assert ("optimizer_votes" in last) == bool(vote)
+    status = federation.deploy("status", "--check")
+    assert status.returncode == 0 and "eval_acc" in status.stdout, status
+    fetched = federation.deploy("fetch", "--out", str(tmp_path / "results"))
+    assert (tmp_path / "results/1/app-model.safetensors").exists(), fetched
+    assert federation.deploy("remove").returncode == 0 and not (hub.root / "etc/hierfl").exists()
 
 
 @pytest.fixture
