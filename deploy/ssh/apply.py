@@ -94,8 +94,7 @@ def _check_host(desired: DesiredHostState, current: HostFacts, report: LineRepor
             f"It is this host's `python` in hosts.yaml. Without that key, a venv is created in "
             f"{desired.host.paths.venv}.",
         )
-    if others := current.code_folders - {desired.host.paths.code}:
-        other = PurePosixPath(min(others)).parent
+    if other := current.other_config:
         raise RunFailed(
             f"this machine has the units of a deployment in {other}",
             "A machine can have one deployment. To remove that one, run --apply with "
@@ -254,7 +253,7 @@ def _build_chown_commands(desired: DesiredHostState, current: HostFacts) -> list
     units = map(shlex.quote, current.unit_fingerprints)
     stop = [f": > {started}/{unit}\nsystemctl stop {unit}.service" for unit in units]
     paths = desired.host.paths
-    written = [f"{state}/nodes", f"{state}/runs", paths.work, paths.cache]
+    written = [paths.nodes, paths.runs, paths.work, paths.cache]
     give = [f"if [ -d {one} ]; then chown -R {desired.host.user} {one}; fi" for one in written]
     # The caller changes the state folder's own owner afterwards, so an interruption is noticed.
     return [*stop, *give]

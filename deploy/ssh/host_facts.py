@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from pathlib import PurePosixPath
 
 from hierfl.deploy.ssh import journal
 from hierfl.deploy.ssh.desired_state import (
@@ -32,6 +33,7 @@ class HostFacts:
             the empty folders in the latter.
         stray_unit_files: unit files that should not exist.
         code_folders: the folders of code of the units on the host.
+        other_config: the `paths.config` of units that are not this deployment's; None: none.
         topology: the text of its topology; "": it has none.
         runs_folder: the run folder of the cloud's unit; "": there is none.
         unit_fingerprints: unit -> the fingerprint with which it was started; "" if the unit was
@@ -55,6 +57,8 @@ class HostFacts:
         wanted = {entry.path for entry in desired.entries}
         self.stray_unit_files = [file for file in lines_by_kind["unit_file"] if file not in wanted]
         self.code_folders = {*lines_by_kind["code"]}
+        others = self.code_folders - {desired.host.paths.code}
+        self.other_config = PurePosixPath(min(others)).parent if others else None
         hashes = _index_by_last_word(lines_by_kind["hash"])
         modes = _index_by_last_word(lines_by_kind["entry"])
         self.entries = {

@@ -58,8 +58,7 @@ def _remove_from_host(
     lines = facts.topology.splitlines()
     names = [line.removeprefix("name: ") for line in lines if line.startswith("name: ")]
     check_same_federation(parse_federation_name(names), config)
-    if others := facts.code_folders - {paths.code}:
-        other = PurePosixPath(min(others)).parent
+    if other := facts.other_config:
         raise RunFailed(
             f"this machine has the units of a deployment in {other}",
             f"To remove that one, give this host `paths: {{config: {other}}}`.",

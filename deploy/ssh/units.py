@@ -77,7 +77,7 @@ def get_cloud_run_folder(config: Config, host: InventoryHost) -> str:
     Each configuration has its own folder. With `repeat`, all configurations share one folder,
     because each run starts from the model of the previous run.
     """
-    folder = f"{host.paths.state}/runs/{config.name}"
+    folder = f"{host.paths.runs}/{config.name}"
     return folder if config.repeat is not None else f"{folder}-{hash_run_values(config)[:8]}"
 
 
@@ -95,7 +95,7 @@ def render_unit_file(role: str, config: Config, host: InventoryHost, python: str
         options = f"--out {out}" + (f" --page {host.page}" if host.page else "")
     else:
         description = f"{role} %i"
-        options = f"--name %i --state {paths.state}/nodes"
+        options = f"--name %i --state {paths.nodes}"
     if role != "device":
         options += " --stay"
     work = f"{paths.work}/{CLOUD if role == 'cloud' else '%i'}"
