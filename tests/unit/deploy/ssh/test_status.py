@@ -8,6 +8,9 @@ import time
 
 import pytest
 
+from hierfl.compat.adapters.deployments import fetch_absent_nodes
+from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.unit_state import UnitState
 from hierfl.runs.locks import hold_lock
 from tests.unit.deploy.ssh.shelf import describe_model, write_file, write_program
@@ -207,3 +210,17 @@ def test_a_cloud_that_neither_trains_nor_waits_is_not_well(shelf, hierfl) -> Non
     assert hierfl(*STATUS, "--check").code == 0
     os.utime(run, (1, 1))
     assert "The cloud has not responded since" in hierfl(*STATUS).out
+
+
+def test_a_node_that_is_turned_away_is_shown_with_the_reason(shelf, hierfl) -> None:
+    """Its unit is active all the same. Programs of earlier releases ask through the adapter."""
+    remote = RemoteShell(InventoryHost(name="hub", nodes=()), None)
+    assert fetch_absent_nodes(remote, str(shelf.runs)) == {}
+    shelf.finish_run(9, describe_model("a"))
+    file = shelf.begin_run(10) / "status.json"
+    shelf.write_status(10, 1, absent={"pi-2": "its data cannot be used"})
+    file.write_text(file.read_text().replace("missing", "turned away"))
+    absence = fetch_absent_nodes(remote, str(shelf.runs))["pi-2"]
+    assert absence.startswith("turned away since") and absence.endswith("cannot be used)")
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 1 and done.out.endswith(f"active (running); pi-2 is {absence}\n")
