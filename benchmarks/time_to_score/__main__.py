@@ -1,18 +1,18 @@
 """Measures the time until the demo's CNN is good on a shelf of small computers.
 
-    sudo chrt --rr 2 .venv/bin/python -m benchmarks.time_to_score [--stages NAME ...] [--out FOLDER]
+    sudo chrt --rr 2 .venv/bin/python -m benchmarks.time_to_score [--out FOLDER]
 
-Each stage needs the results of those before it:
+1. Echoes check the links, and short real runs check the simulated time. Another real run advises
+   the batch sizes of the mixed fleet.
+2. Two workers search each method's settings on held-out samples, in simulated time. They train
+   with the chosen settings and other seeds, which gives the simulated results.
+3. Each method with Wi-Fi runs with a process for each node, while the workers use the spare time
+   of the cores. The runs for the headline's ratios come last, in turn, after the workers' end.
+4. The tables are printed, and time-to-score.png is drawn.
 
-- `check` compares the links with an echo, and simulated time with short real runs. It also asks a
-  real run for its advice on batch sizes.
-- `tune` searches each method's settings on held-out samples, in simulated time.
-- `train` trains with the chosen settings and other seeds, which gives the simulated results.
-- `real` repeats the main comparisons with a process for each node.
-- `report` prints the tables, and draws time-to-score.png.
-
-Needs Linux and Fashion-MNIST. `chrt` keeps other programs from delaying the nodes; a run that is
-late is repeated. The same command goes on with the missing results.
+It needs Linux, Fashion-MNIST, and up to 90 minutes on two cores. `chrt` keeps other programs from
+delaying the nodes; a run that is late is repeated. The same command goes on with the missing
+results, or prints the tables again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import argparse
 import logging
 import multiprocessing
 import os
-from concurrent.futures import ProcessPoolExecutor
+import time
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from itertools import product
 from pathlib import Path
 
@@ -29,22 +30,21 @@ from benchmarks.time_to_score import report
 from benchmarks.time_to_score.conditions import LINKS, SEEDS
 from benchmarks.time_to_score.links import measure_echo
 from benchmarks.time_to_score.real_runs import RealRunner, start_process_manager
-from benchmarks.time_to_score.recipes import FEDAVG_ALGORITHMS, FLOWER
-from benchmarks.time_to_score.search import FIRST_SETTINGS, tune
+from benchmarks.time_to_score.recipes import FLOWER
 from benchmarks.time_to_score.study import (
+    BASELINES,
     LION,
     METHODS_BY_CELL,
+    REAL_LINK,
+    ROWS,
     UNTUNED_CELL,
+    Row,
     Study,
-    list_real_runs,
-    list_searches,
 )
 from hierfl.learning.runtime.torch_settings import configure_torch
 
-STAGES = ("check", "tune", "train", "real", "report")
 ECHO_BYTES = (100, 10_000, 100_000)
 ECHO_REPEATS = 5
-WORKERS = 2
 
 
 def prepare_process() -> None:
@@ -54,14 +54,14 @@ def prepare_process() -> None:
 
 
 def prepare_worker() -> None:
-    """Prepare a process whose work is off the clock, and so needs no priority."""
-    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+    """Prepare a process whose work is off the clock, and so gives way to the real runs."""
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     prepare_process()
 
 
-def start_workers() -> ProcessPoolExecutor:
-    """Return the processes for training without a network."""
-    return ProcessPoolExecutor(WORKERS, multiprocessing.get_context("fork"), prepare_worker)
+def start_worker() -> ProcessPoolExecutor:
+    """Return a process for training without a network."""
+    return ProcessPoolExecutor(1, multiprocessing.get_context("fork"), prepare_worker)
 
 
 def check_links_and_clock(study: Study) -> None:
@@ -76,28 +76,39 @@ def check_links_and_clock(study: Study) -> None:
             print(f"{name}: simulated time of {algorithm}: {error:+.1%}", flush=True)
 
 
-def tune_algorithms(algorithms: list[str], out: Path) -> None:
-    """Search the settings of some algorithms, cell by cell."""
-    for cell, algorithm in product(METHODS_BY_CELL, algorithms):
-        if algorithm in list_searches(cell):
-            tune(algorithm, cell, out)
-
-
-def train_recipes(out: Path) -> None:
-    """Train the recipe of each method and cell with each seed, without a network."""
+def simulate_row(row: Row, out: Path) -> Row:
+    """Search a row's settings, train with each seed without a network, and return the row."""
     study = Study(out)
-    distinct = {}
-    for cell in METHODS_BY_CELL:
-        for method in METHODS_BY_CELL[cell]:
-            recipe = study.choose_recipe(method, cell)
-            distinct[cell.split, recipe.name] = recipe
-    with start_workers() as workers:
-        trainings = [
-            workers.submit(study.measure_learning, recipe, split, seed)
-            for ((split, _), recipe), seed in product(distinct.items(), SEEDS)
-        ]
-        for training in trainings:
-            training.result()
+    recipe = study.choose_recipe(*row)
+    for seed in SEEDS:
+        study.measure_learning(recipe, row.cell.split, seed)
+    return row
+
+
+def measure_real_rows(study: Study, rows: list[Row]) -> None:
+    """Run the rows in turn with real processes, once for each seed."""
+    for seed, row in product(SEEDS, rows):
+        study.measure_real_run(study.choose_recipe(*row), row.cell, seed)
+
+
+def measure_rows(study: Study, out: Path) -> None:
+    """Simulate all rows, and run each real row as soon as its settings are known."""
+    # Later searches begin at earlier results, and the two kinds of FedAvg share their trials, so
+    # each worker keeps to its own algorithms.
+    fedavg_worker, other_worker = start_worker(), start_worker()
+    try:
+        simulations = []
+        for row in sorted(ROWS, key=lambda row: row.method.variant == "tuned"):
+            worker = fedavg_worker if row.method in BASELINES else other_worker
+            simulations.append(worker.submit(simulate_row, row, out))
+        for simulation in as_completed(simulations):
+            row = simulation.result()
+            if row.is_real and not row.is_headline:
+                measure_real_rows(study, [row])
+    finally:
+        for worker in (fedavg_worker, other_worker):
+            worker.shutdown(cancel_futures=True)
+    measure_real_rows(study, [row for row in ROWS if row.is_headline])
 
 
 def print_report(out: Path) -> None:
@@ -111,40 +122,36 @@ def print_report(out: Path) -> None:
             curves[method] = [study.measure_curve(recipe, cell, seed) for seed in SEEDS]
         print(report.format_cell(study, cell, curves), report.format_ratios(curves), sep="\n\n")
         print(report.format_searches(cell, out), end="\n\n")
-        if cell.link == "wifi" and cell != UNTUNED_CELL:
+        if cell.link == REAL_LINK and cell != UNTUNED_CELL:
             curves_by_cell[cell] = curves
     print(report.format_real_runs(study))
     report.draw_curves(curves_by_cell, out / "time-to-score.png")
 
 
 def main() -> None:
-    """Run the stages that the command line names."""
+    """Measure what is missing, and print the report."""
     parser = argparse.ArgumentParser(
         "python -m benchmarks.time_to_score",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--stages", nargs="+", choices=STAGES, default=STAGES)
-    parser.add_argument("--out", type=Path, default=Path("runs/time-to-score"))
-    arguments = parser.parse_args()
-    out = arguments.out.resolve()
+    parser.add_argument(
+        "--out",
+        type=Path,
+        default=Path("runs/time-to-score"),
+        metavar="FOLDER",
+        help="the folder that keeps each result, and gets the chart (default: %(default)s)",
+    )
+    out = parser.parse_args().out.resolve()
+    start = time.monotonic()
     prepare_process()
     with start_process_manager() as processes:
         study = Study(out, RealRunner(processes, out / "latest-run"))
-        if "check" in arguments.stages:
-            check_links_and_clock(study)
-            print(f"advised batches: {study.measure_advice()['batches']}")
-        if "tune" in arguments.stages:
-            others = [name for name in FIRST_SETTINGS if name not in FEDAVG_ALGORITHMS]
-            with start_workers() as workers:  # the two kinds of FedAvg share their trials
-                [*workers.map(tune_algorithms, [[*FEDAVG_ALGORITHMS], others], [out, out])]
-        if "train" in arguments.stages:
-            train_recipes(out)
-        if "real" in arguments.stages:
-            for (method, cell), seed in product(list_real_runs(), SEEDS):
-                study.measure_real_run(study.choose_recipe(method, cell), cell, seed)
-    if "report" in arguments.stages:
-        print_report(out)
+        check_links_and_clock(study)
+        print(f"advised batches: {study.measure_advice()['batches']}", flush=True)
+        measure_rows(study, out)
+    print_report(out)
+    print(f"\nThis command took {(time.monotonic() - start) / 60:.0f} minutes.")
 
 
 if __name__ == "__main__":

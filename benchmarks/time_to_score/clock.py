@@ -88,6 +88,15 @@ def simulate_rounds(recipe: Recipe, cell: Cell, rounds: int) -> Cost:
     )
 
 
+def count_rounds_until(recipe: Recipe, cell: Cell, seconds: float) -> int:
+    """Return the first round that ends after `seconds`, or else the recipe's last round."""
+    for round_ in range(1, recipe.rounds):
+        if simulate_rounds(recipe, cell, round_).seconds > seconds:
+            return round_
+    return recipe.rounds
+
+
+@cache
 def simulate_ideal_round(recipe: Recipe, cell: Cell, is_first: bool = False) -> Cost:
     """Return the slower edge's cost of a round, if only gradients and links take time."""
     sizes = find_payload_sizes(recipe.algorithm)

@@ -15,6 +15,10 @@ TUNING_ACCURACY = 0.86
 """On the held-out samples. The margin lets other seeds and samples reach `TARGET_ACCURACY` too."""
 
 FIXED_TIME_S = 20.0
+
+TIME_LIMIT_S = 75.0
+"""A real run that is not good by then is stopped."""
+
 TUNING_SEED = 0
 SEEDS = (1, 2, 3)
 

@@ -15,10 +15,11 @@ from benchmarks.time_to_score.study import (
     ADVISED_LION,
     BASELINES,
     LION,
+    ROWS,
+    SIGNSGD,
     TUNED_EF_FEDAVG,
     Method,
     Study,
-    list_real_runs,
     list_searches,
 )
 from hierfl.experiments.table_formats import format_markdown_table
@@ -31,7 +32,7 @@ CHART_COLOURS = {
     LION: "C1",
     ADVISED_LION: "C3",
     TUNED_EF_FEDAVG: "C2",
-    Method("hier-signsgd", "defaults"): "C7",
+    SIGNSGD: "C7",
 }
 """Float32 has matplotlib's first colour in all figures of the manual."""
 
@@ -40,15 +41,16 @@ def format_times(curves: Sequence[Curve]) -> str:
     """Return the mean and range of the seconds to the target, or each seed's if one misses it.
 
     A mean of only the seeds that reach the target would flatter the method. A miss has its best
-    accuracy in brackets.
+    accuracy and the end of its run in brackets.
     """
     seconds = [curve.find_cost(TARGET_ACCURACY)[0] for curve in curves]
     if math.inf not in seconds:
         return f"{fmean(seconds):.1f} ({min(seconds):.1f} to {max(seconds):.1f})"
-    return ", ".join(
-        f"{time:.1f}" if time < math.inf else f"missed ({max(curve.accuracy):.1%})"
-        for time, curve in zip(seconds, curves, strict=True)
-    )
+    parts = []
+    for time, curve in zip(seconds, curves, strict=True):
+        miss = f"missed ({max(curve.accuracy):.1%} in {curve.seconds[-1]:.0f} s)"
+        parts.append(miss if time == math.inf else f"{time:.1f}")
+    return ", ".join(parts)
 
 
 def format_cell(study: Study, cell: Cell, curves_by_method: CellCurves) -> str:
@@ -100,7 +102,7 @@ def format_searches(cell: Cell, out: Path) -> str:
 def format_real_runs(study: Study) -> str:
     """Return how well the real runs have kept their times, and how well the clock predicts them."""
     rows = []
-    for method, cell in list_real_runs():
+    for method, cell in ROWS:
         recipe = study.choose_recipe(method, cell)
         runs = [run for seed in SEEDS if (run := study.load_real_run(recipe, cell, seed))]
         if not runs:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks._stored_results import Result, load_or_measure
-from benchmarks.time_to_score.clock import simulate_ideal_round, simulate_rounds
+from benchmarks.time_to_score.clock import count_rounds_until, simulate_ideal_round, simulate_rounds
 from benchmarks.time_to_score.conditions import (
     TUNING_ACCURACY,
     TUNING_SEED,
@@ -60,6 +60,7 @@ FIRST_SETTINGS = {
     "hier-fedavg": Settings("hier-fedavg", 0.004, 64, 32, 24, "adam", 0.5),
     "ef-fedavg": Settings("ef-fedavg", 0.004, 45, 32, 6, "adam", 0.5),
     "ef-lion": Settings("ef-lion", 0.0015, 45),
+    "hier-signsgd": Settings("hier-signsgd", 0.001, 64, 64),
 }
 
 FIRST_CELL = Cell("dir", "equal")
@@ -143,10 +144,13 @@ def scale_schedule(seconds: float, factor: float) -> float:
 
 
 def descend(
-    first: Settings, cell: Cell, rank: Callable[[Settings], Rank], max_trials: int
+    first: Settings, cell: Cell, rank: Callable[[Settings, float], Rank], max_trials: int
 ) -> SearchResult:
-    """Change one setting at a time, until no neighbour is better or the trials are used up."""
-    ranks = {first: rank(first)}
+    """Change one setting at a time, until no neighbour is better or the trials are used up.
+
+    `rank` also gets the seconds of the best trial so far, after which a trial cannot win.
+    """
+    ranks = {first: rank(first, math.inf)}
     best = first
     axis = 0
     while True:
@@ -157,7 +161,7 @@ def descend(
         while not axes[axis]:
             axis = (axis + 1) % len(axes)
         candidate = axes[axis][0]
-        ranks[candidate] = rank(candidate)
+        ranks[candidate] = rank(candidate, ranks[best][0])
         best = min(best, candidate, key=ranks.__getitem__)
 
 
@@ -173,15 +177,19 @@ def list_scored_rounds(recipe: Recipe) -> list[int]:
     return sorted(range(rounds, (rounds - 1) // 3, -math.ceil(rounds / MAX_SCORED_ROUNDS)))
 
 
-def measure_trial(recipe: Recipe, split: str) -> Result:
-    """Train until `TUNING_ACCURACY`; return that round or None, and the best held-out score."""
+def measure_trial(recipe: Recipe, split: str, last_round: int) -> Result:
+    """Train until `TUNING_ACCURACY` or `last_round`.
+
+    Returns:
+        The `round` that has reached the accuracy, or None, and the `best` held-out score.
+    """
     scored = list_scored_rounds(recipe)
     scores: dict[int, float] = {}
 
     def score_model(round_: int, weights: np.ndarray) -> bool:
         if round_ in scored:
             scores[round_] = load_scorer(TUNING_SEED, is_test=False).compute_accuracy(weights)
-        return scores.get(round_, 0) >= TUNING_ACCURACY
+        return scores.get(round_, 0) >= TUNING_ACCURACY or round_ >= last_round
 
     try:
         train_recipe(recipe, split, TUNING_SEED, score_model)
@@ -195,13 +203,14 @@ def measure_trial(recipe: Recipe, split: str) -> Result:
 def tune(algorithm: str, cell: Cell, out: Path) -> SearchResult:
     """Search an algorithm's settings for a cell in simulated time; `out` keeps the trials."""
 
-    def rank(settings: Settings) -> Rank:
+    def rank(settings: Settings, best_s: float) -> Rank:
         recipe = make_recipe(settings, cell)
-        file = out / "trials" / cell.split / f"{recipe.name}.json"
-        trial = load_or_measure(file, lambda: measure_trial(recipe, cell.split))
+        timed = recipe._replace(algorithm=FLOWER) if recipe.is_fedavg else recipe
+        last_round = count_rounds_until(timed, cell, best_s)
+        file = out / "trials" / cell.split / f"{recipe.name}-until-{last_round}.json"
+        trial = load_or_measure(file, lambda: measure_trial(recipe, cell.split, last_round))
         if trial["round"] is None:
             return math.inf, TUNING_ACCURACY - trial["best"]
-        timed = recipe._replace(algorithm=FLOWER) if recipe.is_fedavg else recipe
         return simulate_rounds(timed, cell, trial["round"]).seconds, 0.0
 
     first = FIRST_SETTINGS[algorithm]
@@ -214,13 +223,13 @@ def count_trials(algorithm: str, cell: Cell) -> int:
     """Return the most trials of a search. FedAvg, which has the most settings, gets the most."""
     if cell.link != FIRST_CELL.link:
         return 5 if cell.link == "cable" else 3
-    if cell.split != FIRST_CELL.split:
-        return 6
-    fedavg, others = (32, 8) if cell == FIRST_CELL else (12, 4)
     # With equal devices, `hier-fedavg` repeats Flower's search, and so needs no training.
-    if algorithm == FLOWER or (algorithm == "hier-fedavg" and cell.fleet == "equal"):
-        return fedavg
-    return others
+    is_flower = algorithm == FLOWER or (algorithm == "hier-fedavg" and cell.fleet == "equal")
+    if cell.split != FIRST_CELL.split:
+        return 6 if is_flower else 3
+    if is_flower:
+        return 32
+    return 8 if cell == FIRST_CELL else 4
 
 
 def _guess_first_settings(algorithm: str, cell: Cell, out: Path) -> Settings:

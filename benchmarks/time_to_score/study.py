@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from pathlib import Path
 from typing import NamedTuple
@@ -9,10 +10,11 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks._stored_results import Result, load_or_measure
-from benchmarks.time_to_score.clock import simulate_rounds
+from benchmarks.time_to_score.clock import count_rounds_until, simulate_rounds
 from benchmarks.time_to_score.conditions import (
     FIXED_TIME_S,
     TARGET_ACCURACY,
+    TIME_LIMIT_S,
     Cell,
 )
 from benchmarks.time_to_score.curves import Curve
@@ -21,6 +23,7 @@ from benchmarks.time_to_score.recipes import FLOWER, Recipe
 from benchmarks.time_to_score.search import FIRST_CELL, FIRST_SETTINGS, make_recipe, tune
 from benchmarks.time_to_score.training import load_scorer, train_recipe
 
+MIXED_CELL = Cell("dir", "mixed")
 UNTUNED_CELL = Cell("dir_all", "equal")
 """It has no search of its own, and takes the recipes of `FIRST_CELL`."""
 
@@ -44,37 +47,52 @@ class Method(NamedTuple):
 BASELINES = (Method(FLOWER, "tuned"), Method("hier-fedavg", "tuned"))
 LION = Method("ef-lion", "defaults")
 ADVISED_LION = Method("ef-lion", "advised batches")
+TUNED_LION = Method("ef-lion", "tuned")
 TUNED_EF_FEDAVG = Method("ef-fedavg", "tuned")
-OTHER_DEFAULTS = (Method("ef-fedavg", "defaults"), Method("hier-signsgd", "defaults"))
+SIGNSGD = Method("hier-signsgd", "defaults")
+OTHER_DEFAULTS = (Method("ef-fedavg", "defaults"), SIGNSGD)
+OTHER_TUNED = (TUNED_EF_FEDAVG, Method("hier-signsgd", "tuned"))
 
 METHODS_BY_CELL = {
-    FIRST_CELL: (*BASELINES, LION, Method("ef-lion", "tuned"), TUNED_EF_FEDAVG, *OTHER_DEFAULTS),
-    Cell("dir", "mixed"): (*BASELINES, LION, ADVISED_LION, TUNED_EF_FEDAVG, *OTHER_DEFAULTS),
-    Cell("iid", "equal"): (*BASELINES, LION),
-    Cell("iid", "mixed"): (BASELINES[0], LION, ADVISED_LION),
+    FIRST_CELL: (*BASELINES, LION, TUNED_LION, *OTHER_DEFAULTS, *OTHER_TUNED),
+    MIXED_CELL: (*BASELINES, LION, ADVISED_LION, TUNED_LION, *OTHER_DEFAULTS, *OTHER_TUNED),
+    Cell("iid", "equal"): (*BASELINES, LION, *OTHER_DEFAULTS),
+    Cell("iid", "mixed"): (*BASELINES, LION, ADVISED_LION),
     UNTUNED_CELL: (BASELINES[0], LION),
     Cell("dir", "equal", "cable"): (*BASELINES, LION, *OTHER_DEFAULTS),
     Cell("dir", "equal", "slow"): (*BASELINES, LION, *OTHER_DEFAULTS),
 }
 """The cells in the order of their importance. All methods in all cells would take hours."""
 
-REAL_METHODS_BY_CELL = {
-    FIRST_CELL: (LION, *BASELINES, TUNED_EF_FEDAVG),
-    Cell("dir", "mixed"): (LION, ADVISED_LION, *BASELINES, TUNED_EF_FEDAVG),
-    Cell("iid", "equal"): (LION, BASELINES[0]),
-}
-"""What runs with real processes; the rest is simulated."""
+REAL_LINK = "wifi"
+"""The cells with this link run with real processes, and the others in simulated time."""
+
+
+class Row(NamedTuple):
+    """A method in a cell."""
+
+    method: Method
+    cell: Cell
+
+    @property
+    def is_real(self) -> bool:
+        """Whether the row runs with real processes."""
+        return self.cell.link == REAL_LINK
+
+    @property
+    def is_headline(self) -> bool:
+        """Whether the row is a part of the ratios that the manual states first."""
+        is_compared = self.method in (BASELINES[0], LION, ADVISED_LION)
+        return is_compared and self.cell in (FIRST_CELL, MIXED_CELL)
+
+
+ROWS = [Row(method, cell) for cell, methods in METHODS_BY_CELL.items() for method in methods]
 
 
 def list_searches(cell: Cell) -> list[str]:
     """Return the algorithms that are tuned for a cell."""
     methods = () if cell == UNTUNED_CELL else METHODS_BY_CELL[cell]
     return [method.algorithm for method in methods if method.variant == "tuned"]
-
-
-def list_real_runs() -> list[tuple[Method, Cell]]:
-    """Return each method that runs with real processes, with its cell."""
-    return [(method, cell) for cell, methods in REAL_METHODS_BY_CELL.items() for method in methods]
 
 
 def make_default_recipe(algorithm: str) -> Recipe:
@@ -108,7 +126,7 @@ class Study:
         def measure() -> Result:
             assert self._runner is not None
             recipe = Recipe(LION.algorithm, rounds=ADVICE_ROUNDS)
-            self._runner.run_on_time(recipe, Cell("dir", "mixed"), 0, ADVICE_ROUNDS)
+            self._runner.run_on_time(recipe, MIXED_CELL, 0, ADVICE_ROUNDS)
             return {"batches": self._runner.read_advised_batches()}
 
         return load_or_measure(self._out / "advice.json", measure)
@@ -144,25 +162,27 @@ class Study:
     def measure_real_run(self, recipe: Recipe, cell: Cell, seed: int) -> Result:
         """Return the result of `RealRunner.run_on_time`, with the scores of the run's models.
 
-        The run ends early if the same training without a network shows that it may.
+        The run ends at `TIME_LIMIT_S`, or earlier if the same training without a network shows that
+        it may.
         """
+        learning = self.measure_learning(recipe, cell.split, seed)
 
         def run_until(last_round: int) -> Result:
             assert self._runner is not None
             result = self._runner.run_on_time(recipe, cell, seed, last_round)
-            scores = _TestScores(seed)
+            scores = _TestScores(seed, learning)
             for round_ in range(1, last_round + 1):
                 scores.add_model(round_, self._runner.load_model(round_))
             return result | scores.result | {"recipe": recipe.describe()}
 
         def measure() -> Result:
-            learning = self.measure_learning(recipe, cell.split, seed)
-            last_round = _find_last_needed_round(recipe, cell, learning)
+            needed_round = _find_last_needed_round(recipe, cell, learning)
             if recipe.is_fedavg:  # other rounding can move the target by a few rounds
-                last_round = min(recipe.rounds, last_round + FEDAVG_SPARE_ROUNDS)
-            result = run_until(last_round)
-            if max(result["accuracy"]) < TARGET_ACCURACY and last_round < recipe.rounds:
-                return run_until(recipe.rounds)
+                needed_round += FEDAVG_SPARE_ROUNDS
+            limit_round = count_rounds_until(recipe, cell, TIME_LIMIT_S)
+            result = run_until(min(needed_round, limit_round))
+            if max(result["accuracy"]) < TARGET_ACCURACY and needed_round < limit_round:
+                return run_until(limit_round)
             return result
 
         return load_or_measure(self._locate_real_run(recipe, cell, seed), measure)
@@ -191,17 +211,28 @@ class Study:
 
 
 class _TestScores:
-    """Collects the test accuracy after each round."""
+    """Collects the test accuracy after each round, and the hash of each model.
 
-    def __init__(self, seed: int) -> None:
+    A model that the result `earlier` has too, bit for bit, is not scored again.
+    """
+
+    def __init__(self, seed: int, earlier: Result | None = None) -> None:
         self._seed = seed
-        self.result: Result = {"rounds": [], "accuracy": []}
+        self._accuracy_by_hash: dict[str, float] = {}
+        if earlier is not None:
+            self._accuracy_by_hash.update(zip(earlier["hashes"], earlier["accuracy"], strict=True))
+        self.result: Result = {"rounds": [], "hashes": [], "accuracy": []}
 
     def add_model(self, round_: int, weights: np.ndarray) -> None:
-        if round_:
-            scorer = load_scorer(self._seed, is_test=True)
-            self.result["rounds"].append(round_)
-            self.result["accuracy"].append(scorer.compute_accuracy(weights))
+        if round_ == 0:
+            return
+        model_hash = hashlib.sha256(weights.tobytes()).hexdigest()
+        accuracy = self._accuracy_by_hash.get(model_hash)
+        if accuracy is None:
+            accuracy = load_scorer(self._seed, is_test=True).compute_accuracy(weights)
+        self.result["rounds"].append(round_)
+        self.result["hashes"].append(model_hash)
+        self.result["accuracy"].append(accuracy)
 
 
 def _find_last_needed_round(recipe: Recipe, cell: Cell, learning: Result) -> int:

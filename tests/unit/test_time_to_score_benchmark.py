@@ -78,7 +78,9 @@ def test_a_curve_gives_its_first_crossing_and_its_latest_model():
 def test_a_seed_that_misses_the_target_is_not_left_out():
     reached = Curve([10], [1], [0.9], is_real=True)
     assert format_times([reached, reached._replace(seconds=[20])]) == "15.0 (10.0 to 20.0)"
-    assert format_times([reached, reached._replace(accuracy=[0.7])]) == "10.0, missed (70.0%)"
+    assert (
+        format_times([reached, reached._replace(accuracy=[0.7])]) == "10.0, missed (70.0% in 10 s)"
+    )
 
 
 def test_late_devices_or_links_invalidate_a_run():
@@ -92,7 +94,7 @@ def test_the_search_walks_to_a_distant_optimum_and_says_if_it_was_cut_short():
     first = search.FIRST_SETTINGS[FLOWER]
     optimum = first._replace(lr=first.lr * 8, local_steps=first.local_steps // 4, seconds=32)
 
-    def rank(settings):
+    def rank(settings, best_s):
         keys = ("lr", "seconds", "batch", "local_steps", "momentum")
         distance = sum(abs(getattr(settings, key) / getattr(optimum, key) - 1) for key in keys)
         return distance + (settings.optimizer != "adam"), 0.0
@@ -107,12 +109,12 @@ def test_the_search_walks_to_a_distant_optimum_and_says_if_it_was_cut_short():
 def test_a_stopped_search_repeats_no_trial(tmp_path, monkeypatch):
     trained = []
 
-    def measure_trial(recipe, split):
+    def measure_trial(recipe, split, last_round):
         if len(trained) == 2:
             trained.append(None)
             raise KeyboardInterrupt
         trained.append(recipe)
-        return {"round": recipe.rounds, "best": 0.9}
+        return {"round": last_round, "best": 0.9}
 
     monkeypatch.setattr(search, "measure_trial", measure_trial)
     with pytest.raises(KeyboardInterrupt):
