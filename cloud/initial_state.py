@@ -47,7 +47,6 @@ from hierfl.learning.training.setup import (
     build_environment_fingerprint,
     prepare_evaluation_samples,
     prepare_initial_model,
-    separate_cloud_task,
 )
 from hierfl.learning.training.shared_classes import (
     adopt_classes,
@@ -226,7 +225,6 @@ class CloudInitialState:
         open_descent = partial(open_run_descent, config, out, is_resumed=bool(resumed_run))
         if resumed_run and not needs_former:
             config = config.model_copy(update={"start_from": None})
-        data = separate_cloud_task(config, data)
         start = prepare_initial_model(config, data, facts, enrol is not None and stored is None)
         model = start.model
         facts = start.facts
@@ -246,7 +244,7 @@ class CloudInitialState:
         if resumed and not is_launched():  # a launcher has recorded the code
             for warning in record_resumed_code(config, out):
                 log.warning("%s", warning)
-        initial = cls(data.task, model, plan, test, checkpoints, run, faults, common, former)
+        initial = cls(start.task, model, plan, test, checkpoints, run, faults, common, former)
         initial = initial.with_descent(open_descent(is_start_unfit=start.is_start_unfit))
         if config.data.is_own:
             if stored is not None:

@@ -55,7 +55,6 @@ from hierfl.learning.training.setup import (
     make_trainer,
     prepare_evaluation_samples,
     prepare_initial_model,
-    separate_cloud_task,
 )
 from hierfl.learning.training.shared_classes import keep_start_classes
 from hierfl.learning.training.shared_data import make_shared_data_trainers
@@ -229,7 +228,6 @@ def run_with_loaded_data(
     data = keep_start_classes(config, data_by_node[CLOUD])
     if data.shared_classes:
         facts = require_facts(data)
-    data = separate_cloud_task(config, data)
     start = prepare_initial_model(config, data, facts, config.data.is_own)
     model = start.model
     facts = start.facts
@@ -265,7 +263,7 @@ def run_with_loaded_data(
 
     former = FormerModel.from_initial_model(config, data, start)
     initial = CloudInitialState(
-        data.task,
+        start.task,
         model,
         plan,
         test,

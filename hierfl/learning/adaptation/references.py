@@ -22,7 +22,6 @@ from hierfl.learning.training.setup import (
     make_trainer,
     prepare_evaluation_samples,
     prepare_initial_model,
-    separate_cloud_task,
 )
 from hierfl.learning.training.shared_data import make_shared_data_trainers
 from hierfl.learning.training.task_device import move_model_and_task
@@ -73,7 +72,6 @@ def train_references(
     evaluate = config.evaluate.model_copy(update={"at": "devices" if at_devices else None})
     plain = {"privacy": None, "faults": Faults(), "personal": (), "evaluate": evaluate}
     config = config.model_copy(update=plain)
-    data = {**data, CLOUD: separate_cloud_task(config, data[CLOUD])}
     initial = prepare_initial_model(config, data[CLOUD], facts, config.data.is_own)
     names = config.tree.devices
     if config.data.is_own:
@@ -106,6 +104,6 @@ def train_references(
         return {"alone": {}, "pooled": {}}
     pooled = train(CLOUD, _PooledTrainer([*trainers.values()]), all_blocks)
     return {
-        "alone": compute_metrics_from_devices(data[CLOUD].task, merged[0]),
-        "pooled": compute_metrics_from_devices(data[CLOUD].task, pooled),
+        "alone": compute_metrics_from_devices(initial.task, merged[0]),
+        "pooled": compute_metrics_from_devices(initial.task, pooled),
     }

@@ -272,21 +272,13 @@ def build_initial_model(config: Config, data: NodeData, facts: Facts) -> FlatMod
     return prepare_initial_model(config, data, facts, can_change_facts=False).model
 
 
-def separate_cloud_task(config: Config, data: NodeData) -> NodeData:
-    """Return the cloud's data with a task that `prepare_initial_model` may move to a GPU.
-
-    A loader may call a method of the task that has loaded it, and needs its tensors on the host.
-    The copy precedes `build`, whose hooks write to the task that has registered them.
-    """
-    if select_compute_device(config, CLOUD).type == "cpu":
-        return data
-    return replace(data, task=copy(data.task))
-
-
 def prepare_initial_model(
     config: Config, data: NodeData, facts: Facts, can_change_facts: bool
 ) -> InitialModel:
-    """Return the initial model (from `start_from` or the seed) and the run's data summary.
+    """Return the initial model (from `start_from` or the seed), with its task and its facts.
+
+    The model is on the cloud's CPU or GPU, and so is the result's task. `data.task` stays on the
+    host, since a loader may call a method of the task that has loaded it.
 
     Args:
         config: the configuration.
@@ -297,25 +289,28 @@ def prepare_initial_model(
     Raises:
         HierflError: see `build_flat_model` and `WarmStart.build_model`.
     """
+    device = select_compute_device(config, CLOUD)
+    # The copy precedes `build`, whose hooks write to the task that has registered them.
+    task = data.task if device.type == "cpu" else copy(data.task)
     if config.start_from is None:
-        initial = InitialModel(build_flat_model(config, data.task, facts), facts)
+        initial = InitialModel(build_flat_model(config, task, facts), task, facts)
     else:
         warn_of_better_start(config.start_from)
         try:
-            warm_start = WarmStart(config, data.task, build_flat_model)
+            warm_start = WarmStart(config, task, build_flat_model)
             initial = warm_start.build_model(config.start_from, facts, can_change_facts)
         except ConfigError as error:
             # In repeated runs, new classes or columns can make the previous model unfit. That must
             # not end an unattended service.
             if config.repeat is None:
                 raise
-            model = build_flat_model(config, data.task, facts)
+            model = build_flat_model(config, task, facts)
             doubt = f"the training starts from scratch, as the data have changed: {error.message}"
             log.warning("%s", doubt)
             initial = InitialModel(
-                model, facts, error.message, doubts=(doubt,), is_start_unfit=True
+                model, task, facts, error.message, doubts=(doubt,), is_start_unfit=True
             )
-    move_model_and_task(initial.model, data.task, select_compute_device(config, CLOUD), data.data)
+    move_model_and_task(initial.model, task, device, data.data)
     useful_threads = count_useful_threads(config, initial.model.module, initial.facts)
     initial.model.threads = choose_threads(config, CLOUD, useful_threads)
     return initial

@@ -88,6 +88,7 @@ class InitialModel:
 
     Attributes:
         model: the model.
+        task: the task that has built the model, and that evaluates it.
         facts: the facts of the run, with the scaling that the model needs.
         difference: why the model's predictions are not those of `start_from`; "" if they are.
         former_facts: facts with which samples can be prepared so that the model nevertheless gives
@@ -98,6 +99,7 @@ class InitialModel:
     """
 
     model: FlatModel
+    task: Task
     facts: Facts
     difference: str = ""
     former_facts: Facts | None = None
@@ -202,7 +204,7 @@ class WarmStart:
         match = ModelMatch() if stored is None else self._match(stored, facts)
         if stored is None or all(values.is_identity for values in match.maps):
             load_weights(model, file)
-            return InitialModel(model, facts, "; ".join(match.losses))
+            return InitialModel(model, self.task, facts, "; ".join(match.losses))
         try:
             self._convert(stored, model, match)
         except ConversionError as error:
@@ -225,8 +227,10 @@ class WarmStart:
                 replace(facts, inputs=stored.facts.inputs) if only_inputs_differ else None
             )
             difference = "; ".join([*match.losses, reason])
-            return InitialModel(model, facts, difference, former_facts, is_scaling_matched=False)
-        return InitialModel(model, facts, "; ".join(match.losses))
+            return InitialModel(
+                model, self.task, facts, difference, former_facts, is_scaling_matched=False
+            )
+        return InitialModel(model, self.task, facts, "; ".join(match.losses))
 
     def _convert(self, stored: StoredModel, model: FlatModel, match: ModelMatch) -> None:
         if match.inputs is None:
