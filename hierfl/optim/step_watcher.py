@@ -26,7 +26,7 @@ from torch.optim.optimizer import (
 from hierfl.flower.compression.arrays import NUMPY_STYPE, read_floats, read_shape_and_dtype
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
-from hierfl.learning.runtime.joint_copies import copy_to_host
+from hierfl.learning.runtime.joint_copies import HOST, copy_to_host
 from hierfl.link.cluster_vote import MAX_NODE_WEIGHT
 from hierfl.link.vote_channel import VoteChannel, find_vote_channel
 from hierfl.optim import voter
@@ -193,7 +193,7 @@ def list_float_arrays(content: RecordDict) -> list[NamedArray]:
         for name, array in record.items():
             values = read_floats(array)
             if array.stype == NUMPY_STYPE and read_shape_and_dtype(array)[1].startswith("complex"):
-                values = torch.view_as_real(torch.tensor(array.numpy())).numpy()
+                values = torch.view_as_real(torch.tensor(array.numpy(), device=HOST)).numpy()
             if values is not None:
                 found.append(NamedArray(record_name, name, values))
     return found

@@ -216,7 +216,8 @@ class WeightVoter(StepWatcher):
             positions = self._free_positions[self._facts.names[parameter.key]]
             for position in positions:
                 with torch.inference_mode(False):
-                    sent = torch.tensor(self.request_arrays[position].values).to(weights.dtype)
+                    values = self.request_arrays[position].values
+                    sent = torch.tensor(values, device=HOST).to(weights.dtype)
                 if torch.equal(sent, weights):
                     positions.remove(position)
                     self._add_tensor(parameter, position, sent)
