@@ -28,6 +28,17 @@ FAILURE_NOTE = (
     "the arrays concerned with exact_arrays or --exact-array"
 )
 
+_ERRORS_BESIDE_VALUES = (
+    AttributeError,
+    ImportError,
+    KeyError,
+    MemoryError,
+    NameError,
+    OSError,
+    TypeError,
+)
+"""Rounding changes only the values of arrays, and so does not cause these errors."""
+
 
 @contextmanager
 def report_compression(get_compressors: Callable[[], Iterable[Compressor]]) -> Iterator[None]:
@@ -38,7 +49,9 @@ def report_compression(get_compressors: Callable[[], Iterable[Compressor]]) -> I
         raise
     except Exception as error:
         is_noted = FAILURE_NOTE in getattr(error, "__notes__", ())
-        if not is_noted and any(one.has_compressed for one in get_compressors()):
+        ends = [end for end in get_compressors() if isinstance(end, ServerEnd)]
+        is_suspect = any(end.may_have_caused_error for end in ends)
+        if is_suspect and not is_noted and not isinstance(error, _ERRORS_BESIDE_VALUES):
             error.add_note(FAILURE_NOTE)
         raise
     for compressor in get_compressors():

@@ -143,6 +143,8 @@ class ServerEnd:
         self._held_by_node: dict[int, dict[str, bytes] | int] = {}
         self._serial = 0
         self._has_decoded = False
+        self._has_rounded_reply = False
+        self._has_error_reply = False  # since the last requests
         self._deflates_bytes = True
         self._flat = ModelCompressor("sign", "sign")
         self._flat_nodes: set[int] = set()
@@ -155,6 +157,11 @@ class ServerEnd:
     def has_compressed(self) -> bool:
         """Whether any message with arrays has been compressed so far."""
         return self._serial > 0
+
+    @property
+    def may_have_caused_error(self) -> bool:
+        """Whether a reply was rounded, and no node's error explains a failure of the server."""
+        return self._has_rounded_reply and not self._has_error_reply
 
     def warn_of_unknown_exemptions(self) -> None:
         """Warn once of each entry of `exact_arrays` that has matched no array so far."""
@@ -179,6 +186,8 @@ class ServerEnd:
             if message.metadata.dst_node_id not in self._plain_nodes and _is_compressible(message)
         ]
         check_clipping(chosen)
+        if chosen:
+            self._has_error_reply = False
         flat = [one for one in chosen if one.metadata.dst_node_id in self._flat_nodes]
         others = [one for one in chosen if one.metadata.dst_node_id not in self._flat_nodes]
         return [*self._encode_flat(flat), *(self._encode_batch(others) if others else ())]
@@ -327,6 +336,8 @@ class ServerEnd:
                     self._warn_of_ignored_exemptions(node)
             elif not self._has_decoded and any(words in reason for words in _UNREADABLE_REASONS):
                 raise make_missing_mod_error(f"node {node} cannot read a compressed model")
+            else:
+                self._has_error_reply = True
             return True
         if not payloads.is_compressed(reply.content):
             if is_train_message(reply) and request.arrays:
@@ -361,6 +372,7 @@ class ServerEnd:
         for (place, encoded), one in zip(list_arrays(content).items(), decoded, strict=True):
             if (values := read_floats(one.array)) is None or is_small(values):
                 continue
+            self._has_rounded_reply |= bool(one.error)
             if place in exempt and one.error:
                 self._warn_of_ignored_exemptions(node)
             for base in filter(None, (one.base, sent.get(place), *request.arrays)):

@@ -66,3 +66,26 @@ def test_a_strategys_exception_mentions_compression():
     with pytest.raises(ValueError, match="not positive definite") as caught:
         train(OneBit(OneBit(Failing(**ONE_NODE))), 1)
     assert ["compression" in note for note in caught.value.__notes__] == [True]
+
+
+@pytest.mark.parametrize(
+    ("error", "failing_round"),
+    [(ValueError, 1), (ValueError, 2), (FileNotFoundError, None), (KeyError, None)],
+)
+def test_an_error_that_rounding_cannot_cause_has_no_advice_on_it(error, failing_round):
+    rounds = []
+
+    def fit(index, got):
+        rounds.append(index)
+        if len(rounds) == failing_round:
+            raise FileNotFoundError("train.csv")
+        return [got[0] + draw(index)]
+
+    def evaluate(number, arrays):
+        if number == (failing_round or 2):
+            raise error
+
+    link = Federation(fit, 1).link
+    with pytest.raises(error) as caught:
+        Compressed(make_fedavg()).start(link, ArrayRecord([draw(8)]), 2, evaluate_fn=evaluate)
+    assert not hasattr(caught.value, "__notes__")
