@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -26,8 +25,8 @@ from tests.system.harness import (
     nodes,
     started,
     summary,
-    wait_until,
 )
+from tests.system.small_disk import Disk, mount_disk
 
 pytestmark = pytest.mark.system
 
@@ -55,44 +54,11 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(summary(out)["model_sha256"])
 
 
-class Disk:
-    """A file system of its own, in memory.
-
-    Attributes:
-        place: where it is mounted.
-    """
-
-    def __init__(self, place: Path, size: str) -> None:
-        self.place = place
-        self._mount("-t", "tmpfs", "-o", f"size={size}", "tmpfs")
-
-    def read_only(self, yes: bool) -> None:
-        """Remount, which is refused until killed processes have closed their files."""
-        command = ["mount", "-o", f"remount,{'ro' if yes else 'rw'}", str(self.place)]
-        wait_until(lambda: subprocess.run(command, capture_output=True).returncode == 0)
-
-    def fill(self) -> None:
-        """Leave no room."""
-        with (self.place / "filler").open("ab", buffering=0) as file, suppress(OSError):
-            while True:
-                file.write(bytes(1 << 16))
-
-    def make_room(self) -> None:
-        (self.place / "filler").unlink()
-
-    def _mount(self, *arguments: str) -> None:
-        subprocess.run(["mount", *arguments, str(self.place)], check=True, capture_output=True)
-
-
 @pytest.fixture
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
     """A small disk, of the size that the test names; 16 MB otherwise."""
-    try:
-        yield Disk(tmp_path, getattr(request, "param", "16m"))
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("mounting a tmpfs needs rights that this process does not have")
-    finally:
-        subprocess.run(["umount", "-l", str(tmp_path)], capture_output=True, check=False)
+    with mount_disk(tmp_path, getattr(request, "param", "16m")) as disk:
+        yield disk
 
 
 def one_error(stderr: str, *words: str) -> None:
