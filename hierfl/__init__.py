@@ -25,6 +25,7 @@ do not import torch:
     run              runs a federation on this machine, and returns its `Run`
     load_run         reads a run folder, and returns its `Run`
     load_model       loads a trained model: `load_model("runs/garden").predict(table)`
+    load_node_state  reads the `context.state` that a node of a Flower app has saved
     compare          runs several algorithms with several seeds
     Run              metrics, plot, model and summary of a run, with a display for notebooks
     Comparison       the result of `compare`
@@ -64,6 +65,7 @@ if TYPE_CHECKING:
     from hierfl.codecs.base import Codec, PayloadSizes, RandomizedCodec
     from hierfl.config import Config, load_config
     from hierfl.datastats.facts import Facts
+    from hierfl.deploy.flower_app.saved_state import load_node_state
     from hierfl.errors import HierflError, ResultWarning
     from hierfl.experiments.comparison import Comparison, compare
     from hierfl.flower.link_grid import LinkGrid
@@ -114,6 +116,7 @@ __all__ = [
     "flower",
     "load_config",
     "load_model",
+    "load_node_state",
     "load_run",
     "optim",
     "run",
@@ -158,6 +161,7 @@ _MODULES = {
     "flower": "hierfl.flower",
     "load_config": "hierfl.config",
     "load_model": "hierfl.learning.inference.saved_model",
+    "load_node_state": "hierfl.deploy.flower_app.saved_state",
     "load_run": "hierfl.api.run",
     "optim": "hierfl.optim",
     "run": "hierfl.api.run",

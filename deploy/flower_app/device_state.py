@@ -26,6 +26,9 @@ from hierfl.errors import CheckpointError
 
 log = logging.getLogger(__name__)
 
+STATE_PART = "context"
+"""The part of a device's checkpoints that has its `context.state`."""
+
 CLOSED_BATCHES_KEPT = 2
 """The cloud may not have saved its last closed batch, and then needs the state before that one."""
 
@@ -70,7 +73,7 @@ class DeviceStateKeeper:
         self._name = name
         self._run = run
         # A part of its own, which a topology's device in the same folder does not take for a model.
-        self._checkpoints = checkpoints = store.make_sibling_store("context").join_run(run)
+        self._checkpoints = checkpoints = store.make_sibling_store(STATE_PART).join_run(run)
         found = (checkpoints.restore(one, _read_version, ()) for one in checkpoints.list_rounds())
         self._versions = [*filter(None, found)]
         self._current = SerializedState()
@@ -109,8 +112,14 @@ class DeviceStateKeeper:
         return reply
 
     def finish_run(self) -> None:
-        """Keep only the last state, until the device joins another run."""
-        self._checkpoints.mark_finished()
+        """Keep only the last state, until the device joins another run.
+
+        The run is not marked as finished if the disk lacks that state.
+        """
+        if self._problem and self._versions and self._versions[-1].unsaved:
+            self._write_last_version(self._current)
+        if not self._problem:
+            self._checkpoints.mark_finished()
 
     @property
     def _last_number(self) -> int:
@@ -158,6 +167,9 @@ class DeviceStateKeeper:
             self._versions.append(_StateVersion(self._last_number + 1, stamp.position))
             self._versions = _select_needed_versions(self._versions, stamp)
             self._current = state
+        self._write_last_version(state)
+
+    def _write_last_version(self, state: SerializedState) -> None:
         version = self._versions[-1]
         values: dict[str, JsonValue] = {"position": [[*tier] for tier in version.position]}
         self._checkpoints.pinned_rounds = [one.number for one in self._versions]

@@ -61,7 +61,17 @@ def train(message, context):
 @client.evaluate()
 def evaluate(message, context):
     context.state["seen"]["evaluations"] += 1
-    return Message(RecordDict({"metrics": MetricRecord({"num-examples": 16})}), reply_to=message)
+    device = context.node_config["partition-id"]
+    (shared,) = message.content["arrays"].to_numpy_ndarrays()
+    (head,) = context.state.get("head", ArrayRecord([FIRST_HEAD])).to_numpy_ndarrays()
+    Path(f"score-{device}.txt").write_text(repr(score := compute_score(shared, head, device)))
+    metrics = MetricRecord({"num-examples": 16, "mse": score})
+    return Message(RecordDict({"metrics": metrics}), reply_to=message)
+
+
+def compute_score(shared, head, device):
+    inputs = np.random.default_rng([device, 0]).normal(size=(16, 6))
+    return float(np.square(np.tanh(inputs @ shared) @ head - inputs[:, device]).mean())
 
 
 def write_shared(arrays):

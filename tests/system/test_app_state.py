@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from hierfl import load_node_state
 from tests.released.history import unpack_release
 from tests.system import personal_app, secagg_app
 from tests.system.failover_site import WAIT_S, open_site
@@ -84,6 +85,15 @@ def test_personal_layers_end_with_the_same_bits_after_kills_and_ctrl_c(tmp_path)
     assert read_results(tmp_path) == undisturbed
     assert summary(out)["faults"]["lost"] == 0
     assert len([*out.rglob("*.state")]) == 2
+
+    # The saved model and each node's state give the score that the node has reported.
+    (saved,) = load_file(out / "app-model.safetensors").values()
+    scores = []
+    for device, name in enumerate("ab"):
+        (head,) = load_node_state(out, name)["head"].to_numpy_ndarrays()
+        scores.append(personal_app.compute_score(saved, head, device))
+        assert scores[-1] == float((tmp_path / f"score-{device}.txt").read_text())
+    assert summary(out)["mse"] == pytest.approx(np.mean(scores))
 
 
 @pytest.mark.slow(cases=None)

@@ -12,6 +12,7 @@ from flwr.common.secure_aggregation.secaggplus_constants import RECORD_KEY_STATE
 from flwr.server import strategy as older
 from flwr.serverapp import strategy as newer
 
+from hierfl import ResultWarning, load_node_state
 from hierfl.checkpoint import store
 from hierfl.deploy.flower_app.attendance import pop_record
 from hierfl.deploy.flower_app.client import DeviceClientApp
@@ -25,6 +26,7 @@ from hierfl.deploy.flower_app.state_records import (
 )
 from hierfl.deploy.flower_app.state_tracking import StateForwarder, StateLedger
 from hierfl.deploy.flower_app.strategy_state import StrategyStateWatcher
+from hierfl.errors import CheckpointError, ConfigError
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import make_edge_strategy
 from hierfl.link.flower_compat import ensure_task_identity
@@ -340,3 +342,32 @@ def test_only_a_strategy_with_state_is_hurt_by_a_repeated_round(federation, make
         federation.close(batch, [watcher.report_message(batch.stamp)])
         federation.restart_cloud(forgotten=1)
     assert federation.lost == has_state
+
+
+def set_head(value):
+    return lambda state: state.update(
+        {"head": MetricRecord({"x": value}), "hierfl.votes": ConfigRecord()}
+    )
+
+
+def test_an_owner_reads_the_last_state_and_changes_no_file(tmp_path):
+    federation = Federation(tmp_path)
+    federation.run(set_head(1), set_head(2))
+    with pytest.warns(ResultWarning, match="may not be its final state"):
+        assert load_node_state(tmp_path, "a")["head"]["x"] == 2
+    federation.keeper.finish_run()
+    before = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+    assert load_node_state(str(tmp_path), "a") == RecordDict({"head": MetricRecord({"x": 2})})
+    assert before == {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+
+
+def test_an_owner_never_gets_another_state_in_place_of_the_last(tmp_path):
+    Federation(tmp_path).run(set_head(1), set_head(2))
+    with pytest.raises(ConfigError, match=r"no context\.state of b") as caught:
+        load_node_state(tmp_path, "b")
+    assert caught.value.hint == "This folder has those of a."
+    with pytest.raises(ConfigError, match=r"no context\.state of a"):
+        load_node_state(tmp_path / "absent", "a")
+    (tmp_path / "run" / "a.context.2.state").write_bytes(b"damaged")
+    with pytest.raises(CheckpointError, match=r"a\.context\.2\.state is damaged"):
+        load_node_state(tmp_path, "a")
