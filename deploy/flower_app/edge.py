@@ -63,6 +63,25 @@ def run_app_edge(config: Config, name: str, state: Path) -> None:
     AppEdgeProcess(config, name, state).run()
 
 
+def create_checked_strategy(config: Config, name: str) -> Strategy:
+    """Return the strategy of an edge or a region.
+
+    Raises:
+        ConfigError: if the strategy cannot be loaded, or does not suit the topology.
+    """
+    assert config.app is not None
+    reference = config.app.edge_strategy
+    folder = read_topology_app(config).folder if reference else None
+    configure_torch_for_app()
+    min_children = config.tree.min_children.get(name) or len(config.tree.children[name])
+    strategy = create_edge_strategy(reference, folder, min_children)
+    if config.failover is not None:
+        check_dp_sample_size(strategy, count_needed_children(config, name))
+    if config.app.votes_per_round:
+        refuse_robust_strategy(strategy)
+    return strategy
+
+
 class AppEdgeProcess(EdgeShell):
     """One run of an edge or a region of a Flower app; for the arguments, see `run_app_edge`.
 
@@ -101,11 +120,7 @@ class AppEdgeProcess(EdgeShell):
         add_search_folder(self._app_section.path)  # the app may define its own codecs
         if self._app_section.edge_strategy:  # otherwise an edge does not need the app
             self._upstream["common"] = fingerprint_app(config, read_topology_app(config)).to_text()
-        strategy = self._create_strategy(downstream["least"] or len(downstream["children"]))
-        if config.failover is not None:
-            check_dp_sample_size(strategy, count_needed_children(config, self._name))
-        if self._app_section.votes_per_round:
-            refuse_robust_strategy(strategy)
+        strategy = create_checked_strategy(config, self._name)
         wait_for_address(downstream["address"])
 
         self._started_at = time.monotonic()
@@ -145,12 +160,6 @@ class AppEdgeProcess(EdgeShell):
         if not self._relay.reports.receive(child, data):
             super()._handle_progress(child, data)
 
-    def _create_strategy(self, min_children: int) -> Strategy:
-        reference = self._app_section.edge_strategy
-        folder = read_topology_app(self._config).folder if reference else None
-        configure_torch_for_app()
-        return create_edge_strategy(reference, folder, min_children)
-
     def _create_client_app(self, strategy: Strategy) -> EdgeClientApp:
         node = self._config.tree.find(self._name).node
         if node.edges:  # a region, which waits for whole rounds of its edges
@@ -187,6 +196,7 @@ class AppEdgeProcess(EdgeShell):
         super()._handle_news(news)
         if news is LinkNews.WELCOMED:  # a cloud that has restarted counts from these numbers on
             self._report_traffic()
+            self._grid.votes.forget_warnings()  # it has lost those of an unfinished round
             self._awaited_reporter.force_next_report()
 
     def _report_fault(self, line: str) -> None:
@@ -215,7 +225,7 @@ class AppEdgeProcess(EdgeShell):
 
     def _report_votes(self, report: VotesCounted) -> None:
         with self._totals_lock:
-            self._votes += VoteCounts(*report.votes)
+            self._votes += VoteCounts(*report.votes, report.lone_rounds)
             self._report_totals()  # first: the cloud adds up the votes of a node without totals
             self._send_progress(report)
 

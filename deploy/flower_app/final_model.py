@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from io import BytesIO
 from pathlib import Path
 
@@ -9,13 +10,15 @@ import numpy as np
 from flwr.app import ArrayRecord
 
 from hierfl.checkpoint.safetensors_format import DTYPE_CODES, RawTensor, serialize_tensors
-from hierfl.errors import RunFailed
+from hierfl.cloud.files import write_file
 from hierfl.link.flower_compat import Parameters
-from hierfl.process.replace_file import replace_file
 from hierfl.quoting import escape_unprintable
-from hierfl.units import join_names
+from hierfl.units import format_count, join_names
 
 NO_MODEL_LINE = "no model was kept, since no strategy of Flower has returned arrays"
+
+ROUNDING_SHARE = 2e-6
+"""The share by which means of equal float32 values can differ from these values."""
 
 
 class FinalModel:
@@ -29,22 +32,42 @@ class FinalModel:
         self._arrays: dict[str, bytes] = {}
         self._origin = ""  # for the user, if the app may regard other arrays as its model
         self._results = 0
+        self._initial: dict[str, bytes] = {}  # what the training of `_arrays` began with
+        self._given: dict[str, bytes] = {}  # what the latest training began with
+        self._has_aggregated = False  # since that training began
 
     @property
     def exists(self) -> bool:
         """Whether a strategy has returned any arrays."""
         return bool(self._arrays)
 
+    def note_start(self, arguments: Iterable[object]) -> None:
+        """Take the initial arrays from the arguments of the app's call of `start`."""
+        self._given = next(filter(None, map(_collect_arrays, arguments)), {})
+        self._has_aggregated = False
+
+    def note_round(self, arguments: Iterable[object]) -> None:
+        """Take them from the first call that configures a round, if there was no `start`."""
+        if not self._given:
+            self.note_start(arguments)
+
     def note_aggregate(self, model: object, strategy_name: str) -> None:
         """Take what a strategy has aggregated in a round, unless that has no arrays."""
         if arrays := _collect_arrays(model):
             self._arrays = arrays
+            self._initial = self._given
+            self._has_aggregated = True
             self._origin = f"what {strategy_name} has aggregated last"
 
     def note_result(self, result: object) -> None:
-        """Take what the app's call of `start` has returned, unless that has no arrays."""
-        if arrays := _collect_arrays(getattr(result, "arrays", result)):
+        """Take what the app's call of `start` has returned, unless that call has not trained.
+
+        Such a call returns no arrays up to Flower 1.42, and its initial arrays from 1.43 on.
+        """
+        arrays = _collect_arrays(getattr(result, "arrays", result))
+        if arrays and (self._has_aggregated or arrays != self._given):
             self._arrays = arrays
+            self._initial = self._given
             self._results += 1
             self._origin = f"the last of {self._results} trainings" if self._results > 1 else ""
 
@@ -58,11 +81,45 @@ class FinalModel:
             self._arrays = arrays
             self._origin = ""
 
+    def list_warnings(self) -> list[str]:
+        """Return the warnings about a model that is not finite, or that training has not changed.
+
+        An infinity that the initial model has too, as in a mask, is no fault. Neither is a single
+        array that has not changed, since hierfl cannot know whether the app has frozen it.
+        """
+        bad_names = []
+        bad_values = 0
+        has_changed = self._arrays.keys() != self._initial.keys()
+        for name, data in self._arrays.items():
+            values = _parse_array(data)
+            initial = _parse_array(self._initial.get(name, b""))
+            if values is None or values.dtype.kind not in "fc":
+                has_changed = has_changed or data != self._initial[name]
+                continue
+            is_bad = ~np.isfinite(values)
+            if initial is None or initial.shape != values.shape or initial.dtype.kind not in "fciu":
+                has_changed = True
+            else:
+                is_bad &= values != initial
+                has_changed = has_changed or not np.allclose(values, initial, ROUNDING_SHARE, 0)
+            if is_bad.any():
+                bad_names.append(escape_unprintable(name))
+                bad_values += int(is_bad.sum())
+        if bad_names:
+            return [
+                f"the saved model is not finite: {format_count(bad_values, 'value')} in "
+                f"{join_names(bad_names)}. A node's training may have diverged: scale its data, or "
+                "lower the rate"
+            ]
+        if self.exists and not has_changed:
+            return ["the saved model is the initial one, as if no node had changed its weights"]
+        return []
+
     def save(self, file: Path) -> str:
         """Write the arrays, if there are any; return a line that tells the user what was kept.
 
         Raises:
-            RunFailed: if the file cannot be written.
+            HierflError: if the file cannot be written.
         """
         if not self.exists:
             return NO_MODEL_LINE
@@ -74,11 +131,7 @@ class FinalModel:
                 tensor = RawTensor("uint8", (len(data),), np.frombuffer(data, np.uint8))
                 raw_names.append(escape_unprintable(name))
             tensors[name] = tensor
-        try:
-            replace_file(file, *serialize_tensors(tensors))
-        except OSError as error:
-            hint = "Free disk space or repair the folder, then resume the run."
-            raise RunFailed(f"cannot write {file}: {error.strerror}", hint) from None
+        write_file(file, *serialize_tensors(tensors))
         remarks = [self._origin] if self._origin else []
         if raw_names:
             remarks.append(f"arrays kept as raw bytes: {join_names(raw_names)}")
@@ -94,13 +147,18 @@ def _collect_arrays(model: object) -> dict[str, bytes]:
     return {}
 
 
-def _parse_tensor(data: bytes) -> RawTensor | None:
-    """Parse a .npy file; return None for other bytes, or a dtype that safetensors lacks."""
+def _parse_array(data: bytes) -> np.ndarray | None:
+    """Parse a .npy file; return None for other bytes."""
     try:
-        values = np.lib.format.read_array(BytesIO(data), allow_pickle=False)
+        return np.lib.format.read_array(BytesIO(data), allow_pickle=False)
     except ValueError:
         return None
-    if values.dtype.name not in DTYPE_CODES:
+
+
+def _parse_tensor(data: bytes) -> RawTensor | None:
+    """Parse a .npy file; return None for other bytes, or a dtype that safetensors lacks."""
+    values = _parse_array(data)
+    if values is None or values.dtype.name not in DTYPE_CODES:
         return None
     flat = values.astype(values.dtype.newbyteorder("<"), copy=False).ravel()
     return RawTensor(values.dtype.name, values.shape, flat.view(np.uint8))

@@ -17,6 +17,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import logging
+import math
 import os
 import random
 import re
@@ -26,16 +27,18 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from io import BytesIO
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from flwr.app import Message, RecordDict
 
 from hierfl.deploy.flower_app.journal_files import DIGEST_BYTES, JournalFiles, StoredEntry
-from hierfl.errors import IncompatibleReleaseError, RunFailed
+from hierfl.errors import HierflError, IncompatibleReleaseError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.edges import node_metrics
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
@@ -50,6 +53,7 @@ from hierfl.link.flower_compat import (
 )
 from hierfl.link.frames import WireFrame
 from hierfl.process.replace_file import replace_file
+from hierfl.process.retry import retry_temporary_errors
 from hierfl.runs.earlier_results import copy_results_aside, find_unused_path, link_or_copy
 
 log = logging.getLogger(__name__)
@@ -57,7 +61,13 @@ log = logging.getLogger(__name__)
 LENGTH_FIELD_BYTES = 8
 
 _PARTIAL_FILES = shutil.ignore_patterns("*.part")
-_FULL_DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+
+RESERVED_BYTES = 16 << 20
+RESERVED_ENTRIES = 2
+"""The journal leaves these bytes free for metrics and logs, and these entries' size for models."""
+
+_LIMIT_ERRORS = (errno.EDQUOT, errno.EFBIG)
+"""The errors of a journal that has outgrown a limit, of which the free space shows nothing."""
 
 LAST_RELEASE_WITH_ENCODED_REPLIES = "0.5.0"
 
@@ -82,7 +92,8 @@ class ReplyJournal:
     an exchange in which the ServerApp sends other messages. The files from there on are moved to a
     subfolder, `unused-1` and so on.
 
-    If the disk is about to fill up, the journal deletes its replies, and saves no more.
+    If the journal itself would fill the disk, it keeps its files and saves no more, so that the run
+    can finish. If another program fills the disk, the run fails while it can still be resumed.
 
     Args:
         folder: the folder of the files; created if it does not exist.
@@ -99,6 +110,7 @@ class ReplyJournal:
         unused_folder: the subfolder to which this process has moved files; None: it has moved none.
         recalled: the number of exchanges whose replies `recall_replies` has returned.
         on_recall: called with the note of each such exchange; see `save_replies`.
+        has_diverged: whether the ServerApp has sent other messages than a saved exchange has.
         skipped: the number of exchanges that `skip_unfinished_stages` has set aside.
         warn: receives lines for the user, in another thread.
 
@@ -113,15 +125,16 @@ class ReplyJournal:
         self._has_given_up = False
         self.recalled = 0
         self.skipped = 0
+        self.has_diverged = False
         self.on_recall: Callable[[bytes], None] = lambda note: None
         self.warn: Callable[[str], None] = log.warning
         self.unused_folder: Path | None = None
-        self._refusal: IncompatibleReleaseError | None = None
+        self._failure: HierflError | None = None
         self._prefetched: _JournalEntry | None = None  # entry `_next_number`, once it is read
         self._lock = threading.Lock()
         # A single thread, so that entries are written in order.
         self._executor = ThreadPoolExecutor(1, "journal")
-        self._pending_write: Future[None] | None = None
+        self._pending_write: Future[RunFailed | None] | None = None
         try:
             folder.mkdir(parents=True, exist_ok=True)
             is_older = (folder / "run").exists() and not (folder / "seed").exists()
@@ -135,6 +148,7 @@ class ReplyJournal:
             # `run` is written last: a folder that has it without `seed` is from an earlier release.
             self._secret = "" if is_older else _get_or_create_identifier(folder / "seed")
             self.run = _get_or_create_identifier(folder / "run")
+            self._began_with_reserve = _read_free_bytes(folder) >= RESERVED_BYTES
         except OSError as error:
             raise self._make_write_error(error) from None
 
@@ -154,10 +168,16 @@ class ReplyJournal:
     @property
     def remaining_exchanges(self) -> int:
         """The number of saved exchanges (message batches with replies) not yet replayed."""
-        number = self._next_number
-        while self._files.get_path(number).exists():
-            number += 1
-        return number - self._next_number
+        return len(self._files.list_numbers(self._next_number))
+
+    @property
+    def next_number(self) -> int:
+        """The number of the next exchange, from 1."""
+        return self._next_number
+
+    def read_remaining_notes(self) -> list[dict[str, Any]]:
+        """Return the notes of the `remaining_exchanges`; see `JournalFiles.read_note`."""
+        return [*map(self._files.read_note, self._files.list_numbers(self._next_number))]
 
     def seed_global_rngs(self) -> None:
         """Seed the global generators of Python, NumPy and PyTorch with a secret of the run.
@@ -231,8 +251,9 @@ class ReplyJournal:
                 and not (entries := self._read_entries_by_node(messages))
             ):
                 if self.earlier_release and any(map(_is_compressed, messages)):
-                    self._refusal = self._make_refusal()
-                    raise self._refusal
+                    self._failure = self._make_refusal()
+                    raise self._failure
+                self.has_diverged = True
                 self._set_aside_remaining()
                 return None
             self._next_number += len(entries)
@@ -246,6 +267,17 @@ class ReplyJournal:
     def set_aside_remaining(self) -> None:
         """Take the exchanges that were not replayed out of the journal; they do not fit the run."""
         with self._lock:
+            self.has_diverged |= self._read_next_entry() is not None
+            self._set_aside_remaining()
+
+    def rewind(self, number: int) -> None:
+        """After `close`, set aside the exchanges from a number on, so that a resume repeats them.
+
+        Raises:
+            RunFailed: if the files cannot be moved.
+        """
+        with self._lock:
+            self._next_number = number
             self._set_aside_remaining()
 
     def keep_former_run(self) -> Path | None:
@@ -276,12 +308,12 @@ class ReplyJournal:
 
     @contextmanager
     def enforce_refusal(self) -> Iterator[None]:
-        """End a block with the error of `recall_replies`, even if a ServerApp has caught it."""
+        """End a block with an error of the journal, even if a ServerApp has caught that error."""
         try:
             yield
         finally:
-            if self._refusal is not None:
-                raise self._refusal
+            if self._failure is not None:
+                raise self._failure
 
     def _make_refusal(self) -> IncompatibleReleaseError:
         return IncompatibleReleaseError(
@@ -310,7 +342,7 @@ class ReplyJournal:
             durable: whether these and all earlier replies must survive a power cut.
 
         Raises:
-            RunFailed: if the previous exchange could not be written, although there is space.
+            RunFailed: if the previous exchange could not be written.
         """
         parts = [
             request_digest.result(),
@@ -319,33 +351,42 @@ class ReplyJournal:
         ]
         with self._lock:  # Flower's older ServerApps have a thread per node
             # Waiting limits the memory of unwritten replies, and raises the previous write's error.
-            if self._pending_write is not None:
-                self._pending_write.result()
+            if self._pending_write is not None and (failure := self._pending_write.result()):
+                self._failure = failure
+                raise failure
             self._pending_write = self._executor.submit(
                 self._write_entry, self._next_number, note, parts, durable
             )
             self._next_number += 1
 
-    def _write_entry(self, number: int, note: bytes, parts: Sequence[bytes], durable: bool) -> None:
+    def _write_entry(
+        self, number: int, note: bytes, parts: Sequence[bytes], durable: bool
+    ) -> RunFailed | None:
+        """Write an entry, unless the journal has outgrown the disk; return the error, if any."""
         if self._has_given_up:
-            return
+            return None
+        write = partial(self._files.write_entry, number, note, parts, durable, self._may_take)
         try:
-            self._files.write_entry(number, note, parts, durable)
+            is_written = retry_temporary_errors(write, f"write to {self._folder}")
         except OSError as error:
-            if error.errno not in _FULL_DISK_ERRORS:
-                raise self._make_write_error(error) from None
-            self._give_up(number)
+            if error.errno not in _LIMIT_ERRORS:
+                return self._make_write_error(error)
+            is_written = False
+        if not is_written:
+            self._has_given_up = True
+            self.warn(
+                f"warning: there is no room for further replies in {self._folder}. The run trains "
+                "on, but a resume would repeat the rounds from here on"
+            )
+        return None
 
-    def _give_up(self, unsaved_number: int) -> None:
-        """Free the disk for the results. The nodes' states will soon not fit the saved replies."""
-        self._has_given_up = True
-        for number in reversed(range(1, unsaved_number)):
-            with suppress(OSError):
-                self._files.get_path(number).unlink()
-        self.warn(
-            f"warning: the disk of {self._folder} is nearly full, so the saved replies are "
-            "deleted. The run trains on, but cannot be resumed: it would start again at round 1"
-        )
+    def _may_take(self, size: int) -> bool:
+        """Return whether to write an entry of `size` bytes, or to leave the rest of the disk."""
+        free = _read_free_bytes(self._folder)
+        # The journal never takes the reserve, so another program has. Leaving the rest would not
+        # help the run to finish, and would only cost rounds.
+        is_reserve_taken = self._began_with_reserve and free < RESERVED_BYTES
+        return is_reserve_taken or free - size >= RESERVED_BYTES + RESERVED_ENTRIES * size
 
     def close(self) -> None:
         """Wait until all replies that are saved for resuming the run have been written to disk."""
@@ -401,7 +442,13 @@ class ReplyJournal:
         return _JournalEntry(request_digest, [*nodes], replies, stored)
 
     def _make_write_error(self, error: OSError) -> RunFailed:
-        return RunFailed(f"cannot write to {self._folder}: {error.strerror}")
+        message = f"cannot write to {self._folder}: {error.strerror}"
+        return RunFailed(message, "Free some space or check the folder.")
+
+
+def _read_free_bytes(folder: Path) -> float:
+    usage = shutil.disk_usage(folder)
+    return usage.free if usage.total else math.inf  # some network file systems report no size
 
 
 def _is_compressed(message: Message) -> bool:

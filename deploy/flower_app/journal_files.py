@@ -9,17 +9,16 @@ Up to 0.9.0, a file had no note, and was the SHA-256 of all parts followed by th
 
 from __future__ import annotations
 
-import errno
 import hashlib
+import json
 import os
 import re
-import shutil
 import struct
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
-from itertools import groupby
+from collections.abc import Callable, Iterable, Sequence
+from itertools import count, groupby, takewhile
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hierfl.errors import IncompatibleReleaseError
 from hierfl.process.replace_file import replace_file, sync_files
@@ -28,10 +27,6 @@ DIGEST_BYTES = 32
 
 MAX_REMEMBERED_PARTS = 65_536
 """Limits the memory: a part is stored again if so many others have come since its last use."""
-
-RESERVED_BYTES = 16 << 20
-RESERVED_ENTRIES = 2
-"""The disk keeps these bytes free for metrics and logs, and these entries' size for models."""
 
 _MAGIC = b"hierfl replies 2\n"
 _MAGIC_PATTERN = re.compile(rb"hierfl replies [0-9]+")
@@ -68,11 +63,25 @@ class JournalFiles:
         """Return the file of an entry."""
         return self._folder / f"{number:06}.replies"
 
-    def write_entry(self, number: int, note: bytes, parts: Sequence[bytes], durable: bool) -> None:
+    def list_numbers(self, first: int = 1) -> list[int]:
+        """Return the numbers of the entries from `first` on, up to the first missing file."""
+        return [*takewhile(lambda number: self.get_path(number).exists(), count(first))]
+
+    def write_entry(
+        self,
+        number: int,
+        note: bytes,
+        parts: Sequence[bytes],
+        durable: bool,
+        may_take: Callable[[int], bool] = lambda size: True,
+    ) -> bool:
         """Write an entry; with `durable`, it and all earlier ones survive a power cut.
 
+        Returns:
+            False if nothing was written, because `may_take` has refused the entry's bytes.
+
         Raises:
-            OSError: if this fails; with ENOSPC already if the disk would be nearly full.
+            OSError: if writing fails.
         """
         parts = [note, *parts]
         objects = {id(part): part for part in parts}  # replies often share theirs
@@ -89,18 +98,14 @@ class JournalFiles:
                 size += len(objects[key])
         table = b"".join(_LOCATION.pack(*locations[digests[id(part)]]) for part in parts)
         trailer = _TRAILER.pack(len(table), hashlib.sha256(table).digest())
-        self._check_free_space(size)
+        if not may_take(size):
+            return False
         if durable and not self._is_synced:
             sync_files(self._folder, "*.replies")
         replace_file(self.get_path(number), _MAGIC, *new_parts, table, trailer, durable=durable)
         self._is_synced = durable
         self.remember_parts(locations.values())
-
-    def _check_free_space(self, size: int) -> None:
-        usage = shutil.disk_usage(self._folder)
-        # Some network file systems report no size.
-        if usage.total and usage.free - size < RESERVED_BYTES + RESERVED_ENTRIES * size:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return True
 
     def remember_parts(self, locations: Iterable[_PartLocation]) -> None:
         """Let later entries refer to the parts of an entry that stays in the journal."""
@@ -134,6 +139,14 @@ class JournalFiles:
             str(path), "was written by a later release", "Upgrade hierfl to resume the run."
         )
 
+    def read_note(self, number: int) -> dict[str, Any]:
+        """Return an entry's note, which is JSON; {} if it has none, or cannot be read."""
+        try:
+            (note,) = self._read_parts(_read_table(self.get_path(number))[:1])
+            return dict(json.loads(note))
+        except (OSError, ValueError, struct.error):
+            return {}
+
     def _read_parts(self, locations: Sequence[_PartLocation]) -> list[bytes]:
         parts = {}
         in_order = sorted({*locations}, key=lambda one: (one.number, one.offset))
@@ -161,3 +174,13 @@ def _read_table(path: Path) -> list[_PartLocation]:
 def _check_digest(data: bytes | memoryview, digest: bytes) -> None:
     if hashlib.sha256(data).digest() != digest:
         raise ValueError("wrong checksum")
+
+
+def count_saved_rounds(folder: Path) -> int | None:
+    """Return the round of the last entry in a journal's folder, or 0 if there is no entry.
+
+    The result is None if the entry does not name its round, as up to release 0.10.0.
+    """
+    files = JournalFiles(folder)
+    numbers = files.list_numbers()
+    return files.read_note(numbers[-1]).get("round") if numbers else 0

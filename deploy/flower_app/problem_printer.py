@@ -15,7 +15,7 @@ from hierfl.cloud.views.base import (
     Waiting,
 )
 from hierfl.config import CLOUD
-from hierfl.link.vote_counts import is_waiting_reminder
+from hierfl.link.vote_counts import is_passing_note
 from hierfl.runs.result_warnings import ResultWarnings
 from hierfl.telemetry.progress import DeviceStates, VotesCounted
 
@@ -71,8 +71,9 @@ class NodeProblemPrinter(View):
         place = "" if parent == CLOUD else parent
         # The cloud has logged those of its own votes already.
         is_shown = parent == CLOUD and is_stderr_same_as_stdout()
-        if not is_waiting_reminder(line):
-            # All edges find the same faults, which the list keeps once.
-            self._warnings.add(line, place, is_shown=is_shown)
+        if not is_passing_note(line):
+            # All edges find the same faults, which the list keeps once. If the run is stopped
+            # within the vote, a resume repeats the round, and the warning is no longer true.
+            self._warnings.add(line, place, is_shown=is_shown, is_provisional=True)
         elif not is_shown:
             print_and_log(f"warning: {place}: {line}" if place else f"warning: {line}")

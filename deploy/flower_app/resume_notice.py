@@ -7,27 +7,43 @@ from collections.abc import Callable
 
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
+from hierfl.deploy.flower_app.state_tracking import StateLedger
+from hierfl.units import join_names
+
+REPLAY_NOTE = (
+    "note: the ServerApp has run again from its beginning, on the saved replies. A file that it "
+    "appends to has the earlier rounds twice"
+)
 
 
 class ResumeNotice:
-    """Prints one line about how far a restarted ServerApp could be replayed from saved replies.
+    """Says how far a restarted ServerApp could be replayed from saved replies.
 
     That is known only when the ServerApp needs its first new reply, or ends.
 
     Args:
         journal: the saved replies, of which none has been recalled yet.
         rounds: the rounds of the ServerApp.
-        say: receives the line.
+        states: the versions of the nodes' states.
+        say: receives lines for the user.
+        warn: receives the warnings about the result.
     """
 
     def __init__(
-        self, journal: ReplyJournal, rounds: AppRoundTracker, say: Callable[[str], None]
+        self,
+        journal: ReplyJournal,
+        rounds: AppRoundTracker,
+        states: StateLedger,
+        say: Callable[[str], None],
+        warn: Callable[[str], None],
     ) -> None:
         self._journal = journal
         self._rounds = rounds
         self._say = say
-        self._saved_exchanges = journal.remaining_exchanges
-        self._is_due = bool(self._saved_exchanges or rounds.earlier_rounds)
+        self._states = states
+        self._warn = warn
+        self._saved_notes = journal.read_remaining_notes()
+        self._is_due = bool(self._saved_notes or rounds.earlier_rounds)
         self._lock = threading.Lock()  # Flower's older ServerApps have a thread per node
 
     def announce(self) -> None:
@@ -35,20 +51,37 @@ class ResumeNotice:
         with self._lock:
             if self._is_due:
                 self._is_due = False
-                self._say(self._conclude_replay())
+                self._conclude_replay()
+                if self._journal.recalled:
+                    self._say(REPLAY_NOTE)
 
-    def _conclude_replay(self) -> str:
-        """Keep the results of rounds that are to be repeated; return the line for the user."""
+    def _conclude_replay(self) -> None:
+        """Say where the run goes on, and keep the results of rounds that are to be repeated."""
         recalled = self._journal.recalled + self._journal.skipped
         current_round = max(1, self._rounds.current_round)
-        if recalled < self._saved_exchanges:
-            reason = (
-                "its saved replies are damaged, or the ServerApp sends other messages than before"
-            )
-        elif not recalled or current_round < self._rounds.earlier_rounds:
+        report = self._say
+        if self._journal.has_diverged:
+            reason = self._describe_divergence(recalled)
+            report = self._warn
+        elif recalled < len(self._saved_notes):
+            reason = "its saved replies are damaged, or the ServerApp has ended before them"
+        elif current_round < self._rounds.earlier_rounds:
             reason = "the replies from there on were not saved"
         else:
-            return f"the run continues at round {current_round}"
+            self._say(f"the run continues at round {current_round}")
+            return
         if earlier := self._journal.keep_former_run():
             reason += f". The former metrics and replies are kept in {earlier}"
-        return f"warning: the run starts again at round {current_round}: {reason}"
+        report(f"warning: the run starts again at round {current_round}: {reason}")
+
+    def _describe_divergence(self, recalled: int) -> str:
+        reason = (
+            "its saved replies do not fit, since the ServerApp sends other messages than before, "
+            "as when it loads a checkpoint of its own"
+        )
+        if devices := self._states.count_undone_states(self._saved_notes[recalled:]):
+            reason += (
+                f". The context.state of {join_names(devices)} goes back to that round too, and "
+                "does not fit the model of such a checkpoint"
+            )
+        return reason

@@ -175,6 +175,7 @@ class AppRoundTracker(View):
         self._tree = tree
         self._view = view
         self._lock = threading.Lock()
+        self._is_closed = False
         self._started_at = 0.0
         self._round_number = 0
         self._app_round_number: int | None = None  # the app's own number of the round
@@ -220,11 +221,11 @@ class AppRoundTracker(View):
                     self._view.handle(Problem(f"{node} has restarted"))
             case EdgeProgress(node, StepDone(voters=voters)):
                 self._voters[node] = voters
-            case EdgeProgress(node, VotesCounted(votes)) if node not in self._reported.latest:
+            case EdgeProgress(node, VotesCounted() as votes) if node not in self._reported.latest:
                 # The cloud itself, and edges of 0.9.0, send no totals.
                 # By parent, since the cloud's own reports come from another thread.
                 earlier = self._votes_by_parent.get(node, VoteCounts())
-                self._votes_by_parent[node] = earlier + VoteCounts(*votes)
+                self._votes_by_parent[node] = earlier + VoteCounts(*votes.votes, votes.lone_rounds)
             case EdgeProgress(_, DeviceStates(states)):
                 self.failures |= {
                     name: why for name, state, _, why in states if state == FAILED_NODE_STATE
@@ -350,10 +351,26 @@ class AppRoundTracker(View):
             {name: value for name, value in metrics.items() if name not in known}
         )
 
-    def close(self) -> None:
-        """Complete the metrics of the Flower app's last round, which no later round will end."""
+    def close(self, saved_rounds: int | None = None) -> None:
+        """Complete the metrics of the Flower app's last round, which no later round will end.
+
+        Args:
+            saved_rounds: for a run that ends early, the rounds whose training a resume will not
+                repeat. A later round gets no line.
+        """
         with self._lock:
-            self._finish_round()
+            if self._is_closed:  # the run's state closes its views, too
+                return
+            self._is_closed = True
+            if saved_rounds is None or self._round_number <= saved_rounds:
+                self._finish_round()
+            elif self._nodes is not None:
+                self._nodes.finish_phase()
+
+    def drop_all_rounds(self) -> None:
+        """Empty metrics.jsonl; raise HierflError if that fails."""
+        with self._lock:
+            self._file.resume(0)
 
     def _finish_round(self) -> None:
         """Write the line of the round that is over, if there is one."""
@@ -364,9 +381,14 @@ class AppRoundTracker(View):
             self.missed_rounds.update(absent)
             metrics = self._build_round_metrics(absent)
             self.last_metrics = metrics
+            line = add_app_aliases(metrics.to_json())
+            last_line = self._file.last_line
+            lacks_figures = not self._server_metrics.keys() <= get_line_columns(last_line).keys()
+            if metrics.round == last_line.get("round") and lacks_figures:
+                self._file.resume(metrics.round - 1)  # it was interrupted in the central evaluation
             # A round that was replayed from the journal already has its line.
             if metrics.round > self._file.last_line.get("round", 0):
-                self._file.append(add_app_aliases(metrics.to_json()))
+                self._file.append(line)
                 self._view.handle(RoundEvaluated(metrics))
         self._attendance = RoundAttendance()
         self._sums = {}

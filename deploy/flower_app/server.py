@@ -42,6 +42,7 @@ from hierfl.deploy.flower_app.app import (
 )
 from hierfl.deploy.flower_app.awaited_replies import AwaitedReplyReporter
 from hierfl.deploy.flower_app.decoded_replies import DecodedReplyRecorder
+from hierfl.deploy.flower_app.early_end import ServerAppFailed, close_rounds_for_resume
 from hierfl.deploy.flower_app.journal import ReplyJournal
 from hierfl.deploy.flower_app.members import make_exchange_members
 from hierfl.deploy.flower_app.problem_printer import (
@@ -55,8 +56,8 @@ from hierfl.deploy.flower_app.server_grid import NodesChanged, ServerAppGrid
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.deploy.flower_app.stored_compression import keep_stored_compression
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
-from hierfl.deploy.flower_app.traffic_totals import summarize_votes
-from hierfl.deploy.flower_app.votes import NO_VOTES_WARNINGS, VoteReporter, set_vote_timeouts
+from hierfl.deploy.flower_app.traffic_totals import get_vote_counts, summarize_votes
+from hierfl.deploy.flower_app.votes import VoteReporter, list_final_vote_warnings, set_vote_timeouts
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.batching import BatchingGrid, enable_batching
@@ -75,7 +76,6 @@ from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
 from hierfl.link.options import make_parent_options
 from hierfl.link.traffic import TwoWayTraffic
-from hierfl.link.vote_counts import read_vote_counts
 from hierfl.membership.deadlines import DEVICE_STARTUP_S
 from hierfl.process.heap import keep_freed_memory
 from hierfl.process.periodic import PeriodicThread
@@ -145,14 +145,12 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     ensure_task_identity(run_id)
     grid.set_run(Run.create_empty(run_id))
     rounds = _track_rounds(config, grid, state, out, observers.make_node_recorder(grid))
-    has_edges = "edge" in tree.roles.values()
-    edge_grid: ServerAppGrid | None = (
-        ServerAppGrid(config, grid, print_and_log, warnings.add) if has_edges else None
-    )
+    edge_grid = _make_edge_grid(config, grid, warnings)
     interceptor = _make_interceptor(config, grid, rounds, edge_grid, warnings)
     grid.strategy_interceptor = interceptor
-    notice = ResumeNotice(journal, rounds, print_and_log)
+    notice = ResumeNotice(journal, rounds, grid.state_ledger, print_and_log, warnings.add)
     grid.before_sending = notice.announce
+    grid.after_saving = warnings.confirm
     state.add_views(rounds, NodeProblemPrinter(interceptor.vote_key, warnings))
     with (
         closing(journal),
@@ -171,7 +169,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         state.handle(Listening(address))
         _await_nodes(config, grid, edge_grid)
         with (
-            closing(rounds),
+            close_rounds_for_resume(out, grid, journal, rounds),
             interceptor.intercept_strategies(),
             DecodedReplyRecorder(grid, journal).intercept_grids(),
             adopt_compressors(),
@@ -193,7 +191,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
                 seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
         notice.announce()  # if the journal had all replies
         summary = _build_summary(state.config, rounds, seconds, state.joined_nodes)
-        summary = _complete_warnings(out, summary, warnings, interceptor.vote_key)
+        summary = _complete_warnings(out, summary, warnings, interceptor)
         model_line = _write_results(out, summary, interceptor, state)
         traffic_text = _format_message_totals(grid.ledger.traffic(), seconds)
     # Reached only after success: a run that has failed needs its journal to resume.
@@ -215,14 +213,18 @@ def _write_results(
 
 
 def _complete_warnings(
-    out: Path, summary: Summary, warnings: ResultWarnings, vote_key: str
+    out: Path, summary: Summary, warnings: ResultWarnings, interceptor: StrategyInterceptor
 ) -> Summary:
     """Return the summary with all warnings, and print those that this process has not printed."""
     warnings.show_earlier()
-    if vote_key and not read_vote_counts(summary.optimizer_votes).steps:
-        warnings.add(NO_VOTES_WARNINGS[vote_key])
     found = warnings.lines
-    summary = add_result_warnings(out, summary, found)
+    votes = get_vote_counts(interceptor.round_tracker.count_totals())
+    # The list does not get these, since a run that fails from here on finds them anew.
+    final = [
+        *interceptor.final_model.list_warnings(),
+        *list_final_vote_warnings(interceptor.vote_key, votes),
+    ]
+    summary = add_result_warnings(out, summary, [*found, *final])
     for line in summary.warnings or ():
         if line not in found:
             print_and_log(WARNING_PREFIX + line)
@@ -277,6 +279,15 @@ def _load_server_app(flower_app: FlowerApp, journal: ReplyJournal) -> ServerApp:
     return load_app_component(
         flower_app.server_reference, "serverapp", ServerApp, flower_app.folder
     )
+
+
+def _make_edge_grid(
+    config: Config, grid: FlowerAppGrid, warnings: ResultWarnings
+) -> ServerAppGrid | None:
+    """Return the grid that applies `app.edge_mode`; None if the topology has no edges."""
+    if "edge" not in config.tree.roles.values():
+        return None
+    return ServerAppGrid(config, grid, print_and_log, warnings.add)
 
 
 def _await_nodes(config: Config, grid: FlowerAppGrid, edge_grid: ServerAppGrid | None) -> None:
@@ -420,7 +431,7 @@ def _make_server_app_error(error: Exception | SystemExit, node_errors: list[str]
     places = "".join(
         traceback.format_list(app_frames[:1] + app_frames[1:][-MAX_TRACEBACK_FRAMES:])
     ).rstrip()
-    return RunFailed("\n".join([f"the ServerApp failed: {message}", *node_errors, places]))
+    return ServerAppFailed("\n".join([f"the ServerApp failed: {message}", *node_errors, places]))
 
 
 def _route_flower_log_to_stdout(*, keep_copy: bool) -> None:

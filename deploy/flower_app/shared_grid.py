@@ -28,13 +28,14 @@ from hierfl.deploy.flower_app.attendance import (
 )
 from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
 from hierfl.deploy.flower_app.members import POLL_S, ExchangeMembers
+from hierfl.deploy.flower_app.node_errors import NodeErrors
 from hierfl.deploy.flower_app.plain_traffic import PlainTraffic
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.sizes import compute_float32_payload
 from hierfl.deploy.flower_app.state_records import STATE_REPORT_KEY, MessageStamp, StateReport
 from hierfl.deploy.flower_app.state_tracking import StateForwarder, StateLedger
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
-from hierfl.errors import PayloadError, RunFailed, TooFewMembers
+from hierfl.errors import PayloadError, TooFewMembers
 from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges import bundle
 from hierfl.flower.link_grid import LinkGrid
@@ -46,9 +47,6 @@ from hierfl.link.traffic import TrafficDirection
 from hierfl.membership.states import MemberStanding
 
 log = logging.getLogger(__name__)
-
-MAX_SHOWN_ERRORS = 3
-"""The maximum number of nodes whose errors are shown when a ServerApp fails."""
 
 _ANSWERED_KEY = "hierfl.answered"
 """In the journal, the record that names the children that have answered, if the replies do not."""
@@ -116,6 +114,11 @@ class FlowerAppGrid(LinkGrid):
         round_tracker: observes all messages and their replies, if set.
         strategy_interceptor: checks all messages before they are sent, if set.
         before_sending: called before each exchange whose replies are not in the journal.
+        after_saving: called when the journal has been given the replies of an exchange.
+        node_errors: the errors among the replies.
+        state_ledger: at the cloud, the versions of the nodes' states.
+        first_training_number: the journal's number of the first exchange that trains; 0: none.
+        last_saved_number: the same of the last replies that this process has saved.
         has_exchanged: whether any message has been sent, or answered from the journal.
         known_node_ids: what the journal saves of the nodes with the next exchange.
         absent_nodes: the nodes below that were absent from their last exchange.
@@ -138,11 +141,11 @@ class FlowerAppGrid(LinkGrid):
         self._journal = journal
         self.exchange_members = ExchangeMembers(self)
         count_loss = partial(self.roster.faults.add, "lost")
-        self._state_ledger = StateLedger(count_loss, self._is_device, warn)
+        self.state_ledger = StateLedger(count_loss, self._is_device, warn)
         self.state_tracker: StateLedger | StateForwarder = StateForwarder(MessageStamp())
         if journal is not None:
-            self.state_tracker = self._state_ledger
-            journal.on_recall = self._state_ledger.replay_note
+            self.state_tracker = self.state_ledger
+            journal.on_recall = self.state_ledger.replay_note
         self.on_attendance: Callable[[Message, ExchangeAttendance, Collection[str]], None] = (
             lambda message, attendance, answered: None
         )
@@ -158,9 +161,10 @@ class FlowerAppGrid(LinkGrid):
         self.strategy_interceptor: StrategyInterceptor | None = None
         self.before_sending: Callable[[], None] = lambda: None
         self._max_timeout = max_timeout
-        self._has_successful_reply = False
-        self._first_error_reply: Message | None = None
-        self._last_errors: list[Message] = []
+        self.node_errors = NodeErrors(self._get_sender)
+        self.first_training_number = 0
+        self.last_saved_number = 0
+        self.after_saving: Callable[[], None] = lambda: None
         self._saved_ranks: dict[str, int] = {}  # message id -> position of its replayed reply
         self._send_lock = threading.RLock()
         self._collect_lock = threading.Lock()
@@ -224,6 +228,8 @@ class FlowerAppGrid(LinkGrid):
             observed = bundle.unpack_requests(messages[0].content) if is_relayed else messages
             self.round_tracker.observe_messages(observed)
         journal = self._journal
+        if journal is not None and any(map(is_train_message, messages[:1])):
+            self.first_training_number = self.first_training_number or journal.next_number
         if journal is None or (pushed and not journal.has_pushes):
             return _LiveExchange(self, messages, timeout)
         if (call := recorded_call.get()) is not None:
@@ -257,9 +263,14 @@ class FlowerAppGrid(LinkGrid):
     ) -> None:
         """Call `ReplyJournal.save_replies`, with what the exchanges did to the nodes' states."""
         assert self._journal is not None
-        ledger = self._state_ledger
-        note = ledger.make_note([exchange.states for exchange in exchanges])
+        ledger = self.state_ledger
+        round_ = max((exchange.round for exchange in exchanges), default=0)
+        note = ledger.make_note([exchange.states for exchange in exchanges], round_)
+        number = self._journal.next_number
         self._journal.save_replies(request_digest, replies, nodes, note, ledger.has_states)
+        if replies:
+            self.last_saved_number = number
+        self.after_saving()
 
     def replay_exchange(self, messages: list[Message], saved: list[Message]) -> MessageExchange:
         """Return an exchange with replies from the journal, and record who took part in it."""
@@ -308,12 +319,6 @@ class FlowerAppGrid(LinkGrid):
         node_id = reply.metadata.src_node_id
         return self.names.get(node_id) or self.relayed_devices[node_id]
 
-    def _record_errors(self, new_replies: Sequence[Message], all_errors: list[Message]) -> None:
-        """Record replies before the ServerApp gets them, and the errors of their exchange."""
-        self._last_errors = all_errors
-        self._has_successful_reply |= any(not reply.has_error() for reply in new_replies)
-        self._first_error_reply = self._first_error_reply or next(iter(all_errors), None)
-
     def _record_attendance(
         self, messages: Sequence[Message], attendance: ExchangeAttendance, answered: Collection[str]
     ) -> None:
@@ -343,28 +348,12 @@ class FlowerAppGrid(LinkGrid):
             self.plain_traffic.add_message(self.names[node], direction, one)
 
     def raise_if_all_failed(self) -> None:
-        """Raise RunFailed if every reply so far was an error.
-
-        Flower's older ServerApps do not fail in this case.
-        """
-        if self._first_error_reply is not None and not self._has_successful_reply:
-            raise self._make_failed_nodes_error(self._first_error_reply)
+        """See `NodeErrors`. Flower's strategies do not fail, but go on with the old model."""
+        self.node_errors.raise_if_all_failed()
 
     def describe_last_errors(self) -> list[str]:
-        """Return a line for each of the first nodes that failed in the last exchange."""
-        return [
-            f"{self._get_sender(one)} had failed: {get_error_reason(one)}"
-            for one in self._last_errors[:MAX_SHOWN_ERRORS]
-        ]
-
-    def _make_failed_nodes_error(
-        self, reply: Message, problem: str = "every node failed"
-    ) -> RunFailed:
-        name = self._get_sender(reply)
-        return RunFailed(
-            f"{problem}; {name} said: {get_error_reason(reply)}",
-            "See the logs of the nodes.",
-        )
+        """See `NodeErrors`."""
+        return self.node_errors.describe_last_errors()
 
 
 class _LiveExchange:
@@ -380,6 +369,7 @@ class _LiveExchange:
 
     Attributes:
         attendance: who was absent, once the exchange is over.
+        round: the ServerApp's round in which the exchange began; 0 before the first round.
         states: the messages' stamp, and what the replies say of the nodes' states.
     """
 
@@ -403,13 +393,14 @@ class _LiveExchange:
         node_ids = {message.metadata.dst_node_id for message in messages}
         self._recipients = {name for node_id, name in grid.names.items() if node_id in node_ids}
         grid.before_sending()
+        self.round = 0
         if grid.round_tracker is not None:
             grid.round_tracker.drop_unreplayed_rounds()
+            self.round = grid.round_tracker.current_round
         if messages and grid.may_choose_children:
             self._members.prepare_exchange(self._recipients)
         if messages:
-            tracker = grid.round_tracker
-            number = tracker.current_round if tracker else find_server_round(messages[0])
+            number = self.round if grid.round_tracker else find_server_round(messages[0])
             self._members.note_app_round(number or 1)
         self._unreachable = grid.unreachable_devices
         self._device_errors: list[Message] = []
@@ -471,11 +462,13 @@ class _LiveExchange:
             self._close()
         observed = replies
         if not grid.relayed_devices:
-            grid._record_errors(replies, self._errors)
+            grid.node_errors.add_replies(replies, self._errors)
             self._check_enough_trained()
         elif grid.round_tracker is not None:  # an edge that relays leaves errors to the cloud
             observed = grid._unpack_bundles(replies)
             self._check_any_device_trained(observed)
+        if grid.round_tracker is not None and self._is_training:
+            grid.node_errors.raise_if_none_can_train(grid.relayed_devices or grid.names)
         if self._save is not None and self.is_over:
             self._save(self._serialized, [self])
         grid._record_metrics(observed)
@@ -595,11 +588,11 @@ class _LiveExchange:
         """Record relayed replies; raise RunFailed if all devices have failed to train."""
         grid = self._grid
         self._device_errors += [reply for reply in new_replies if reply.has_error()]
-        grid._record_errors(new_replies, self._device_errors)
+        grid.node_errors.add_replies(new_replies, self._device_errors)
         failures = [reply for reply in self._device_errors if not is_missing_model_reply(reply)]
         failed = {reply.metadata.src_node_id for reply in failures}
         if self._is_training and failed.issuperset(grid.relayed_devices):
-            raise grid._make_failed_nodes_error(failures[0])
+            raise grid.node_errors.make_error(failures[0])
 
     def _check_enough_trained(self) -> None:
         """Raise RunFailed if too many nodes failed: Flower's strategies go on with the others."""
@@ -611,10 +604,10 @@ class _LiveExchange:
         asked = sum(names[one.metadata.dst_node_id] in self._able for one in self._messages)
         left = asked - len(failures)
         if left <= 0 and not self._reports:
-            raise self._grid._make_failed_nodes_error(first)
+            raise self._grid.node_errors.make_error(first)
         if max(left, len(self._reports)) < self._members.minimum:
             problem = f"{len(failures)} of {asked} nodes failed"
-            raise self._grid._make_failed_nodes_error(
+            raise self._grid.node_errors.make_error(
                 first, f"{problem}, and a round needs {self._members.minimum}"
             )
 
@@ -671,6 +664,7 @@ class _SavedExchange:
             return []
         self.is_over = True
         observed = self._grid._unpack_bundles(self._replies)
-        self._grid._record_errors(observed, [reply for reply in observed if reply.has_error()])
+        errors = [reply for reply in observed if reply.has_error()]
+        self._grid.node_errors.add_replies(observed, errors)
         self._grid._record_metrics(observed)
         return self._replies

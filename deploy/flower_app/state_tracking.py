@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from flwr.app import Message, RecordDict
 
@@ -184,10 +185,11 @@ class StateLedger:
         if version or node in self._versions:
             self._versions[node] = version
 
-    def make_note(self, batches: Sequence[StampedBatch]) -> bytes:
-        """Return what the journal keeps of the batches whose replies it saves together."""
+    def make_note(self, batches: Sequence[StampedBatch], round_: int = 0) -> bytes:
+        """Return what the journal keeps of a round's batches whose replies it saves together."""
         report = merge_state_reports([one for batch in batches for one in batch.reports])
         note = {
+            "round": round_,
             "attempt": self._attempt,
             "batch": max((batch.stamp.position[0].batch for batch in batches), default=0),
             "versions": {change.node: change.after for change in report.changes},
@@ -204,6 +206,27 @@ class StateLedger:
         self._replayed[note["attempt"]] = self._last_batch
         for node, version in note["versions"].items():
             self._record_version(node, version)
+
+    def count_undone_states(self, notes: Iterable[Mapping[str, Any]]) -> list[str]:
+        """Count the states that have changed in batches which are not replayed, as lost.
+
+        Args:
+            notes: the parsed notes of these batches.
+
+        Returns:
+            The devices whose `context.state` goes back to an earlier version.
+        """
+        saved_versions: dict[str, int] = {}
+        for note in notes:
+            saved_versions |= note.get("versions", {})
+        devices = sorted(
+            node
+            for node, version in saved_versions.items()
+            if self._is_device(node) and version > self._versions.get(node, 0)
+        )
+        for _ in devices:
+            self._count_loss()
+        return devices
 
 
 def _draw_attempt_id() -> str:

@@ -87,6 +87,7 @@ class StrategyInterceptor:
         on_strategy: gets each strategy before it makes messages.
         final_model: receives the arrays that strategies return.
         vote_key: see `App.vote_key`.
+        has_aggregated_replies: whether a strategy has aggregated since the last messages.
     """
 
     devices: Mapping[int, int]
@@ -103,6 +104,7 @@ class StrategyInterceptor:
     vote_key: str = ""
     _warned: set[str] = field(default_factory=set)
     _looping_strategy: object = None  # the one that Flower's own `start` runs
+    has_aggregated_replies: bool = False
 
     @property
     def _is_relaying(self) -> bool:
@@ -114,6 +116,8 @@ class StrategyInterceptor:
 
     def check_messages(self, messages: Sequence[Message]) -> None:
         """Relay what edges cannot handle as nodes; warn of messages that no strategy has made."""
+        if messages:
+            self.has_aggregated_replies = False
         if (
             messages
             and messages[0].has_content()
@@ -147,6 +151,7 @@ class StrategyInterceptor:
     ) -> Any:
         is_older = isinstance(strategy, OlderStrategy)  # it returns pairs of a proxy and a `FitIns`
         self.on_strategy(strategy)
+        self.final_model.note_round([*args, *kwargs.values()])
         if has_differential_privacy(strategy):
             self._refuse_votes(STRATEGY_PRIVACY)
         if self.vote_key == "app.votes_per_round":
@@ -237,6 +242,8 @@ class StrategyInterceptor:
         self, method: StrategyMethod, strategy: Strategy, *args: Any, **kwargs: Any
     ) -> Any:
         """Record the model that `start` returns to the app."""
+        if not self._open_starts:
+            self.final_model.note_start([*args, *kwargs.values()])
         self._open_starts += 1
         try:
             result = self._start_with_metrics(method, *args, **kwargs)
@@ -287,7 +294,12 @@ class StrategyInterceptor:
     ) -> Any:
         if self.edge_mode is not None:
             self.edge_mode.allow_averaging(False)
-        found = method(*args, **kwargs)
+        try:
+            found = method(*args, **kwargs)
+        except Exception:
+            self.has_aggregated_replies = False  # also if a strategy within this one has succeeded
+            raise
+        self.has_aggregated_replies = True
         if isinstance(found, tuple):
             self.final_model.note_aggregate(found[0], type(strategy).__name__)
         metrics = found[-1] if isinstance(found, tuple) else found

@@ -21,9 +21,14 @@ CountsByKind = dict[str, dict[str, NonNegativeInt]]
 """A kind of count, such as `bytes` -> a link or a fault -> its count."""
 
 
+def get_vote_counts(totals: CountsByKind) -> VoteCounts:
+    """Return the votes in a run's totals."""
+    return VoteCounts(*(totals["votes"][field.name] for field in fields(VoteCounts)))
+
+
 def summarize_votes(totals: CountsByKind) -> dict[str, float] | None:
     """Return `VoteCounts.to_json` for a run's totals; None if no optimizer has voted."""
-    votes = VoteCounts(*(totals["votes"][one.name] for one in fields(VoteCounts)))
+    votes = get_vote_counts(totals)
     return votes.to_json() if votes.steps else None
 
 

@@ -8,23 +8,37 @@ from dataclasses import astuple
 
 from hierfl.config import Config
 from hierfl.link.vote_counts import VoteCounts
+from hierfl.link.vote_warnings import LONE_VOTE_REASON
 from hierfl.link.voting_grid import VotingGrid
 from hierfl.process.periodic import PeriodicThread
 from hierfl.telemetry.progress import VotesCounted
 
 REPORT_INTERVAL_S = 2.0
 
-NO_VOTES_WARNINGS = {
+_NO_VOTES_WARNINGS = {
     "app.vote": (
-        "warning: no optimizer has voted, so --vote (app.vote) had no effect. It needs a "
+        "no optimizer has voted, so --vote (app.vote) had no effect. It needs a "
         "torch.optim.Optimizer that steps in the node's own process, during a train message."
     ),
     "app.votes_per_round": (
-        "warning: no node has voted, so --votes-per-round (app.votes_per_round) had no effect. A "
+        "no node has voted, so --votes-per-round (app.votes_per_round) had no effect. A "
         "vote needs two nodes of one parent, after their first train message."
     ),
 }
 """By the key that asks for votes."""
+
+
+def list_final_vote_warnings(vote_key: str, counts: VoteCounts) -> list[str]:
+    """Return the warnings that follow from the votes of a whole run; see `App.vote_key`."""
+    lines = []
+    if vote_key and not counts.steps:
+        lines.append(_NO_VOTES_WARNINGS[vote_key])
+    if counts.lone_rounds:
+        lines.append(
+            f"in {counts.lone_rounds:,} of the {counts.node_rounds:,} times that a node "
+            f"has joined a round's vote, it has voted alone, {LONE_VOTE_REASON}"
+        )
+    return lines
 
 
 def set_vote_timeouts(grid: VotingGrid, config: Config) -> None:
@@ -60,7 +74,7 @@ class VoteReporter:
             if self._can_send():
                 counts, warnings = self._ledger.take_report()
                 if counts != VoteCounts() or warnings:
-                    self._send(VotesCounted(astuple(counts), warnings))
+                    self._send(VotesCounted(astuple(counts)[:5], warnings, counts.lone_rounds))
 
     def report_regularly(self) -> PeriodicThread:
         """Return a context in which reports are also sent during a round, for the live page."""

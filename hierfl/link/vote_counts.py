@@ -14,12 +14,15 @@ log = logging.getLogger(__name__)
 MAX_UNREPORTED_WARNINGS = 20
 """The most warnings in one report; the parent's log has all."""
 
-_REMINDER_PATTERN = re.compile(r"the vote of round \d+ waits for ")
+_NOTE_PATTERN = re.compile(r"the vote of round \d+ waits for |\S+ votes alone in round \d+")
 
 
-def is_waiting_reminder(line: str) -> bool:
-    """Return whether a vote's warning only says who is awaited, and nothing about the result."""
-    return bool(_REMINDER_PATTERN.match(line))
+def is_passing_note(line: str) -> bool:
+    """Return whether a vote's warning is only shown, and not kept with the result.
+
+    Such a line says who is awaited, or who votes alone. The result has a count of the latter.
+    """
+    return bool(_NOTE_PATTERN.match(line))
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +36,7 @@ class VoteCounts:
         bytes_down: the payload of the decisions.
         wait_us: the microseconds for which ballots have waited at the parent, for those of the
             other nodes and for the count.
+        lone_rounds: how many of the `node_rounds` had no other node to vote with.
     """
 
     node_rounds: int = 0
@@ -40,6 +44,7 @@ class VoteCounts:
     bytes_up: int = 0
     bytes_down: int = 0
     wait_us: int = 0
+    lone_rounds: int = 0
 
     def __add__(self, other: VoteCounts) -> VoteCounts:
         return VoteCounts(
@@ -48,6 +53,7 @@ class VoteCounts:
             self.bytes_up + other.bytes_up,
             self.bytes_down + other.bytes_down,
             self.wait_us + other.wait_us,
+            self.lone_rounds + other.lone_rounds,
         )
 
     def to_json(self) -> dict[str, float]:

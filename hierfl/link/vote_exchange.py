@@ -30,7 +30,12 @@ from hierfl.link.cluster_vote import ClosedStep, ClusterVote, TallyFactory
 from hierfl.link.roster import ChildRecord, ChildRoster
 from hierfl.link.traffic import TrafficDirection, TrafficLedger
 from hierfl.link.vote_counts import VoteCounts, VoteLedger
-from hierfl.link.vote_warnings import VoteFinding, describe_bypassed_strategy, judge_gradient_votes
+from hierfl.link.vote_warnings import (
+    LONE_VOTE_REASON,
+    VoteFinding,
+    describe_bypassed_strategy,
+    judge_gradient_votes,
+)
 from hierfl.membership.states import MemberStanding
 from hierfl.process.log_throttle import warn_once
 from hierfl.units import format_latency, join_names
@@ -130,7 +135,9 @@ class VoteExchange:
         self.round_timeout = 600.0
         self.per_model_strategy = ""
         self.ledger = VoteLedger()
-        self._warn = partial(warn_once, self.ledger.warn, warned=set())
+        self._warned: set[str] = set()
+        self._warn = partial(warn_once, self.ledger.warn, warned=self._warned)
+        self._lone_voters: set[str] = set()
         self.float32_ledger = TrafficLedger()
         self._roster = roster
         self._make_tally = make_tally
@@ -139,6 +146,10 @@ class VoteExchange:
         self._seats: dict[ChildRecord, dict[str, _Seat]] = defaultdict(dict)  # by message id
         self._gathering: _Batch | None = None
         self._batch_count = 0
+
+    def forget_warnings(self) -> None:
+        """Report each warning once more if it is found again. Any thread may call this method."""
+        self._warned.clear()
 
     # -- who takes part --------------------------------------------------------------------------
 
@@ -341,10 +352,7 @@ class VoteExchange:
         vote = batch.vote
         seats = [batch.seats[name] for name in vote.begin()]
         if len(seats) == 1 and not (seats[0].notice or batch.departures):
-            seats[0].notice = (
-                f"{seats[0].name} votes alone, since no other node of its parent trains with it, "
-                "as when a strategy samples few nodes. Such a vote gains nothing"
-            )
+            self._note_lone_vote(seats[0], vote.round)
         if len(seats) > 1 and self.per_model_strategy:
             problem = describe_bypassed_strategy(sanitize_peer_message(self.per_model_strategy))
             self._warn(f"{problem}. Run the app without votes")
@@ -358,6 +366,13 @@ class VoteExchange:
             answer.optimizer.position = position
             answer.optimizer.masks_zeros = masks_zeros
             self._answer(seat, answer)
+
+    def _note_lone_vote(self, seat: _Seat, round_: int) -> None:
+        """Count a vote that has a single node, and say so the first time for each node."""
+        self._add_counts(seat, VoteCounts(lone_rounds=1))
+        if seat.name not in self._lone_voters:
+            self._lone_voters.add(seat.name)
+            seat.notice = f"{seat.name} votes alone in round {round_}, {LONE_VOTE_REASON}"
 
     def _count(self, batch: _Batch, step: ClosedStep, payloads: list[bytes]) -> None:
         """Compute a decision for a short while, and send it once it is complete."""

@@ -17,6 +17,11 @@ MIN_ROUNDED_STEPS = 6
 MAX_MISPLACED_WEIGHT = 0.1
 """The total variation distance between the nodes' shares of the steps and of the examples."""
 
+LONE_VOTE_REASON = (
+    "without another node of its parent that trains, as when a strategy samples few nodes. Such a "
+    "vote gains nothing"
+)
+
 
 class VoteFinding(StrEnum):
     """What a node can find; `OptimizerDeparture.findings` has the names."""

@@ -132,11 +132,17 @@ def record_code(config: Config, folder: Path, *, resumes: bool) -> list[str]:
         replace_file(folder / RunFiles.CODE, json.dumps(content, indent=2).encode())
     elif stored and not files and not resumes:
         (folder / RunFiles.CODE).unlink()
-    if not changed:
+    return describe_mixed_code(record)
+
+
+def describe_mixed_code(record: CodeRecord) -> list[str]:
+    """Return the warning for a run that was resumed with other code; for other runs, none."""
+    if not record.changed_on_resume:
         return []
+    files = format_file_names(record.changed_on_resume)
     return [
-        f"the code has changed since this run began ({format_file_names(changed)}), so its result "
-        "comes from several versions; for one version, start a new run"
+        f"the code has changed since this run began ({files}), so its result comes from several "
+        "versions; for one version, start a new run"
     ]
 
 

@@ -58,9 +58,11 @@ FIRST_ROUND_FILES = (*RESUMABLE_FILES, RunFiles.NODES)
 """The results that can exist before a run's first round has ended."""
 
 FIRST_ROUND_FILE_PATTERN = re.compile(
-    r"(.+/)?[^/]+\.(lock|part|1\.state|privacy\.json|trained)|replies/run"
+    r"(.+/)?[^/]+\.(lock|part|1\.state|privacy\.json|trained)|replies/([a-z-]+|traffic\.json)"
 )
 """Matches the files that can exist below `checkpoints` before a run's first round has ended."""
+
+RESUME_COMMAND = "hierfl run --resume --out {out}"
 
 FitCheck = Callable[[Path], None]
 """Raises a HierflError if the present code and data do not fit the run in a folder."""
@@ -317,7 +319,7 @@ def _is_resumable(folder: Path) -> bool:
 
 def format_resume_command(folder: Path) -> str:
     """Return the command that continues the unfinished run in a folder, as typed in a shell."""
-    return f"hierfl run --resume --out {quote_shell_path(folder)}"
+    return RESUME_COMMAND.format(out=quote_shell_path(folder))
 
 
 def _suggest_resuming_last_run(config: Config, new_folder: Path, *, one_node: bool) -> list[str]:

@@ -20,6 +20,7 @@ from hierfl.process.replace_file import replace_file
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.baseline_file import read_baseline_record
 from hierfl.runs.best_evaluation import read_best_evaluation
+from hierfl.runs.code_record import describe_mixed_code, read_code_record
 from hierfl.runs.metric_keys import get_summary_metrics
 from hierfl.units import format_metric, join_names
 
@@ -58,6 +59,7 @@ class ResultWarnings:
         self._show = show
         self._lock = threading.Lock()
         self._seen: set[str] = set()
+        self._provisional: set[str] = set()
         self._kept: dict[str, str] = {}  # each warning, and its line with the place
         metrics = folder / RunFiles.METRICS
         if metrics.is_file() and metrics.stat().st_size:
@@ -71,13 +73,16 @@ class ResultWarnings:
         with self._lock:
             return [*self._kept.values()]
 
-    def add(self, warning: str, place: str = "", *, is_shown: bool = False) -> None:
+    def add(
+        self, warning: str, place: str = "", *, is_shown: bool = False, is_provisional: bool = False
+    ) -> None:
         """Show and keep a warning, unless this process has done so before.
 
         Args:
             warning: the text, with or without `WARNING_PREFIX`.
             place: the round or the node that has found it, if that helps.
             is_shown: whether the user has seen the warning already.
+            is_provisional: whether a resumed run gets the warning back only after `confirm`.
         """
         warning = escape_unprintable(warning.removeprefix(WARNING_PREFIX))
         line = f"{place}: {warning}" if place else warning
@@ -86,9 +91,18 @@ class ResultWarnings:
                 return
             self._seen.add(warning)
             if warning not in self._kept:
+                if is_provisional:
+                    self._provisional.add(warning)
                 self._keep(warning, line)
         if not is_shown:
             self._show(WARNING_PREFIX + line)
+
+    def confirm(self) -> None:
+        """Save the provisional warnings, since the work in which they were found now counts."""
+        with self._lock:
+            if self._provisional:
+                self._provisional.clear()
+                self._save()
 
     def show_earlier(self) -> None:
         """Show the warnings that only the cloud's earlier processes have found."""
@@ -107,12 +121,15 @@ class ResultWarnings:
         elif OVERFLOW_WARNING in self._kept:
             return
         else:
+            if warning in self._provisional:
+                self._provisional.add(OVERFLOW_WARNING)
             self._kept[OVERFLOW_WARNING] = OVERFLOW_WARNING
         self._save()
 
     def _save(self) -> None:
+        saved = {key: line for key, line in self._kept.items() if key not in self._provisional}
         try:
-            replace_file(self._file, json.dumps(self._kept, indent=2).encode() + b"\n")
+            replace_file(self._file, json.dumps(saved, indent=2).encode() + b"\n")
         except OSError as error:  # the summary still gets the list
             log.info("cannot write %s: %s", self._file, error.strerror)
 
@@ -153,8 +170,10 @@ def list_result_warnings(folder: Path, summary: Mapping[str, Any] | None) -> lis
 
 
 def derive_summary_warnings(folder: Path, summary: Mapping[str, Any]) -> list[str]:
-    """Return the warnings that follow from a summary's other keys, and from the baselines."""
+    """Return the warnings that follow from a summary's other keys, the baselines and the code."""
     lines = [_describe_unbeaten_baseline(folder, summary), *_describe_keys(summary)]
+    if code := read_code_record(folder):
+        lines += describe_mixed_code(code)
     return [escape_unprintable(line) for line in lines if line]
 
 

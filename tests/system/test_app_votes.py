@@ -17,7 +17,16 @@ from tests.released.history import unpack_release
 from tests.system.browser import chromium
 from tests.system.failover_site import WAIT_S, open_site
 from tests.system.flower_apps import OLDER, write_app
-from tests.system.harness import ENVIRONMENT, address, command, hierfl, metrics, started, summary
+from tests.system.harness import (
+    ENVIRONMENT,
+    address,
+    command,
+    hierfl,
+    metrics,
+    started,
+    summary,
+    wait_until,
+)
 from tests.system.regression_app import write_regression_app
 from tests.system.voting_app import APP, CLIENT_SCRIPT, SERVER_SCRIPT, STEPS, read_voters
 
@@ -67,6 +76,22 @@ def test_an_unchanged_app_votes_and_the_run_counts_it(tmp_path, options):
         (steps, 2 * steps * BALLOT_BYTES)
     ] * 12
     assert sum(row.vote_wait_s for row in rows) == pytest.approx(votes["wait_s"])
+
+
+@pytest.mark.medium
+def test_a_resumed_result_counts_lone_votes_and_forgets_an_interrupted_vote(tmp_path):
+    write_app(tmp_path / "app", APP, "torch")
+    (tmp_path / "halt-a").touch()
+    options = ["--nodes=3", "--edges=2", "--edge-mode=relay", "--vote", "--out=run"]
+    with started("flower", "run", "app", *options, cwd=tmp_path) as run:
+        wait_until((tmp_path / "halted-a").exists, WAIT_S)
+        run.send_signal(signal.SIGINT)
+        run.communicate(timeout=WAIT_S)
+    (tmp_path / "halt-a").unlink()
+    done = hierfl("flower", "run", "--resume", "--out=run", cwd=tmp_path, timeout=WAIT_S)
+    assert done.returncode == 0, done.stderr
+    (warning,) = summary(tmp_path / "run")["warnings"]
+    assert warning.startswith("in 3 of the 9 times that a node has joined a round's vote")
 
 
 @each_case

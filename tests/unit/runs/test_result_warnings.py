@@ -78,3 +78,14 @@ def test_failed_nodes_take_few_lines(tmp_path):
     lines = list_result_warnings(tmp_path, {"rounds": 1, "failures": failures})
     assert lines[0] == "a, b failed: full"
     assert len(lines) == 6 and "other reasons" in lines[-1]
+
+
+def test_a_resumed_run_has_only_the_provisional_warnings_that_were_confirmed(tmp_path):
+    (tmp_path / "metrics.jsonl").write_text("{}\n")
+    warnings = ResultWarnings(tmp_path, print)
+    warnings.add("a has left the vote", is_provisional=True)
+    warnings.confirm()
+    warnings.add("b has left the vote", is_provisional=True)
+    warnings.add("a state is lost")
+    assert len(warnings.lines) == 3
+    assert ResultWarnings(tmp_path, print).lines == ["a has left the vote", "a state is lost"]

@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 
 from hierfl.deploy.flower_app.final_model import NO_MODEL_LINE
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
-from hierfl.errors import RunFailed
+from hierfl.errors import HierflError
 from hierfl.flower import Compressed
 
 
@@ -128,5 +128,40 @@ def test_what_safetensors_cannot_hold_is_kept_as_bytes(model, file):
 def test_a_failed_write_names_the_file(model, file):
     train(Counting(), 1)
     file.mkdir()
-    with pytest.raises(RunFailed, match=f"cannot write .*{file.name}"):
+    with pytest.raises(HierflError, match=f"cannot write .*{file.name}"):
         model.save(file)
+
+
+def test_a_start_that_returns_its_initial_arrays_is_no_training(model, file):
+    class LikeFlower143(FedAvg):
+        def start(self, grid, initial_arrays, num_rounds):
+            result = super().start(grid, initial_arrays, num_rounds)
+            result.arrays = result.arrays or make_record(w=[0])
+            return result
+
+    evaluation = LikeFlower143(fraction_train=0, fraction_evaluate=0)
+    train(evaluation, 1)
+    assert not model.exists
+    train(Counting(), 3)
+    train(Compressed(evaluation), 1)
+    assert model.save(file) == f"model: {file}"
+    assert load_file(file)["w"] == 3 and not model.list_warnings()
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "said"),
+    [
+        ([0.0, 1.0], [0.5, 1.0], ""),
+        ([0.0, 1.0], [np.nan, np.inf], "not finite: 2 values in w"),
+        ([-np.inf, 1.0], [-np.inf, 2.0], ""),
+        ([-np.inf, 1.0], [np.nan, 2.0], "not finite: 1 value in w"),
+        ([0.0], [1j, np.nan], "not finite: 1 value in w"),
+        ([0.0, 0.1], [0.0, np.float32(0.1)], "is the initial one"),
+        ([0.0, 0.1], [0.0, 0.1001], ""),
+        (["a"], ["b"], ""),
+    ],
+)
+def test_a_model_that_is_not_finite_or_not_trained_has_a_warning(model, first, last, said):
+    model.note_start([make_record(frozen=[7.0], w=first)])
+    model.note_aggregate(make_record(frozen=[7.0], w=last), "FedAvg")
+    assert [said in line for line in model.list_warnings()] == [True] * bool(said)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import shutil
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from itertools import chain, repeat
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,12 +18,14 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from hierfl.deploy.flower_app import journal_files
-from hierfl.deploy.flower_app.journal import ReplyJournal, serialize_replies
+from hierfl.deploy.flower_app.journal import RESERVED_BYTES, ReplyJournal, serialize_replies
 from hierfl.deploy.flower_app.resume_notice import ResumeNotice
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
+from hierfl.deploy.flower_app.state_tracking import StateLedger
 from hierfl.errors import IncompatibleReleaseError, RunFailed
 from hierfl.flower.edges import node_metrics
 from hierfl.link.flower_compat import ensure_task_identity, make_error_reply
+from hierfl.process import retry
 
 ARRAYS = ArrayRecord([np.arange(6, dtype=np.float32)])
 
@@ -147,16 +151,44 @@ def test_equal_arrays_are_stored_once_in_all_rounds_and_processes(tmp_path: Path
     assert sum(file.stat().st_size for file in tmp_path.iterdir()) // 16_000 == 4
 
 
-def test_a_nearly_full_disk_is_left_to_the_training(tmp_path: Path, monkeypatch) -> None:
-    free = iter([10**9, 10**6])
+@pytest.mark.parametrize(
+    ("first_free", "later_free", "saved"),
+    [
+        (10**9, RESERVED_BYTES + 10, 1),  # the journal itself has filled the disk
+        (10**6, 10**6, 0),  # the disk is tiny
+        (10**9, 10**6, 4),  # another program has taken the reserve
+    ],
+)
+def test_the_journal_leaves_room_for_the_results_and_deletes_no_reply(
+    tmp_path, monkeypatch, first_free, later_free, saved
+):
+    free = chain([first_free] * 2, repeat(later_free))
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=next(free)))
     lines = []
     with closing(ReplyJournal(tmp_path)) as journal:
         journal.warn = lines.append
         for number in (1, 2, 3, 4):
             keep(journal, number)
-    assert len(lines) == 1 and "cannot be resumed" in lines[0]
-    assert not [*tmp_path.glob("*.replies")]
+    assert ["a resume would repeat" in line for line in lines] == [True] * (saved < 4)
+    assert len([*tmp_path.glob("*.replies")]) == saved
+
+
+def test_the_journal_waits_for_a_disk_that_is_full_for_a_while(tmp_path, monkeypatch):
+    errors = [OSError(errno.ENOSPC, "full")] * 2
+    write = journal_files.replace_file
+
+    def write_if_there_is_room(*arguments, **options):
+        if errors:
+            raise errors.pop()
+        write(*arguments, **options)
+
+    monkeypatch.setattr(retry, "RETRY_PAUSE_S", 0)
+    monkeypatch.setattr(journal_files, "replace_file", write_if_there_is_room)
+    with closing(ReplyJournal(tmp_path)) as journal:
+        keep(journal, 1)
+        keep(journal, 2)
+    with closing(ReplyJournal(tmp_path)) as journal:
+        assert recall(journal, 1) and recall(journal, 2)
 
 
 def test_replies_are_synced_once_a_node_has_a_state(tmp_path: Path, monkeypatch) -> None:
@@ -180,7 +212,11 @@ def test_a_broken_disk_is_reported_with_the_next_replies(tmp_path: Path) -> None
     journal = ReplyJournal(tmp_path / "replies")
     (tmp_path / "replies" / "000001.replies.part").mkdir()
     keep(journal, 1)
-    with pytest.raises(RunFailed, match="cannot write to"):
+    with (
+        pytest.raises(RunFailed, match="cannot write to"),
+        journal.enforce_refusal(),
+        suppress(Exception),  # as a ServerApp may
+    ):
         keep(journal, 2)
 
 
@@ -246,9 +282,14 @@ def test_a_run_is_reported_as_resumed_only_if_it_resumes(
     lines = []
     rounds = SimpleNamespace(earlier_rounds=earlier_rounds, current_round=len(sent))
     with closing(ReplyJournal(tmp_path)) as second:
-        notice = ResumeNotice(second, rounds, lines.append)
+        notice = ResumeNotice(
+            second, rounds, StateLedger(int, bool, print), lines.append, lines.append
+        )
         for number in sent:
             recall(second, number)
         notice.announce()
         notice.announce()
-    assert [line[: len(said)] for line in lines] == ([said] if said else [])
+    assert [line[: len(said)] for line in lines[:1]] == ([said] if said else [])
+    assert ["earlier rounds twice" in line for line in lines[1:]] == [True] * (
+        1 in saved and 1 in sent
+    )

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from hierfl.cli.federation import validate
 from hierfl.config import Config, load_config, make_config, read_config
 from hierfl.config.digest import compute_config_digest
 from hierfl.deploy.containers.project import list_container_roles
@@ -165,3 +166,12 @@ def test_an_app_topology_is_described() -> None:
     assert finding.severity == "ok"
     (finding,) = check_flower_app(config(path="/nowhere"))
     assert finding.severity == "failure" and "pyproject.toml" in finding.text
+
+
+def test_validate_refuses_the_edge_strategy_that_a_run_with_votes_would(tmp_path, capsys):
+    file = tmp_path / "tree.yaml"
+    file.write_text(config(edge_strategy="flwr.serverapp.strategy:FedMedian").to_yaml())
+    validate(file)
+    assert "FedMedian" in capsys.readouterr().out
+    with pytest.raises(ConfigError, match="votes_per_round: the robust strategy FedMedian"):
+        validate(file, ["app.votes_per_round=2"])

@@ -1,0 +1,62 @@
+"""Leaves the run folder of a Flower app so that a resume works, if the run ends early.
+
+A resume gives the ServerApp its saved replies again. If these replies have made the run fail, it
+would fail again, even after the owner has corrected the nodes. So such replies are set aside.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from hierfl.deploy.flower_app.journal import ReplyJournal
+from hierfl.deploy.flower_app.journal_files import count_saved_rounds
+from hierfl.deploy.flower_app.rounds import AppRoundTracker
+from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
+from hierfl.errors import HierflError, RunFailed
+from hierfl.file_names import RunFiles
+
+
+class ServerAppFailed(RunFailed):
+    """The user's ServerApp has raised an exception, which is the cause of this one."""
+
+
+@contextmanager
+def close_rounds_for_resume(
+    out: Path, grid: FlowerAppGrid, journal: ReplyJournal, rounds: AppRoundTracker
+) -> Iterator[None]:
+    """Close the rounds after a block that runs the ServerApp, however that block ends.
+
+    Args:
+        out: the run folder.
+        grid: the link to the cloud's children.
+        journal: the saved replies.
+        rounds: writes the metrics.
+    """
+    try:
+        yield
+    except BaseException as error:
+        journal.close()
+        with suppress(HierflError):  # of a full disk; the first error says why the run has ended
+            # What is left in the journal of an interrupted replay has not been judged.
+            if not journal.remaining_exchanges:
+                _set_aside_failed_replies(error, grid, journal, rounds)
+            rounds.close(count_saved_rounds(out / RunFiles.APP_JOURNAL))
+        raise
+    rounds.close()
+
+
+def _set_aside_failed_replies(
+    error: BaseException, grid: FlowerAppGrid, journal: ReplyJournal, rounds: AppRoundTracker
+) -> None:
+    errors = grid.node_errors
+    if errors.has_only_errors or errors.has_only_failed_to_train:
+        journal.rewind(1 if errors.has_only_errors else grid.first_training_number)
+        rounds.drop_all_rounds()
+    elif isinstance(error, ServerAppFailed) and grid.last_saved_number:
+        interceptor = grid.strategy_interceptor
+        were_accepted = interceptor is not None and interceptor.has_aggregated_replies
+        is_about_files = isinstance(error.__cause__, OSError)
+        if not is_about_files and (errors.last_errors or not were_accepted):
+            journal.rewind(grid.last_saved_number)
