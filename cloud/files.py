@@ -1,7 +1,4 @@
-"""Writes files of the run folder, which stay valid through crashes, power cuts and full disks.
-
-Error messages explain how to resume the run.
-"""
+"""Writes files of the run folder, which stay valid through crashes, power cuts and full disks."""
 
 from __future__ import annotations
 
@@ -35,8 +32,7 @@ def convert_write_errors(path: Path) -> Iterator[None]:
         raise HierflError(
             f"cannot write {path}: {error.strerror}",
             choose_advice(
-                "Free some space or check the folder. Then start the cloud again or, if `hierfl "
-                "run` started it,\nresume the run with `hierfl run --resume --out DIR`.",
+                "Free some space or check the folder.",
                 "Free some space or check the folder. The cloud tries again by itself.",
             ),
         ) from error

@@ -17,7 +17,7 @@ from hierfl.config.features import RunMode
 from hierfl.errors import ConfigError, ResultWarning
 from hierfl.process.flower_log import silence_flower_log
 from hierfl.runs import results
-from hierfl.runs.folder import claim_run_folder, is_run_finished
+from hierfl.runs.folder import RESUME_COMMAND, claim_run_folder, is_run_finished
 from hierfl.runs.metric_keys import get_final_columns
 from hierfl.runs.results import RunResult
 from hierfl.units import format_metric, join_names
@@ -227,9 +227,11 @@ def _run_to_end(
 
 def _run_federation(config: Config, folder: Path, view: View) -> None:
     if config.runtime == "process":
+        from hierfl.deploy.launcher.ending import explain_early_end
         from hierfl.deploy.launcher.local import run_local
 
-        run_local(config, out=folder, view=view, quiet=True)
+        with explain_early_end(config, folder, RESUME_COMMAND):
+            run_local(config, out=folder, view=view, quiet=True)
         return
     from hierfl.learning.runtime.torch_settings import use_single_thread
 

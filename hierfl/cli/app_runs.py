@@ -25,7 +25,7 @@ from hierfl.runs.host_record import check_same_place
 from hierfl.tls.policy import load_identity
 from hierfl.units import format_count
 
-RESUME_HINT = "interrupted; to continue this run: hierfl flower run --resume --out {out}"
+RESUME_COMMAND = "hierfl flower run --resume --out {out}"
 
 
 def run_app_locally(
@@ -57,7 +57,7 @@ def run_app_locally(
         out = earlier
         resume = True
     with claim_folder_and_warn(
-        config, out, on_interrupt=RESUME_HINT, resume=resume, nodes=config.tree.roles
+        config, out, how_to_resume=RESUME_COMMAND, resume=resume, nodes=config.tree.roles
     ) as folder:
         node_count = format_count(len(config.tree.devices), "node")
         print(f"{node_count}, whose logs are in {folder / 'logs'}", flush=True)

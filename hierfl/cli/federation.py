@@ -42,9 +42,6 @@ if TYPE_CHECKING:
     from hierfl.config import Config
 
 
-RESUME_HINT = "interrupted; to continue this run: hierfl run --resume --out {out}"
-
-
 def run(
     topology: OptionalTopologyArgument = None,
     sets: OverridesOption = [],  # noqa: B006  (typer copies it)
@@ -118,7 +115,7 @@ def run(
         )
         from hierfl.deploy.launcher.job import find_requeued_run
         from hierfl.deploy.launcher.local import check_run_fits
-        from hierfl.runs.folder import is_run_finished
+        from hierfl.runs.folder import RESUME_COMMAND, is_run_finished
         from hierfl.runs.repeated import choose_runs_folder
 
         _check_certificates(config)
@@ -137,7 +134,7 @@ def run(
             out = earlier
             claim_options["resume"] = True
         if config.runtime == "process":
-            claim_options |= {"nodes": config.tree.roles, "on_interrupt": RESUME_HINT}
+            claim_options |= {"nodes": config.tree.roles, "how_to_resume": RESUME_COMMAND}
             if not (resume and sets):  # otherwise `prepare_resume` has checked it
                 claim_options["check_fit"] = check_run_fits
             with claim_folder_and_warn(config, out, **claim_options) as folder:
@@ -252,9 +249,7 @@ def validate(
     _warn_of_unstarted_nodes(config)
     warn_of_named_files(config, topology)
     if config.app is not None:
-        from hierfl.deploy.flower_app.app import describe_app_topology
-
-        print(describe_app_topology(config))
+        _validate_app(config)
         return
     configure_torch()
     from hierfl.cloud.flower_strategy.aggregation import try_strategy
@@ -264,6 +259,20 @@ def validate(
     print_config_summary(config, sys.stdout, try_strategy)
     if boards := list_boards(config.tree):
         check_data_files(config, boards)
+
+
+def _validate_app(config: Config) -> None:
+    """Check the strategy of an app's edges as they do at their start, and show the topology."""
+    from hierfl.deploy.flower_app.app import describe_app_topology
+
+    description = describe_app_topology(config)
+    if config.app is not None and config.app.edge_strategy:
+        from hierfl.deploy.flower_app.edge import create_checked_strategy
+
+        for name, role in config.tree.roles.items():
+            if role == "edge":
+                create_checked_strategy(config, name)
+    print(description)
 
 
 def _warn_of_unstarted_nodes(config: Config) -> None:

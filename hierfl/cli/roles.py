@@ -153,7 +153,7 @@ def cloud(
         claim_folder_and_warn(
             config,
             out,
-            on_interrupt="" if launched else f"interrupted; to resume, {describe_resuming(out)}",
+            how_to_resume="" if launched else describe_resuming(out),
             source=topology if config.repeat is None else None,
             resume=True,
             accept_loss=accept_loss,

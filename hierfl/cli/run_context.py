@@ -25,7 +25,6 @@ from hierfl.process.container_advice import add_container_advice
 from hierfl.process.program import build_python_command
 from hierfl.process.restart_loop import RESTART_EXIT_CODE, enter_restart_loop
 from hierfl.process.service_advice import add_service_advice
-from hierfl.quoting import quote_shell_path
 
 if TYPE_CHECKING:
     from hierfl.cloud.views.page.endpoint import HttpEndpoint
@@ -71,30 +70,24 @@ def load_resolved_config(topology: Path | None, overrides: list[str], *modes: Ru
 
 @contextmanager
 def claim_folder_and_warn(
-    config: Config, out: Path | None, *, on_interrupt: str = "", **claim_options: Any
+    config: Config, out: Path | None, *, how_to_resume: str = "", **claim_options: Any
 ) -> Iterator[Path]:
     """Claim a run folder (see `hierfl.runs.folder.claim_run_folder`), and print warnings about it.
 
     Args:
         config: the configuration.
         out: the folder from the command line.
-        on_interrupt: a message for an interrupted run; {out} is replaced by the folder.
+        how_to_resume: see `hierfl.deploy.launcher.ending.explain_early_end`.
         claim_options: further arguments of `hierfl.runs.folder.claim_run_folder`.
     """
+    from hierfl.deploy.launcher.ending import explain_early_end
     from hierfl.runs.folder import claim_run_folder
 
     with claim_run_folder(config, out, **claim_options) as (folder, warnings):
         for line in warnings:
             print(f"warning: {line}", file=sys.stderr, flush=True)
-        try:
+        with explain_early_end(config, folder, how_to_resume):
             yield folder
-        except KeyboardInterrupt:
-            has_begun = (folder / RunFiles.CHECKPOINTS).exists()
-            if on_interrupt and has_begun and not (folder / RunFiles.SUMMARY).exists():
-                print(
-                    on_interrupt.format(out=quote_shell_path(folder)), file=sys.stderr, flush=True
-                )
-            raise
 
 
 @contextmanager

@@ -88,7 +88,8 @@ hierfl.cli.catalog:Kind hierfl.cli.project:BuiltInKind
 hierfl.cli.experiments:Folder hierfl.cli.experiments:ExperimentFolderOption
 hierfl.cli.experiments:Grid hierfl.cli.experiments:GridOption
 hierfl.cli.experiments:Jobs hierfl.cli.experiments:JobsOption
-hierfl.cli.federation:CONTINUE hierfl.cli.federation:RESUME_HINT
+hierfl.cli.federation:CONTINUE hierfl.runs.folder:RESUME_COMMAND
+hierfl.cli.federation:RESUME_HINT hierfl.runs.folder:RESUME_COMMAND
 hierfl.cli.flower:Address hierfl.cli.flower:SuperLinkAddressOption
 hierfl.cli.flower:Certs hierfl.cli.flower:CertsOption
 hierfl.cli.flower:HOME hierfl.cli.flower:DEFAULT_FLOWER_HOME
@@ -892,7 +893,7 @@ hierfl.deploy.stock_app.server:FLOWER hierfl.deploy.flower_app.server:FLOWER_PAC
 hierfl.deploy.stock_app.server:LAST_FRAMES hierfl.deploy.flower_app.server:MAX_TRACEBACK_FRAMES
 hierfl.deploy.stock_app.server:Lines hierfl.deploy.flower_app.problem_printer:NodeProblemPrinter
 hierfl.deploy.stock_app.server:run_cloud hierfl.deploy.flower_app.server:run_app_cloud
-hierfl.deploy.stock_app.shared_grid:SAID hierfl.deploy.flower_app.shared_grid:MAX_SHOWN_ERRORS
+hierfl.deploy.stock_app.shared_grid:SAID hierfl.deploy.flower_app.node_errors:MAX_SHOWN_ERRORS
 hierfl.deploy.stock_app.shared_grid:SharedGrid hierfl.deploy.flower_app.shared_grid:FlowerAppGrid
 hierfl.deploy.stock_app.sizes:FLOATS hierfl.deploy.flower_app.sizes:BYTES_BY_FLOAT_DTYPE
 hierfl.deploy.stock_app.sizes:as_float32 hierfl.deploy.flower_app.sizes:compute_float32_payload

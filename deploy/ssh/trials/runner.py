@@ -19,6 +19,7 @@ from typing import IO, Self
 from hierfl.config import CLOUD, Config
 from hierfl.config.conflicts import check_conflicts
 from hierfl.config.features import RunMode
+from hierfl.deploy.launcher.ending import format_way_on
 from hierfl.deploy.ssh.fleet import LINKS_WARNING, HostFleet, has_link_limits
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost, read_inventory
@@ -505,7 +506,11 @@ class HostRunner:
                     self._kept_attempts.discard(attempt)
         if not is_finished:
             failure = monitor.failure or TrialFailure(f"{CLOUD} on {trial.hub} has left no results")
-            raise self._explain_failure(trial, failure)
+            failed = self._explain_failure(trial, failure)
+            if may_resume and failed.exit_code != ConfigError.exit_code:
+                kept = f"The machines keep {format_count(monitor.rounds, 'finished round')}."
+                failed.hint = f"{failed.hint}\n{format_way_on(kept, 'repeat the command')}"
+            raise failed
 
     def _explain_failure(self, trial: _Trial, failure: TrialFailure) -> TrialFailed:
         """Return a trial's error with the machines' faults, which other nodes may notice first."""
