@@ -7,7 +7,8 @@
 2. Two workers search each method's settings on held-out samples, in simulated time. They train
    with the chosen settings and other seeds, which gives the simulated results.
 3. Each method with Wi-Fi runs with a process for each node, while the workers use the spare time
-   of the cores. The runs for the headline's ratios come last, in turn, after the workers' end.
+   of the cores. A run that is not good after 75 s is stopped. On Dirichlet data, Flower's FedAvg
+   and `ef-lion` at its default rate run last, in turn, after the workers' end.
 4. The tables are printed, and time-to-score.png is drawn.
 
 It needs Linux, Fashion-MNIST, and up to 90 minutes on two cores. `chrt` keeps other programs from
@@ -22,9 +23,10 @@ import logging
 import multiprocessing
 import os
 import time
-from concurrent.futures import ProcessPoolExecutor, as_completed
 from itertools import product
+from multiprocessing.pool import Pool
 from pathlib import Path
+from queue import SimpleQueue
 
 from benchmarks.time_to_score import report
 from benchmarks.time_to_score.conditions import LINKS, SEEDS
@@ -59,9 +61,9 @@ def prepare_worker() -> None:
     prepare_process()
 
 
-def start_worker() -> ProcessPoolExecutor:
-    """Return a process for training without a network."""
-    return ProcessPoolExecutor(1, multiprocessing.get_context("fork"), prepare_worker)
+def start_worker() -> Pool:
+    """Return a process for training without a network, which is killed when its context ends."""
+    return multiprocessing.get_context("fork").Pool(1, prepare_worker)
 
 
 def check_links_and_clock(study: Study) -> None:
@@ -95,19 +97,17 @@ def measure_rows(study: Study, out: Path) -> None:
     """Simulate all rows, and run each real row as soon as its settings are known."""
     # Later searches begin at earlier results, and the two kinds of FedAvg share their trials, so
     # each worker keeps to its own algorithms.
-    fedavg_worker, other_worker = start_worker(), start_worker()
-    try:
-        simulations = []
+    finished = SimpleQueue[Row | BaseException]()
+    with start_worker() as fedavg_worker, start_worker() as other_worker:
         for row in sorted(ROWS, key=lambda row: row.method.variant == "tuned"):
             worker = fedavg_worker if row.method in BASELINES else other_worker
-            simulations.append(worker.submit(simulate_row, row, out))
-        for simulation in as_completed(simulations):
-            row = simulation.result()
-            if row.is_real and not row.is_headline:
-                measure_real_rows(study, [row])
-    finally:
-        for worker in (fedavg_worker, other_worker):
-            worker.shutdown(cancel_futures=True)
+            worker.apply_async(simulate_row, (row, out), {}, finished.put, finished.put)
+        for _ in ROWS:
+            result = finished.get()
+            if isinstance(result, BaseException):
+                raise result
+            if result.is_real and not result.is_headline:
+                measure_real_rows(study, [result])
     measure_real_rows(study, [row for row in ROWS if row.is_headline])
 
 

@@ -8,7 +8,13 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks.time_to_score.clock import simulate_rounds
-from benchmarks.time_to_score.conditions import FIXED_TIME_S, SEEDS, TARGET_ACCURACY, Cell
+from benchmarks.time_to_score.conditions import (
+    FIXED_TIME_S,
+    SEEDS,
+    TARGET_ACCURACY,
+    TUNING_ACCURACY,
+    Cell,
+)
 from benchmarks.time_to_score.curves import Curve
 from benchmarks.time_to_score.search import tune
 from benchmarks.time_to_score.study import (
@@ -60,11 +66,13 @@ def format_cell(study: Study, cell: Cell, curves_by_method: CellCurves) -> str:
         megabytes = fmean(curve.find_cost(TARGET_ACCURACY)[1] for curve in curves) / 1e6
         accuracy = fmean(curve.find_accuracy(FIXED_TIME_S) for curve in curves)
         real_runs = sum(curve.is_real for curve in curves)
-        recipe = study.choose_recipe(method, cell).describe()
+        recipe = study.choose_recipe(method, cell)
         times = format_times(curves)
-        rows.append(
-            [method.name, times, f"{accuracy:.1%}", f"{megabytes:.2f}", str(real_runs), recipe]
-        )
+        if real_runs and megabytes == math.inf:  # the time limit may have stopped a run
+            whole_runs = [study.simulate_curve(recipe, cell, seed) for seed in SEEDS]
+            times += f"; simulated to the end: {format_times(whole_runs)}"
+        figures = [times, f"{accuracy:.1%}", f"{megabytes:.2f}", str(real_runs)]
+        rows.append([method.name, *figures, recipe.describe()])
     target = f"{TARGET_ACCURACY:.0%}"
     header = [
         f"{cell.title}, {cell.link}",
@@ -82,6 +90,8 @@ def format_ratios(curves_by_method: CellCurves) -> str:
         for method, curves in curves_by_method.items()
     }
     fedavg_s = min(seconds[method] for method in BASELINES if method in seconds)
+    if fedavg_s == math.inf:
+        return "no ratio, since FedAvg has missed the target"
     lines = [f"{LION.name}: {seconds[LION] / fedavg_s:.2f} of FedAvg's time"]
     if advised_s := seconds.get(ADVISED_LION):
         shares = f"{advised_s / fedavg_s:.2f} of FedAvg's time, {advised_s / seconds[LION]:.2f}"
@@ -95,6 +105,8 @@ def format_searches(cell: Cell, out: Path) -> str:
     for algorithm in list_searches(cell):
         search = tune(algorithm, cell, out)
         counts = f"{len(search.ranks)} trials, {len(search.untried)} neighbours untried"
+        if search.ranks[search.best][0] == math.inf:
+            counts += f"; none has reached {TUNING_ACCURACY:.0%}"
         lines.append(f"{algorithm}: {counts}")
     return "\n".join(lines)
 

@@ -13,6 +13,7 @@ import numpy as np
 from benchmarks._stored_results import Result, load_or_measure
 from benchmarks.time_to_score.clock import count_rounds_until, simulate_ideal_round, simulate_rounds
 from benchmarks.time_to_score.conditions import (
+    TIME_LIMIT_S,
     TUNING_ACCURACY,
     TUNING_SEED,
     USUAL_BATCH,
@@ -148,10 +149,16 @@ def descend(
 ) -> SearchResult:
     """Change one setting at a time, until no neighbour is better or the trials are used up.
 
-    `rank` also gets the seconds of the best trial so far, after which a trial cannot win.
+    `rank` also gets the seconds of the best trial so far, after which a trial cannot win. A first
+    schedule that is too short for the target is lengthened, in trials that do not count.
     """
     ranks = {first: rank(first, math.inf)}
-    best = first
+    longest = first
+    while ranks[longest][0] == math.inf and longest.seconds < TIME_LIMIT_S:
+        longest = longest._replace(seconds=scale_schedule(longest.seconds, SCHEDULE_FACTOR))
+        ranks[longest] = rank(longest, math.inf)
+        max_trials += 1
+    best = min(ranks, key=ranks.__getitem__)
     axis = 0
     while True:
         axes = [[near for near in row if near not in ranks] for row in list_neighbours(best, cell)]
@@ -166,15 +173,15 @@ def descend(
 
 
 def list_scored_rounds(recipe: Recipe) -> list[int]:
-    """Return all rounds of FedAvg; of other methods, whose rounds are short, only some late ones.
+    """Return all rounds of FedAvg; of other methods, if their rounds are many, an even selection.
 
-    >>> tuple(list_scored_rounds(Recipe(name, rounds=6)) for name in (FLOWER, "ef-lion"))
-    ([1, 2, 3, 4, 5, 6], [2, 3, 4, 5, 6])
+    >>> [list_scored_rounds(Recipe(name, rounds=60))[:3] for name in (FLOWER, "ef-lion")]
+    [[1, 2, 3], [2, 4, 6]]
     """
     rounds = recipe.rounds
     if recipe.is_fedavg:
         return [*range(1, rounds + 1)]
-    return sorted(range(rounds, (rounds - 1) // 3, -math.ceil(rounds / MAX_SCORED_ROUNDS)))
+    return sorted(range(rounds, 0, -math.ceil(rounds / MAX_SCORED_ROUNDS)))
 
 
 def measure_trial(recipe: Recipe, split: str, last_round: int) -> Result:

@@ -198,6 +198,10 @@ class Study:
             seconds = [real["seconds"][round_ - 1] for round_ in real["rounds"]]
             ip_bytes = [real["ip_bytes"][round_ - 1] for round_ in real["rounds"]]
             return Curve(seconds, ip_bytes, real["accuracy"], is_real=True)
+        return self.simulate_curve(recipe, cell, seed)
+
+    def simulate_curve(self, recipe: Recipe, cell: Cell, seed: int) -> Curve:
+        """Return the curve of the training without a network, in simulated time."""
         learning = self.measure_learning(recipe, cell.split, seed)
         costs = [simulate_rounds(recipe, cell, round_) for round_ in learning["rounds"]]
         seconds = [cost.seconds for cost in costs]

@@ -106,6 +106,14 @@ def test_the_search_walks_to_a_distant_optimum_and_says_if_it_was_cut_short():
     assert short.untried
 
 
+def test_a_schedule_that_is_too_short_costs_the_search_no_trial():
+    def rank(settings, best_s):
+        return (settings.seconds, 0.0) if settings.seconds >= 45 else (math.inf, 0.1)
+
+    result = descend(search.FIRST_SETTINGS[FLOWER]._replace(seconds=23), EQUAL, rank, max_trials=3)
+    assert (result.best.seconds, len(result.ranks)) == (45, 5)
+
+
 def test_a_stopped_search_repeats_no_trial(tmp_path, monkeypatch):
     trained = []
 
