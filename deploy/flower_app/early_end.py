@@ -1,7 +1,7 @@
 """Leaves the run folder of a Flower app so that a resume works, if the run ends early.
 
 A resume gives the ServerApp its saved replies again. If these replies have made the run fail, it
-would fail again, even after the owner has corrected the nodes. So such replies are set aside.
+would fail again, even after the owner has corrected the nodes. So such replies are dropped.
 """
 
 from __future__ import annotations
@@ -16,6 +16,11 @@ from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.shared_grid import FlowerAppGrid
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
+
+REPLAYED_FAILURE_HINT = (
+    "The ServerApp has got only saved replies. If these are wrong, a correction of the nodes does\n"
+    "not change them, and needs a new run."
+)
 
 
 class ServerAppFailed(RunFailed):
@@ -41,22 +46,35 @@ def close_rounds_for_resume(
         with suppress(HierflError):  # of a full disk; the first error says why the run has ended
             # What is left in the journal of an interrupted replay has not been judged.
             if not journal.remaining_exchanges:
-                _set_aside_failed_replies(error, grid, journal, rounds)
+                _drop_failed_replies(error, grid, journal, rounds)
             rounds.close(count_saved_rounds(out / RunFiles.APP_JOURNAL))
         raise
     rounds.close()
 
 
-def _set_aside_failed_replies(
+def _drop_failed_replies(
     error: BaseException, grid: FlowerAppGrid, journal: ReplyJournal, rounds: AppRoundTracker
 ) -> None:
     errors = grid.node_errors
     if errors.has_only_errors or errors.has_only_failed_to_train:
         journal.rewind(1 if errors.has_only_errors else grid.first_training_number)
         rounds.drop_all_rounds()
-    elif isinstance(error, ServerAppFailed) and grid.last_saved_number:
-        interceptor = grid.strategy_interceptor
-        were_accepted = interceptor is not None and interceptor.has_aggregated_replies
-        is_about_files = isinstance(error.__cause__, OSError)
-        if not is_about_files and (errors.last_errors or not were_accepted):
-            journal.rewind(grid.last_saved_number)
+    elif isinstance(error, ServerAppFailed):
+        if isinstance(error.__cause__, OSError) or journal.is_disk_full:
+            return
+        if number := _find_suspect_exchange(grid):
+            journal.rewind(number)
+        elif journal.recalled and not grid.last_saved_number:
+            # Dropping a round at each attempt would punish the owner for a bug of the ServerApp.
+            error.hint = REPLAYED_FAILURE_HINT
+
+
+def _find_suspect_exchange(grid: FlowerAppGrid) -> int:
+    """Return the number of new replies that may have made the ServerApp fail; 0: there are none."""
+    interceptor = grid.strategy_interceptor
+    assert interceptor is not None
+    if grid.last_training_number and interceptor.final_model.is_unusable:
+        return grid.last_training_number
+    if grid.node_errors.last_errors or not interceptor.has_aggregated_replies:
+        return grid.last_saved_number
+    return 0

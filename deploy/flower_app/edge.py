@@ -223,9 +223,9 @@ class AppEdgeProcess(EdgeShell):
             faults = self._grid.faults().to_list()
             self._send_progress(LinkTraffic(tuple(traffic), tuple(float32_traffic), tuple(faults)))
 
-    def _report_votes(self, report: VotesCounted) -> None:
+    def _report_votes(self, counts: VoteCounts, report: VotesCounted) -> None:
         with self._totals_lock:
-            self._votes += VoteCounts(*report.votes, report.lone_rounds)
+            self._votes += counts
             self._report_totals()  # first: the cloud adds up the votes of a node without totals
             self._send_progress(report)
 

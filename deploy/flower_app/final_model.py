@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from io import BytesIO
 from pathlib import Path
 
@@ -81,39 +81,60 @@ class FinalModel:
             self._arrays = arrays
             self._origin = ""
 
+    @property
+    def is_unusable(self) -> bool:
+        """Whether the model is not finite, or has an array in another shape than it began with."""
+        return bool(self._count_bad_values()) or any(
+            initial is not None and values.shape != initial.shape
+            for _, values, initial in self._pair_arrays()
+        )
+
     def list_warnings(self) -> list[str]:
-        """Return the warnings about a model that is not finite, or that training has not changed.
+        """Return the warning about a model that is not finite, or that training has not changed.
 
         An infinity that the initial model has too, as in a mask, is no fault. Neither is a single
         array that has not changed, since hierfl cannot know whether the app has frozen it.
         """
-        bad_names = []
-        bad_values = 0
-        has_changed = self._arrays.keys() != self._initial.keys()
-        for name, data in self._arrays.items():
-            values = _parse_array(data)
-            initial = _parse_array(self._initial.get(name, b""))
-            if values is None or values.dtype.kind not in "fc":
-                has_changed = has_changed or data != self._initial[name]
-                continue
-            is_bad = ~np.isfinite(values)
-            if initial is None or initial.shape != values.shape or initial.dtype.kind not in "fciu":
-                has_changed = True
-            else:
-                is_bad &= values != initial
-                has_changed = has_changed or not np.allclose(values, initial, ROUNDING_SHARE, 0)
-            if is_bad.any():
-                bad_names.append(escape_unprintable(name))
-                bad_values += int(is_bad.sum())
-        if bad_names:
+        if counts := self._count_bad_values():
+            values = format_count(sum(counts.values()), "value")
+            names = join_names([*map(escape_unprintable, counts)])
             return [
-                f"the saved model is not finite: {format_count(bad_values, 'value')} in "
-                f"{join_names(bad_names)}. A node's training may have diverged: scale its data, or "
-                "lower the rate"
+                f"the saved model is not finite: {values} in {names}. A node's training may have "
+                "diverged: scale its data, or lower the rate"
             ]
-        if self.exists and not has_changed:
+        if self.exists and not self._has_changed():
             return ["the saved model is the initial one, as if no node had changed its weights"]
         return []
+
+    def _pair_arrays(self) -> Iterator[tuple[str, np.ndarray, np.ndarray | None]]:
+        """Yield the name of each array of floats, its values, and its initial values if any."""
+        for name, data in self._arrays.items():
+            values = _parse_array(data)
+            if values is not None and values.dtype.kind in "fc":
+                initial = _parse_array(self._initial.get(name, b""))
+                is_numeric = initial is not None and initial.dtype.kind in "fciu"
+                yield name, values, initial if is_numeric else None
+
+    def _count_bad_values(self) -> dict[str, int]:
+        """Return how many values of each array have become infinite or NaN."""
+        counts = {}
+        for name, values, initial in self._pair_arrays():
+            is_bad = ~np.isfinite(values)
+            if initial is not None and initial.shape == values.shape:
+                is_bad &= values != initial
+            if is_bad.any():
+                counts[name] = int(is_bad.sum())
+        return counts
+
+    def _has_changed(self) -> bool:
+        other_names = {*self._arrays, *self._initial}
+        for name, values, initial in self._pair_arrays():
+            if initial is None or initial.shape != values.shape:
+                return True
+            if not np.allclose(values, initial, rtol=ROUNDING_SHARE, atol=0, equal_nan=True):
+                return True
+            other_names.remove(name)
+        return any(self._arrays.get(name) != self._initial.get(name) for name in other_names)
 
     def save(self, file: Path) -> str:
         """Write the arrays, if there are any; return a line that tells the user what was kept.

@@ -148,7 +148,7 @@ class ReplyJournal:
             # `run` is written last: a folder that has it without `seed` is from an earlier release.
             self._secret = "" if is_older else _get_or_create_identifier(folder / "seed")
             self.run = _get_or_create_identifier(folder / "run")
-            self._began_with_reserve = _read_free_bytes(folder) >= RESERVED_BYTES
+            self._first_free_bytes = _read_free_bytes(folder)
         except OSError as error:
             raise self._make_write_error(error) from None
 
@@ -174,6 +174,16 @@ class ReplyJournal:
     def next_number(self) -> int:
         """The number of the next exchange, from 1."""
         return self._next_number
+
+    @property
+    def has_started_again(self) -> bool:
+        """Whether a process of this run has set replies aside, to repeat their rounds."""
+        return any(self._folder.glob("unused-*"))
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether less than `RESERVED_BYTES` are free."""
+        return _read_free_bytes(self._folder) < RESERVED_BYTES
 
     def read_remaining_notes(self) -> list[dict[str, Any]]:
         """Return the notes of the `remaining_exchanges`; see `JournalFiles.read_note`."""
@@ -271,14 +281,18 @@ class ReplyJournal:
             self._set_aside_remaining()
 
     def rewind(self, number: int) -> None:
-        """After `close`, set aside the exchanges from a number on, so that a resume repeats them.
+        """After `close`, delete the exchanges from a number on, so that a resume repeats them.
+
+        They are not set aside, since a service that fails again and again would fill its disk.
 
         Raises:
-            RunFailed: if the files cannot be moved.
+            RunFailed: if a file cannot be deleted.
         """
-        with self._lock:
-            self._next_number = number
-            self._set_aside_remaining()
+        try:
+            for later in reversed(self._files.list_numbers(number)):
+                self._files.get_path(later).unlink()
+        except OSError as error:
+            raise self._make_write_error(error) from None
 
     def keep_former_run(self) -> Path | None:
         """Copy metrics, replies and local states to a run folder that the former code can resume.
@@ -383,10 +397,14 @@ class ReplyJournal:
     def _may_take(self, size: int) -> bool:
         """Return whether to write an entry of `size` bytes, or to leave the rest of the disk."""
         free = _read_free_bytes(self._folder)
-        # The journal never takes the reserve, so another program has. Leaving the rest would not
-        # help the run to finish, and would only cost rounds.
-        is_reserve_taken = self._began_with_reserve and free < RESERVED_BYTES
-        return is_reserve_taken or free - size >= RESERVED_BYTES + RESERVED_ENTRIES * size
+        if free - size >= RESERVED_BYTES + RESERVED_ENTRIES * size:
+            return True
+        # If another program fills the disk, leaving the rest would not help the run to finish, and
+        # would only cost rounds. The journal itself never takes the reserve.
+        own_bytes = self._files.written_bytes
+        others_bytes = self._first_free_bytes - own_bytes - free
+        is_reserve_taken = free < RESERVED_BYTES <= self._first_free_bytes
+        return is_reserve_taken or others_bytes > max(own_bytes, RESERVED_BYTES)
 
     def close(self) -> None:
         """Wait until all replies that are saved for resuming the run have been written to disk."""

@@ -52,12 +52,17 @@ class StoredEntry(NamedTuple):
 
 
 class JournalFiles:
-    """Reads and writes the files `000001.replies` and so on in a folder. Not thread-safe."""
+    """Reads and writes the files `000001.replies` and so on in a folder. Not thread-safe.
+
+    Attributes:
+        written_bytes: the size of the entries that this object has written.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._locations = OrderedDict[bytes, _PartLocation]()  # by digest, the last used last
         self._is_synced = False
+        self.written_bytes = 0
 
     def get_path(self, number: int) -> Path:
         """Return the file of an entry."""
@@ -104,6 +109,7 @@ class JournalFiles:
             sync_files(self._folder, "*.replies")
         replace_file(self.get_path(number), _MAGIC, *new_parts, table, trailer, durable=durable)
         self._is_synced = durable
+        self.written_bytes += size
         self.remember_parts(locations.values())
         return True
 
@@ -177,10 +183,12 @@ def _check_digest(data: bytes | memoryview, digest: bytes) -> None:
 
 
 def count_saved_rounds(folder: Path) -> int | None:
-    """Return the round of the last entry in a journal's folder, or 0 if there is no entry.
+    """Return the last round whose training a journal's folder has, or 0 if it has none.
 
-    The result is None if the entry does not name its round, as up to release 0.10.0.
+    The result is None if the last entry does not name its round, as up to release 0.10.0.
     """
     files = JournalFiles(folder)
-    numbers = files.list_numbers()
-    return files.read_note(numbers[-1]).get("round") if numbers else 0
+    notes = [*map(files.read_note, files.list_numbers())]
+    if notes and "round" not in notes[-1]:
+        return None
+    return int(max((note.get("round", 0) for note in notes), default=0))

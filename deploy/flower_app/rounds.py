@@ -221,11 +221,9 @@ class AppRoundTracker(View):
                     self._view.handle(Problem(f"{node} has restarted"))
             case EdgeProgress(node, StepDone(voters=voters)):
                 self._voters[node] = voters
-            case EdgeProgress(node, VotesCounted() as votes) if node not in self._reported.latest:
-                # The cloud itself, and edges of 0.9.0, send no totals.
-                # By parent, since the cloud's own reports come from another thread.
-                earlier = self._votes_by_parent.get(node, VoteCounts())
-                self._votes_by_parent[node] = earlier + VoteCounts(*votes.votes, votes.lone_rounds)
+            case EdgeProgress(node, VotesCounted(votes)) if node != CLOUD:
+                if node not in self._reported.latest:  # edges of 0.9.0 send no totals
+                    self.add_votes(node, VoteCounts(*votes))
             case EdgeProgress(_, DeviceStates(states)):
                 self.failures |= {
                     name: why for name, state, _, why in states if state == FAILED_NODE_STATE
@@ -240,6 +238,11 @@ class AppRoundTracker(View):
                 if sum(links.traffic.to_list()) < sum(before.traffic.to_list()):
                     self._counters_before_restarts += before
                 self._counters_by_node[node] = links
+
+    def add_votes(self, parent: str, counts: VoteCounts) -> None:
+        """Count votes that are in no node's totals, such as those of the cloud's own children."""
+        # By parent, since the cloud's own counts come from another thread.
+        self._votes_by_parent[parent] = self._votes_by_parent.get(parent, VoteCounts()) + counts
 
     def observe_messages(self, messages: Sequence[Message]) -> None:
         """Inspect messages before they are sent, and begin a new round if they start one."""

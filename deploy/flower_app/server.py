@@ -76,6 +76,7 @@ from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
 from hierfl.link.options import make_parent_options
 from hierfl.link.traffic import TwoWayTraffic
+from hierfl.link.vote_counts import VoteCounts
 from hierfl.membership.deadlines import DEVICE_STARTUP_S
 from hierfl.process.heap import keep_freed_memory
 from hierfl.process.periodic import PeriodicThread
@@ -93,6 +94,7 @@ from hierfl.runs.participation import (
 )
 from hierfl.runs.result_warnings import WARNING_PREFIX, ResultWarnings
 from hierfl.telemetry.connected_devices import note_connected_nodes
+from hierfl.telemetry.progress import VotesCounted
 from hierfl.units import format_bytes, format_count
 
 FLOWER_PACKAGE_FOLDER = Path(flwr.__file__).parent
@@ -116,7 +118,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     keep_freed_memory()
     flower_app = read_topology_app(config)
     journal = _open_journal(out)
-    warnings = ResultWarnings(out, print_and_log)
+    warnings = ResultWarnings(out, print_and_log, is_resumed=journal.has_started_again)
     compressors: list[Compressor] = []
     adopt_compressors = partial(_adopt_compressors, config, journal, compressors, warnings)
     with adopt_compressors():  # `OneBit` may be made on import
@@ -328,7 +330,12 @@ def _track_votes(
 ) -> PeriodicThread:
     """Return a context in which the cloud reports its own children's votes, as an edge does."""
     set_vote_timeouts(grid, config)
-    reporter = VoteReporter(grid, lambda votes: state.handle(EdgeProgress(CLOUD, votes)))
+
+    def report_votes(counts: VoteCounts, report: VotesCounted) -> None:
+        rounds.add_votes(CLOUD, counts)
+        state.handle(EdgeProgress(CLOUD, report))
+
+    reporter = VoteReporter(grid, report_votes)
     rounds.collect_own_votes = reporter.report
     return reporter.report_regularly()
 

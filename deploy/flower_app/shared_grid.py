@@ -40,7 +40,7 @@ from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges import bundle
 from hierfl.flower.link_grid import LinkGrid
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
-from hierfl.link.app_messages import find_server_round, is_train_message
+from hierfl.link.app_messages import find_server_round, is_train_message, needs_further_secure_stage
 from hierfl.link.exchange import MessageExchange, is_missing_reply
 from hierfl.link.flower_compat import set_message_id
 from hierfl.link.traffic import TrafficDirection
@@ -119,6 +119,7 @@ class FlowerAppGrid(LinkGrid):
         state_ledger: at the cloud, the versions of the nodes' states.
         first_training_number: the journal's number of the first exchange that trains; 0: none.
         last_saved_number: the same of the last replies that this process has saved.
+        last_training_number: the same of the last replies to train messages.
         has_exchanged: whether any message has been sent, or answered from the journal.
         known_node_ids: what the journal saves of the nodes with the next exchange.
         absent_nodes: the nodes below that were absent from their last exchange.
@@ -164,6 +165,7 @@ class FlowerAppGrid(LinkGrid):
         self.node_errors = NodeErrors(self._get_sender)
         self.first_training_number = 0
         self.last_saved_number = 0
+        self.last_training_number = 0
         self.after_saving: Callable[[], None] = lambda: None
         self._saved_ranks: dict[str, int] = {}  # message id -> position of its replayed reply
         self._send_lock = threading.RLock()
@@ -264,12 +266,14 @@ class FlowerAppGrid(LinkGrid):
         """Call `ReplyJournal.save_replies`, with what the exchanges did to the nodes' states."""
         assert self._journal is not None
         ledger = self.state_ledger
-        round_ = max((exchange.round for exchange in exchanges), default=0)
+        round_ = max((exchange.trained_round for exchange in exchanges), default=0)
         note = ledger.make_note([exchange.states for exchange in exchanges], round_)
         number = self._journal.next_number
         self._journal.save_replies(request_digest, replies, nodes, note, ledger.has_states)
         if replies:
             self.last_saved_number = number
+        if any(exchange.is_training for exchange in exchanges):
+            self.last_training_number = number
         self.after_saving()
 
     def replay_exchange(self, messages: list[Message], saved: list[Message]) -> MessageExchange:
@@ -369,7 +373,8 @@ class _LiveExchange:
 
     Attributes:
         attendance: who was absent, once the exchange is over.
-        round: the ServerApp's round in which the exchange began; 0 before the first round.
+        is_training: whether the messages ask the nodes to train.
+        trained_round: the ServerApp's last round whose training is complete with this exchange.
         states: the messages' stamp, and what the replies say of the nodes' states.
     """
 
@@ -389,18 +394,20 @@ class _LiveExchange:
         self._serialized: list[bytes] = []
         self._is_closed = False
         self.attendance = ExchangeAttendance()
-        self._is_training = bool(messages) and all(map(is_train_message, messages))
+        self.is_training = bool(messages) and all(map(is_train_message, messages))
         node_ids = {message.metadata.dst_node_id for message in messages}
         self._recipients = {name for node_id, name in grid.names.items() if node_id in node_ids}
         grid.before_sending()
-        self.round = 0
-        if grid.round_tracker is not None:
-            grid.round_tracker.drop_unreplayed_rounds()
-            self.round = grid.round_tracker.current_round
+        tracker = grid.round_tracker
+        self.trained_round = 0
+        if tracker is not None:
+            tracker.drop_unreplayed_rounds()
+            is_unfinished = self.is_training and needs_further_secure_stage(messages[0])
+            self.trained_round = tracker.current_round - is_unfinished
         if messages and grid.may_choose_children:
             self._members.prepare_exchange(self._recipients)
         if messages:
-            number = self.round if grid.round_tracker else find_server_round(messages[0])
+            number = tracker.current_round if tracker else find_server_round(messages[0])
             self._members.note_app_round(number or 1)
         self._unreachable = grid.unreachable_devices
         self._device_errors: list[Message] = []
@@ -467,7 +474,7 @@ class _LiveExchange:
         elif grid.round_tracker is not None:  # an edge that relays leaves errors to the cloud
             observed = grid._unpack_bundles(replies)
             self._check_any_device_trained(observed)
-        if grid.round_tracker is not None and self._is_training:
+        if grid.round_tracker is not None and self.is_training:
             grid.node_errors.raise_if_none_can_train(grid.relayed_devices or grid.names)
         if self._save is not None and self.is_over:
             self._save(self._serialized, [self])
@@ -591,13 +598,13 @@ class _LiveExchange:
         grid.node_errors.add_replies(new_replies, self._device_errors)
         failures = [reply for reply in self._device_errors if not is_missing_model_reply(reply)]
         failed = {reply.metadata.src_node_id for reply in failures}
-        if self._is_training and failed.issuperset(grid.relayed_devices):
+        if self.is_training and failed.issuperset(grid.relayed_devices):
             raise grid.node_errors.make_error(failures[0])
 
     def _check_enough_trained(self) -> None:
         """Raise RunFailed if too many nodes failed: Flower's strategies go on with the others."""
         failures = [reply for reply in self._errors if not is_missing_model_reply(reply)]
-        if not failures or not self._is_training or self._is_sample:
+        if not failures or not self.is_training or self._is_sample:
             return
         first = min(failures, key=lambda reply: reply.metadata.src_node_id)
         names = self._grid.names

@@ -52,14 +52,14 @@ class VoteReporter:
 
     Args:
         grid: the parent's link to its children.
-        send: passes a report on.
+        send: gets the new counts, and the report that it passes on.
         can_send: whether that is possible now; if not, the counts wait for the next report.
     """
 
     def __init__(
         self,
         grid: VotingGrid,
-        send: Callable[[VotesCounted], None],
+        send: Callable[[VoteCounts, VotesCounted], None],
         can_send: Callable[[], bool] = lambda: True,
     ) -> None:
         self._ledger = grid.votes.ledger
@@ -74,7 +74,7 @@ class VoteReporter:
             if self._can_send():
                 counts, warnings = self._ledger.take_report()
                 if counts != VoteCounts() or warnings:
-                    self._send(VotesCounted(astuple(counts)[:5], warnings, counts.lone_rounds))
+                    self._send(counts, VotesCounted(astuple(counts)[:5], warnings))
 
     def report_regularly(self) -> PeriodicThread:
         """Return a context in which reports are also sent during a round, for the live page."""

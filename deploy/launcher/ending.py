@@ -13,6 +13,7 @@ from hierfl.deploy.flower_app.journal_files import count_saved_rounds
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import quote_shell_path
+from hierfl.runs.folder import is_failed_start
 from hierfl.runs.results import read_metrics
 from hierfl.units import format_count
 
@@ -63,14 +64,15 @@ def describe_early_end(
     if config.app is None and (is_bad_input or not saved):
         return ""  # the remedy is a change of the topology, which a resume would refuse
     if is_bad_input and not saved:
-        return f"{kept} Remove the cause, and repeat your command."
+        where = "" if is_failed_start(folder) else " with another --out"
+        return f"{kept} Remove the cause, and repeat your command{where}."
     return format_way_on(kept, how_to_resume)
 
 
 def format_way_on(kept: str, how_to_resume: str) -> str:
     """Return the advice for a failed run that can be resumed; `kept` says what is saved."""
     return (
-        f"{kept} Other settings need a new run.\n"
+        f"{kept} A resume keeps the training's settings.\n"
         f"Once the cause is removed, to continue this run: {how_to_resume}"
     )
 

@@ -21,7 +21,7 @@ from hierfl.process.container_advice import (
     is_in_compose,
     is_in_container,
 )
-from hierfl.process.service_advice import APPLY_COMMAND, choose_advice
+from hierfl.process.service_advice import choose_advice
 
 
 def adapt_to_container(command: Callable[..., None]) -> Callable[..., None]:
@@ -54,7 +54,7 @@ def describe_resuming(out: Path | None) -> str:
     """Return how to resume the cloud's run, with {out} in place of its folder."""
     if out is not None and is_in_container():
         return "start the containers again" if is_in_compose() else "start this container again"
-    return choose_advice("run the same command with --out {out}", f"run {APPLY_COMMAND}")
+    return choose_advice("run the same command with --out {out}", "start the cloud again")
 
 
 def describe_new_run(folder: Path) -> str:

@@ -35,9 +35,19 @@ def find_server_round(message: Message) -> int | None:
 
 def begins_secure_aggregation(message: Message) -> bool:
     """Whether a message, or a bundle of them, asks nodes to make their keys for SecAgg+."""
-    return any(
-        key.endswith(SECURE_AGGREGATION_KEY) and record.get("stage") == "setup"
-        for key, record in message.content.config_records.items()
+    return _find_secure_stage(message) == "setup"
+
+
+def needs_further_secure_stage(message: Message) -> bool:
+    """Whether a message, or a bundle of them, has a stage of SecAgg+ that is not the last."""
+    return _find_secure_stage(message) not in (None, "unmask")
+
+
+def _find_secure_stage(message: Message) -> object:
+    records = message.content.config_records.items()
+    return next(
+        (record.get("stage") for key, record in records if key.endswith(SECURE_AGGREGATION_KEY)),
+        None,
     )
 
 

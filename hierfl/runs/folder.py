@@ -249,6 +249,26 @@ def refuse_existing_results(folder: Path, resume: bool) -> None:
     )
 
 
+def is_failed_start(run_folder: Path) -> bool:
+    """Return whether hierfl has written a folder's configuration, and no round has left a result.
+
+    A new run may then take the folder.
+    """
+    if not is_generated_config(run_folder / RunFiles.CONFIG) or has_results(run_folder):
+        return False
+    later_files = (run_folder / name for name in RESULT_FILES if name not in FIRST_ROUND_FILES)
+    logs_of_rounds = (run_folder / name for name in RESUMABLE_FILES)
+    if any(path.exists() for path in later_files):
+        return False
+    if any(path.is_file() and path.stat().st_size for path in logs_of_rounds):
+        return False
+    states = run_folder / RunFiles.CHECKPOINTS
+    return all(
+        path.is_dir() or FIRST_ROUND_FILE_PATTERN.fullmatch(str(path.relative_to(states)))
+        for path in states.rglob("*")
+    )
+
+
 def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) -> bool:
     """Remove the files of a run that has not ended its first round; return whether this was done.
 
@@ -262,24 +282,9 @@ def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) ->
     """
     file = run_folder / RunFiles.CONFIG
     states = run_folder / RunFiles.CHECKPOINTS
-    # Files are deleted only if hierfl wrote the configuration, and no round has left a result.
-    state_files = [path for path in states.rglob("*") if not path.is_dir()]
-    if (
-        not is_generated_config(file)
-        or has_results(run_folder)
-        or any(
-            (run_folder / name).exists() for name in RESULT_FILES if name not in FIRST_ROUND_FILES
-        )
-        or any(
-            (run_folder / name).is_file() and (run_folder / name).stat().st_size
-            for name in RESUMABLE_FILES
-        )
-        or not all(
-            FIRST_ROUND_FILE_PATTERN.fullmatch(str(path.relative_to(states)))
-            for path in state_files
-        )
-    ):
+    if not is_failed_start(run_folder):
         return False
+    state_files = [path for path in states.rglob("*") if not path.is_dir()]
     # Checkpoints have the first model, whatever `start_from` says now.
     has_same_start = (
         any(path.suffix != ".lock" for path in state_files)

@@ -52,9 +52,12 @@ class ResultWarnings:
     Args:
         folder: the run folder. A run that is resumed after its first round gets its list back.
         show: prints a line for the user.
+        is_resumed: whether the run gets its list back although metrics.jsonl has no round.
     """
 
-    def __init__(self, folder: Path, show: Callable[[str], None]) -> None:
+    def __init__(
+        self, folder: Path, show: Callable[[str], None], *, is_resumed: bool = False
+    ) -> None:
         self._file = folder / RunFiles.WARNINGS
         self._show = show
         self._lock = threading.Lock()
@@ -62,7 +65,7 @@ class ResultWarnings:
         self._provisional: set[str] = set()
         self._kept: dict[str, str] = {}  # each warning, and its line with the place
         metrics = folder / RunFiles.METRICS
-        if metrics.is_file() and metrics.stat().st_size:
+        if is_resumed or (metrics.is_file() and metrics.stat().st_size):
             self._kept = _read_kept_warnings(folder)
         elif self._file.exists():  # of an attempt that has left no result, perhaps with other code
             self._save()

@@ -125,14 +125,12 @@ class VotesCounted:
     """Progress message: the votes of a Flower app at one parent, since its last such message.
 
     Attributes:
-        votes: the first five fields of `VoteCounts`.
+        votes: the first five fields of `VoteCounts`; the others are only in `AppTotals`.
         warnings: lines for the user.
-        lone_rounds: its sixth field, which releases up to 0.10.0 do not know.
     """
 
     votes: tuple[JsonCount, JsonCount, JsonCount, JsonCount, JsonCount]
     warnings: TupleOf[ReasonField] = ()
-    lone_rounds: JsonCount = 0
 
 
 @dataclass(frozen=True)

@@ -63,7 +63,7 @@ def follow_advice(folder, command, said):
     """Run the command that a message advises; return the rounds that the nodes train in it."""
     for mark in folder.glob("trained-*"):
         mark.unlink()
-    if "repeat your command" not in said:
+    if "repeat your command." not in said:
         (advised,) = re.findall(r"hierfl (.*--resume.*)", said)
         command = shlex.split(advised)
     done = hierfl(*command, cwd=folder)
@@ -125,6 +125,20 @@ def test_sampled_nodes_that_never_train_fail_the_run_and_cost_no_round(tmp_path,
     assert code == 1 and "a bug of the client" in said and "No round is saved." in said, said
     assert follow_advice(tmp_path, command, said) == [*range(1, ROUNDS + 1)]
     assert len(metrics(out)) == ROUNDS and not summary(out).get("warnings")
+
+
+def test_corrected_nodes_train_again_if_their_model_has_failed_the_evaluation(tmp_path):
+    spoil = "number += np.nan if has_fault('client during') else 0"
+    source = SOURCE.replace('meet_fault("client", "during")', spoil)
+    check = "np.asarray_chkfinite(arrays['w'].numpy())"
+    write_app(
+        tmp_path / "app", source.replace("if number == FAULTY_ROUND - 1:", f"if {check}.size:")
+    )
+    out = tmp_path / "run"
+    code, said = end_run(tmp_path, out, [*RUN, f"--out={out}"], "client", "during")
+    assert code == 1 and "infs or NaNs" in said and "2 rounds are saved" in said, said
+    assert follow_advice(tmp_path, [], said) == [FAULTY_ROUND, ROUNDS]
+    check_undisturbed_result(out)
 
 
 def test_a_result_keeps_that_a_server_app_has_not_replayed_and_has_other_code(tmp_path):

@@ -154,8 +154,9 @@ def test_equal_arrays_are_stored_once_in_all_rounds_and_processes(tmp_path: Path
 @pytest.mark.parametrize(
     ("first_free", "later_free", "saved"),
     [
-        (10**9, RESERVED_BYTES + 10, 1),  # the journal itself has filled the disk
+        (RESERVED_BYTES + 10**5, RESERVED_BYTES + 10, 1),  # the journal itself has filled the disk
         (10**6, 10**6, 0),  # the disk is tiny
+        (10**9, RESERVED_BYTES + 10, 4),  # another program is filling it
         (10**9, 10**6, 4),  # another program has taken the reserve
     ],
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from io import BytesIO
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -26,13 +27,22 @@ from hierfl.deploy.flower_app.attendance import ExchangeAttendance
 from hierfl.deploy.flower_app.plain_traffic import PlainTraffic
 from hierfl.deploy.flower_app.rounds import AppRoundTracker
 from hierfl.deploy.flower_app.strategy_calls import StrategyInterceptor
+from hierfl.deploy.flower_app.votes import VoteReporter
 from hierfl.file_names import RunFiles
 from hierfl.flower.wire import LACKS_MODEL_ERROR_CODE
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.traffic import FaultCounts, TrafficLedger, TwoWayTraffic
-from hierfl.telemetry.progress import AppTotals, DeviceStates, LinkTraffic, StepDone, VotesCounted
+from hierfl.link.vote_counts import VoteCounts, VoteLedger
+from hierfl.telemetry.progress import (
+    AppTotals,
+    DeviceStates,
+    LinkTraffic,
+    StepDone,
+    VotesCounted,
+    encode_progress_json,
+)
 from hierfl.telemetry.tier_traffic import TierTraffic
 
 
@@ -350,3 +360,12 @@ def test_an_older_edge_counts_its_votes_but_leaves_the_plain_bytes_unknown(tmp_p
     for cloud in (rounds, start_cloud(tmp_path, Seen())):
         assert cloud.count_totals()["votes"]["steps"] == 4
         assert "plain_bytes" not in cloud.count_totals()
+
+
+def test_a_report_of_votes_has_the_keys_by_which_earlier_releases_know_it():
+    sent = []
+    ledger = VoteLedger()
+    ledger.add_counts(VoteCounts(1, 2, 3, 4, 5, lone_rounds=1))
+    grid = SimpleNamespace(votes=SimpleNamespace(ledger=ledger))
+    VoteReporter(grid, lambda counts, report: sent.append(encode_progress_json(report))).report()
+    assert [*map(json.loads, sent)] == [{"votes": [1, 2, 3, 4, 5], "warnings": []}]
