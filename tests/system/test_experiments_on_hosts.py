@@ -126,7 +126,7 @@ def test_an_apps_nodes_vote_across_machines(lab, tmp_path) -> None:
 
 def test_a_run_survives_ctrl_c_and_a_killed_command_and_has_the_local_model(lab, tmp_path) -> None:
     hub, far, _ = lab.machines.values()
-    algorithm = {"rounds": 8, "edge_steps": 10}
+    algorithm = {"rounds": 8, "edge_steps": 10, "batch_size": {"*": 48, "slow-*": 7}}
     write_topology(tmp_path / "tree.yaml", model="mlp", data=TINY_DATA, algorithm=algorithm)
     lab.limit_link("far", "100kbit")
     command = ["run", "tree.yaml", *HOSTS, "--out", "one"]
