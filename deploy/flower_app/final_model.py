@@ -97,10 +97,11 @@ class FinalModel:
         """
         if counts := self._count_bad_values():
             values = format_count(sum(counts.values()), "value")
-            names = join_names([*map(escape_unprintable, counts)])
+            arrays = "the array" if len(counts) == 1 else "the arrays"
+            names = join_names([*map(repr, counts)])
             return [
-                f"the saved model is not finite: {values} in {names}. A node's training may have "
-                "diverged: scale its data, or lower the rate"
+                f"the saved model is not finite: {values} in {arrays} {names}. A node's training "
+                "may have diverged: scale its data, or lower the rate"
             ]
         if self.exists and not self._has_changed():
             return ["the saved model is the initial one, as if no node had changed its weights"]

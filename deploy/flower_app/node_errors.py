@@ -79,7 +79,8 @@ class NodeErrors:
 
     def make_error(self, reply: Message, problem: str = "every node failed") -> RunFailed:
         """Return the error that ends a run, and quotes a node's error reply."""
+        name = self._get_sender(reply)
         return RunFailed(
-            f"{problem}; {self._get_sender(reply)} said: {get_error_reason(reply)}",
-            "See the logs of the nodes.",
+            f"{problem}; {name} said: {get_error_reason(reply)}",
+            f"See the logs of the nodes, such as {name}.log, for the place in your code.",
         )

@@ -12,7 +12,7 @@ from hierfl.units import join_names
 
 REPLAY_NOTE = (
     "note: the ServerApp has run again from its beginning, on the saved replies. A file that it "
-    "appends to has the earlier rounds twice"
+    "appends to gets the earlier rounds again"
 )
 
 
@@ -72,6 +72,8 @@ class ResumeNotice:
             return
         if earlier := self._journal.keep_former_run():
             reason += f". The former metrics and replies are kept in {earlier}"
+            if self._journal.has_diverged:
+                reason += ", which can be resumed without that checkpoint, and with the former code"
         report(f"warning: the run starts again at round {current_round}: {reason}")
 
     def _describe_divergence(self, recalled: int) -> str:
@@ -81,7 +83,7 @@ class ResumeNotice:
         )
         if devices := self._states.count_undone_states(self._saved_notes[recalled:]):
             reason += (
-                f". The context.state of {join_names(devices)} goes back to that round too, and "
-                "does not fit the model of such a checkpoint"
+                f". So {join_names(devices)} lost what was written to context.state from that "
+                "round on, although the model of such a checkpoint may need it"
             )
         return reason

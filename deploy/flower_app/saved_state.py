@@ -61,8 +61,8 @@ def load_node_state(folder: str | os.PathLike[str], name: str) -> RecordDict:
 def _make_no_state_error(states: Path, name: str) -> ConfigError:
     problem = f"there is no context.state of {name}"
     if not os.access(states, os.R_OK | os.X_OK) or not states.is_dir():
-        hint = "Give a state folder or a run folder that exists, and that this user may read."
-        return ConfigError(str(states), problem, hint)
+        hint = "Give a state folder or a run folder that this user may read."
+        return ConfigError(str(states), "this folder is missing, or cannot be read", hint)
     files = states.glob(f"*/*.{STATE_PART}.*.state")
     if names := sorted({file.name.rpartition(f".{STATE_PART}.")[0] for file in files}):
         return ConfigError(str(states), problem, f"This folder has those of {join_names(names)}.")

@@ -31,7 +31,7 @@ _NO_VOTES_WARNINGS = {
 def list_final_vote_warnings(vote_key: str, counts: VoteCounts) -> list[str]:
     """Return the warnings that follow from the votes of a whole run; see `App.vote_key`."""
     lines = []
-    if vote_key and not counts.steps:
+    if vote_key and not (counts.steps or counts.lone_rounds):
         lines.append(_NO_VOTES_WARNINGS[vote_key])
     if counts.lone_rounds:
         lines.append(

@@ -54,7 +54,8 @@ def describe_resuming(out: Path | None) -> str:
     """Return how to resume the cloud's run, with {out} in place of its folder."""
     if out is not None and is_in_container():
         return "start the containers again" if is_in_compose() else "start this container again"
-    return choose_advice("run the same command with --out {out}", "start the cloud again")
+    by_hand = "run the same command with --out {out}, and start each node that has ended"
+    return choose_advice(by_hand, "start the cloud again")
 
 
 def describe_new_run(folder: Path) -> str:

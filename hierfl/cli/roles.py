@@ -243,6 +243,8 @@ def edge(
     """
     setup_node_logging()
     config = load_resolved_config(topology, sets)
+    if config.tree.roles.get(name) == "device":  # as is an entry of `edges` without devices
+        raise ConfigError("--name", f"{name} is a device", "Start it with `hierfl device`.")
     folder = get_state_folder(config, state)
     if gateway:
         silence_flower_log()

@@ -20,7 +20,7 @@ from tests.system.flower_apps import write_app
 from tests.system.harness import LIMIT_S, hierfl, metrics, nodes, started, summary, wait_until
 from tests.system.small_disk import mount_disk
 
-pytestmark = [pytest.mark.system, pytest.mark.medium, pytest.mark.timeout(4 * LIMIT_S)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(4 * LIMIT_S)]
 
 SHORT_RETRIES = "\nfrom hierfl.process import retry\nretry.RETRY_TIMEOUT_S = 1\n"
 SOURCE = Path(ending_app.__file__).read_text() + SHORT_RETRIES
@@ -79,7 +79,10 @@ def check_undisturbed_result(out):
     assert not summary(out).get("warnings")
 
 
-@pytest.mark.parametrize("moment", SAVED_ROUNDS)
+@pytest.mark.parametrize(
+    "moment",
+    ["during", *(pytest.param(name, marks=pytest.mark.medium) for name in ("before", "after"))],
+)
 @pytest.mark.parametrize("way", CODES_AND_CAUSES)
 def test_each_ending_says_what_is_saved_and_how_to_go_on(tmp_path, way, moment):
     write_app(tmp_path / "app", SOURCE)
@@ -111,6 +114,7 @@ def test_corrected_nodes_go_on_behind_an_edge_with_compression(tmp_path, edge_mo
     check_undisturbed_result(out)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("node_count", [2, pytest.param(6, marks=pytest.mark.slow)])
 def test_sampled_nodes_that_never_train_fail_the_run_and_cost_no_round(tmp_path, node_count):
     """Two nodes have soon both failed; of six, some are never asked."""
@@ -127,6 +131,7 @@ def test_sampled_nodes_that_never_train_fail_the_run_and_cost_no_round(tmp_path,
     assert len(metrics(out)) == ROUNDS and not summary(out).get("warnings")
 
 
+@pytest.mark.medium
 def test_corrected_nodes_train_again_if_their_model_has_failed_the_evaluation(tmp_path):
     spoil = "number += np.nan if has_fault('client during') else 0"
     source = SOURCE.replace('meet_fault("client", "during")', spoil)
@@ -141,6 +146,7 @@ def test_corrected_nodes_train_again_if_their_model_has_failed_the_evaluation(tm
     check_undisturbed_result(out)
 
 
+@pytest.mark.medium
 def test_a_result_keeps_that_a_server_app_has_not_replayed_and_has_other_code(tmp_path):
     write_app(tmp_path / "app", SOURCE)
     out = tmp_path / "run"
@@ -148,6 +154,8 @@ def test_a_result_keeps_that_a_server_app_has_not_replayed_and_has_other_code(tm
     (tmp_path / "app" / "parts.py").write_text(SOURCE.replace("np.zeros", "np.ones"))
     assert follow_advice(tmp_path, [], said) == [*range(1, ROUNDS + 1)]
     restart, code = summary(out)["warnings"]
-    assert "starts again at round 1" in restart and "context.state of node-0" in restart
+    assert (
+        "starts again at round 1" in restart and "context.state" in restart and "node-0" in restart
+    )
     assert code.startswith("the code has changed since this run began (parts.py)")
     assert summary(out)["faults"]["lost"] == 2

@@ -366,7 +366,7 @@ def test_an_owner_never_gets_another_state_in_place_of_the_last(tmp_path):
     with pytest.raises(ConfigError, match=r"no context\.state of b") as caught:
         load_node_state(tmp_path, "b")
     assert caught.value.hint == "This folder has those of a."
-    with pytest.raises(ConfigError, match=r"no context\.state of a"):
+    with pytest.raises(ConfigError, match="folder is missing"):
         load_node_state(tmp_path / "absent", "a")
     (tmp_path / "run" / "a.context.2.state").write_bytes(b"damaged")
     with pytest.raises(CheckpointError, match=r"a\.context\.2\.state is damaged"):

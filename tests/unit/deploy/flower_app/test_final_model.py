@@ -152,10 +152,10 @@ def test_a_start_that_returns_its_initial_arrays_is_no_training(model, file):
     ("first", "last", "said"),
     [
         ([0.0, 1.0], [0.5, 1.0], ""),
-        ([0.0, 1.0], [np.nan, np.inf], "not finite: 2 values in w"),
+        ([0.0, 1.0], [np.nan, np.inf], "not finite: 2 values in the array 'w'"),
         ([-np.inf, 1.0], [-np.inf, 2.0], ""),
-        ([-np.inf, 1.0], [np.nan, 2.0], "not finite: 1 value in w"),
-        ([0.0], [1j, np.nan], "not finite: 1 value in w"),
+        ([-np.inf, 1.0], [np.nan, 2.0], "not finite: 1 value in the array 'w'"),
+        ([0.0], [1j, np.nan], "not finite: 1 value in the array 'w'"),
         ([0.0, 0.1], [0.0, np.float32(0.1)], "is the initial one"),
         ([0.0, 0.1], [0.0, 0.1001], ""),
         (["a"], ["b"], ""),

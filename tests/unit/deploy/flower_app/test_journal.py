@@ -291,6 +291,6 @@ def test_a_run_is_reported_as_resumed_only_if_it_resumes(
         notice.announce()
         notice.announce()
     assert [line[: len(said)] for line in lines[:1]] == ([said] if said else [])
-    assert ["earlier rounds twice" in line for line in lines[1:]] == [True] * (
+    assert ["earlier rounds again" in line for line in lines[1:]] == [True] * (
         1 in saved and 1 in sent
     )

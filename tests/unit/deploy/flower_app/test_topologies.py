@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from hierfl.cli import roles
 from hierfl.cli.federation import validate
 from hierfl.config import Config, load_config, make_config, read_config
 from hierfl.config.digest import compute_config_digest
@@ -175,3 +176,11 @@ def test_validate_refuses_the_edge_strategy_that_a_run_with_votes_would(tmp_path
     assert "FedMedian" in capsys.readouterr().out
     with pytest.raises(ConfigError, match="votes_per_round: the robust strategy FedMedian"):
         validate(file, ["app.votes_per_round=2"])
+
+
+def test_a_node_without_an_edge_is_told_its_command(tmp_path, monkeypatch):
+    monkeypatch.setattr(roles, "setup_node_logging", lambda: None)
+    file = tmp_path / "tree.yaml"
+    file.write_text(make_config({"app": str(APP), "edges": [{"name": "pi"}]}).to_yaml())
+    with pytest.raises(ConfigError, match="pi is a device"):
+        roles.edge(file, "pi")
