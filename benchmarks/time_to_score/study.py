@@ -51,11 +51,12 @@ TUNED_LION = Method("ef-lion", "tuned")
 TUNED_EF_FEDAVG = Method("ef-fedavg", "tuned")
 SIGNSGD = Method("hier-signsgd", "defaults")
 OTHER_DEFAULTS = (Method("ef-fedavg", "defaults"), SIGNSGD)
-OTHER_TUNED = (TUNED_EF_FEDAVG, Method("hier-signsgd", "tuned"))
+TUNED_SIGNSGD = Method("hier-signsgd", "tuned")
+COMPARED_METHODS = (*BASELINES, LION, TUNED_LION, TUNED_EF_FEDAVG, *OTHER_DEFAULTS)
 
 METHODS_BY_CELL = {
-    FIRST_CELL: (*BASELINES, LION, TUNED_LION, *OTHER_DEFAULTS, *OTHER_TUNED),
-    MIXED_CELL: (*BASELINES, LION, ADVISED_LION, TUNED_LION, *OTHER_DEFAULTS, *OTHER_TUNED),
+    FIRST_CELL: (*COMPARED_METHODS, TUNED_SIGNSGD),
+    MIXED_CELL: (*COMPARED_METHODS, ADVISED_LION),
     Cell("iid", "equal"): (*BASELINES, LION, *OTHER_DEFAULTS),
     Cell("iid", "mixed"): (*BASELINES, LION, ADVISED_LION),
     UNTUNED_CELL: (BASELINES[0], LION),
