@@ -11,8 +11,8 @@
    and `ef-lion` at its default rate run last, in turn, after the workers' end.
 4. The tables are printed, and time-to-score.png is drawn.
 
-It needs Linux, Fashion-MNIST, and up to 90 minutes on two cores. `chrt` keeps other programs from
-delaying the nodes; a run that is late is repeated. The same command goes on with the missing
+It needs Linux, Fashion-MNIST, and about two hours on two slow cores. `chrt` keeps other programs
+from delaying the nodes; a run that is late is repeated. The same command goes on with the missing
 results, or prints the tables again.
 """
 

@@ -30,7 +30,7 @@ MAX_DEVICE_LATENESS = 0.03
 MAX_LINK_LATENESS_S = 0.001
 """By how much the deliveries of a valid run may be late on average."""
 
-ATTEMPTS = 3
+ATTEMPTS = 6
 
 NODE_COMMAND = ("-m", "benchmarks.time_to_score.node")
 NODE_MODULES = (
