@@ -54,6 +54,8 @@ def describe_early_end(
     """
     if (folder / RunFiles.SUMMARY).exists():
         return f"The run itself has finished, and its results are in {folder}."
+    if config.app is None and not (folder / RunFiles.CHECKPOINTS).exists():
+        return ""  # no node has begun
     how_to_resume = how_to_resume.format(out=quote_shell_path(folder))
     written = len(read_metrics(folder / RunFiles.METRICS)[0])
     saved = _count_resumable_rounds(config, folder, written)
