@@ -40,7 +40,7 @@ from benchmarks.time_to_score.study import (
     REAL_LINK,
     ROWS,
     UNTUNED_CELL,
-    Row,
+    MethodInCell,
     Study,
 )
 from hierfl.learning.runtime.torch_settings import configure_torch
@@ -78,7 +78,7 @@ def check_links_and_clock(study: Study) -> None:
             print(f"{name}: simulated time of {algorithm}: {error:+.1%}", flush=True)
 
 
-def simulate_row(row: Row, out: Path) -> Row:
+def simulate_row(row: MethodInCell, out: Path) -> MethodInCell:
     """Search a row's settings, train with each seed without a network, and return the row."""
     study = Study(out)
     recipe = study.choose_recipe(*row)
@@ -87,7 +87,7 @@ def simulate_row(row: Row, out: Path) -> Row:
     return row
 
 
-def measure_real_rows(study: Study, rows: list[Row]) -> None:
+def measure_real_rows(study: Study, rows: list[MethodInCell]) -> None:
     """Run the rows in turn with real processes, once for each seed."""
     for seed, row in product(SEEDS, rows):
         study.measure_real_run(study.choose_recipe(*row), row.cell, seed)
@@ -97,7 +97,7 @@ def measure_rows(study: Study, out: Path) -> None:
     """Simulate all rows, and run each real row as soon as its settings are known."""
     # Later searches begin at earlier results, and the two kinds of FedAvg share their trials, so
     # each worker keeps to its own algorithms.
-    finished = SimpleQueue[Row | BaseException]()
+    finished = SimpleQueue[MethodInCell | BaseException]()
     with start_worker() as fedavg_worker, start_worker() as other_worker:
         for row in sorted(ROWS, key=lambda row: row.method.variant == "tuned"):
             worker = fedavg_worker if row.method in BASELINES else other_worker

@@ -149,8 +149,7 @@ def draw_curves(curves_by_cell: Mapping[Cell, CellCurves], file: Path) -> None:
         for method, colour in CHART_COLOURS.items():
             for curve in curves_by_method.get(method, ()):
                 percent = [100 * accuracy for accuracy in curve.accuracy]
-                style = "-" if curve.is_real else "--"
-                panel.plot(curve.seconds, percent, style, color=colour, linewidth=1)
+                panel.plot(curve.seconds, percent, color=colour, linewidth=1)
                 lines_by_name[method.name] = panel.plot([], [], color=colour)[0]
         panel.axhline(100 * TARGET_ACCURACY, color="black", linestyle=":")
         panel.set(title=cell.title, xlim=(0, 60), ylim=(74, 88))

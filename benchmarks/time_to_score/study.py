@@ -33,7 +33,7 @@ FEDAVG_SPARE_ROUNDS = 4
 
 
 class Method(NamedTuple):
-    """A row of the tables: an algorithm with `defaults`, `advised batches`, or `tuned`."""
+    """An algorithm with `defaults`, `advised batches`, or `tuned`."""
 
     algorithm: str
     variant: str
@@ -69,8 +69,8 @@ REAL_LINK = "wifi"
 """The cells with this link run with real processes, and the others in simulated time."""
 
 
-class Row(NamedTuple):
-    """A method in a cell."""
+class MethodInCell(NamedTuple):
+    """A row of the tables."""
 
     method: Method
     cell: Cell
@@ -87,7 +87,9 @@ class Row(NamedTuple):
         return is_compared and self.cell in (FIRST_CELL, MIXED_CELL)
 
 
-ROWS = [Row(method, cell) for cell, methods in METHODS_BY_CELL.items() for method in methods]
+ROWS = [
+    MethodInCell(method, cell) for cell, methods in METHODS_BY_CELL.items() for method in methods
+]
 
 
 def list_searches(cell: Cell) -> list[str]:

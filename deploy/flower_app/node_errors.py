@@ -15,7 +15,7 @@ MAX_SHOWN_ERRORS = 3
 
 
 class NodeErrors:
-    """Knows whether any node has answered or trained, and with which errors the nodes have not.
+    """Records the nodes' errors, and whether any node has answered or trained without an error.
 
     Args:
         get_sender: returns the name of the node that has sent a reply.

@@ -118,8 +118,8 @@ class FlowerAppGrid(LinkGrid):
         node_errors: the errors among the replies.
         state_ledger: at the cloud, the versions of the nodes' states.
         first_training_number: the journal's number of the first exchange that trains; 0: none.
-        last_saved_number: the same of the last replies that this process has saved.
-        last_training_number: the same of the last replies to train messages.
+        last_saved_number: the number of the last replies that this process has saved; 0: none.
+        last_training_number: the number of the last replies of training that it has saved.
         has_exchanged: whether any message has been sent, or answered from the journal.
         known_node_ids: what the journal saves of the nodes with the next exchange.
         absent_nodes: the nodes below that were absent from their last exchange.
