@@ -42,7 +42,7 @@ endef
 # Versions of Flower, each in its own environment: the oldest, that of constraints.txt, and Flower's
 # development build.
 FLOWERS := 1.41.0 1.42.0 nightly
-FLOWER_TESTS := tests/link tests/unit/flower tests/unit/deploy/flower_app \
+FLOWER_TESTS := tests/link tests/unit/flower tests/unit/apps \
 	tests/system/test_accelerate.py tests/system/test_edge_tier.py
 
 # What `make test-next` runs.

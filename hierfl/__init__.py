@@ -62,10 +62,10 @@ if TYPE_CHECKING:
     from hierfl.algorithms.opening import RoundOpening
     from hierfl.api.run import Callback, Run, load_run, run
     from hierfl.api.topology import Topology
+    from hierfl.apps.saved_state import load_node_state
     from hierfl.codecs.base import Codec, PayloadSizes, RandomizedCodec
     from hierfl.config import Config, load_config
     from hierfl.datastats.facts import Facts
-    from hierfl.deploy.flower_app.saved_state import load_node_state
     from hierfl.errors import HierflError, ResultWarning
     from hierfl.experiments.comparison import Comparison, compare
     from hierfl.flower.link_grid import LinkGrid
@@ -161,7 +161,7 @@ _MODULES = {
     "flower": "hierfl.flower",
     "load_config": "hierfl.config",
     "load_model": "hierfl.learning.inference.saved_model",
-    "load_node_state": "hierfl.deploy.flower_app.saved_state",
+    "load_node_state": "hierfl.apps.saved_state",
     "load_run": "hierfl.api.run",
     "optim": "hierfl.optim",
     "run": "hierfl.api.run",

@@ -30,9 +30,9 @@ from hierfl.process.program import run_python_arguments
 from tests import warm_start
 
 LAUNCHER_MODULES = (
-    "hierfl.deploy.flower_app.client",
-    "hierfl.deploy.flower_app.edge",
-    "hierfl.deploy.flower_app.server",
+    "hierfl.apps.client",
+    "hierfl.apps.edge",
+    "hierfl.apps.server",
     "hierfl.deploy.launcher.in_process",
     "hierfl.deploy.launcher.local",
     "hierfl.preflight.command_conflicts",

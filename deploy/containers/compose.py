@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
+from hierfl.apps.app import read_topology_app
 from hierfl.config import CLOUD, Link, Security, load_config
 from hierfl.config.addresses import is_address, split_address
 from hierfl.config.dotted_keys import replace_config_values
@@ -32,7 +33,6 @@ from hierfl.deploy.containers.project import (
     list_real_boards,
 )
 from hierfl.deploy.containers.setup_service import DOWNLOAD_NETWORK, build_setup_service
-from hierfl.deploy.flower_app.app import read_topology_app
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve_config
 from hierfl.process.compose_origin import (

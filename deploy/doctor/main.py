@@ -7,6 +7,7 @@ from collections.abc import Generator, Iterator, Sequence
 from dataclasses import replace
 from importlib.util import find_spec
 
+from hierfl.apps.app import fingerprint_app, read_topology_app
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import split_address
 from hierfl.config.hosts import list_process_nodes
@@ -24,7 +25,6 @@ from hierfl.deploy.doctor.versions import (
     check_extras,
     check_versions,
 )
-from hierfl.deploy.flower_app.app import fingerprint_app, read_topology_app
 from hierfl.deploy.launcher.local import group_devices_into_processes
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.process.ports import PortReservations

@@ -26,6 +26,7 @@ from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
+from hierfl.apps.app import iter_app_modules, load_app_component
 from hierfl.config import CLOUD
 from hierfl.config.file_rules import FileRules
 from hierfl.config.project_files import list_code_files
@@ -53,7 +54,6 @@ from hierfl.deploy.flower.tier_settings import (
     EdgeRunSettings,
     EdgeTierSettings,
 )
-from hierfl.deploy.flower_app.app import iter_app_modules, load_app_component
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error, sanitize_peer_message
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import create_edge_strategy, load_edge_strategy

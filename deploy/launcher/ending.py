@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from hierfl.apps.journal_files import count_saved_rounds
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import CLOUD, Config
-from hierfl.deploy.flower_app.journal_files import count_saved_rounds
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import quote_shell_path

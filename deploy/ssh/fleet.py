@@ -9,13 +9,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from hierfl.apps.app import read_topology_app
 from hierfl.code_copy import compute_once
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.boards import list_boards, list_gateways
 from hierfl.config.reach import EdgeReach
 from hierfl.config.requirements import find_requirements, format_hierfl_requirement
-from hierfl.deploy.flower_app.app import read_topology_app
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.deployment import UNKNOWN_ARGUMENTS, Deployment
 from hierfl.deploy.ssh.desired_state import DesiredHostState, EncoderFiles, TopologyFileCache

@@ -8,14 +8,14 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 
+from hierfl.apps.app import parse_config_overrides, read_topology_app
+from hierfl.apps.processes import create_app_processes, preload_app_modules
 from hierfl.cli.federation import prepare_resume
 from hierfl.cli.run_context import claim_folder_and_warn, load_resolved_config, open_run_state
 from hierfl.cloud.views.base import View
 from hierfl.cloud.views.page.endpoint import HttpEndpoint
 from hierfl.config import Config
 from hierfl.config.hosts import list_process_roles
-from hierfl.deploy.flower_app.app import parse_config_overrides, read_topology_app
-from hierfl.deploy.flower_app.processes import create_app_processes, preload_app_modules
 from hierfl.deploy.launcher.job import find_requeued_run
 from hierfl.deploy.launcher.local import run_local
 from hierfl.errors import ConfigError

@@ -171,8 +171,8 @@ def _launch_nodes(
         actions = link_control.make_page_actions(config) if controls else None
     with open_run_state(config, folder, endpoint, actions) if endpoint else nullcontext() as view:
         if config.app is not None:
-            from hierfl.deploy.flower_app.app import read_topology_app
-            from hierfl.deploy.flower_app.processes import preload_app_modules
+            from hierfl.apps.app import read_topology_app
+            from hierfl.apps.processes import preload_app_modules
 
             preload_app_modules(processes, read_topology_app(config))
         launch(config, out=folder, processes=processes, view=view)
@@ -263,11 +263,11 @@ def validate(
 
 def _validate_app(config: Config) -> None:
     """Check the strategy of an app's edges as they do at their start, and show the topology."""
-    from hierfl.deploy.flower_app.app import describe_app_topology
+    from hierfl.apps.app import describe_app_topology
 
     description = describe_app_topology(config)
     if config.app is not None and config.app.edge_strategy:
-        from hierfl.deploy.flower_app.edge import create_checked_strategy
+        from hierfl.apps.edge import create_checked_strategy
 
         for name, role in config.tree.roles.items():
             if role == "edge":

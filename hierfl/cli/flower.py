@@ -165,7 +165,7 @@ def run(
         if value and edges is None and not resume:
             raise ConfigError(option, "there are no edges", "Give --edges N with it.")
     endpoint = open_page_endpoint(page)
-    from hierfl.deploy.flower_app.processes import create_app_processes
+    from hierfl.apps.processes import create_app_processes
     from hierfl.process.resources import count_usable_cores
 
     if compress:
@@ -200,9 +200,9 @@ def run(
         raise ConfigError("", f"Missing {missing}.", "See hierfl flower run --help.")
     # The fork server imports Flower at the same time as this process.
     with create_app_processes(process_count or nodes) as processes:
+        from hierfl.apps.accelerate import build_app_topology
+        from hierfl.apps.app import read_flower_app
         from hierfl.cli.app_runs import run_app_locally
-        from hierfl.deploy.flower_app.accelerate import build_app_topology
-        from hierfl.deploy.flower_app.app import read_flower_app
         from hierfl.planning.plan import resolve_config
 
         app = read_flower_app(folder, run_config)
@@ -470,10 +470,10 @@ def up_device(
 
     Example: hierfl flower up device --name east-0 --edge 192.0.2.2:8001 --data data
     """
+    from hierfl.apps.app import parse_config_overrides
     from hierfl.config.node_config import fill_placeholders
     from hierfl.deploy.flower.commands import SuperNodeSpec
     from hierfl.deploy.flower.up import run_flower_engine
-    from hierfl.deploy.flower_app.app import parse_config_overrides
 
     config = parse_config_overrides([node_config] if node_config else [], "--node-config")
     partition = {key: value for key, value in config.items() if key == "partition-id"}

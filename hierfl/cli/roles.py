@@ -163,7 +163,7 @@ def cloud(
         open_cloud_views(config, folder, endpoint, events, stay) as state,
     ):
         if config.app is not None:
-            from hierfl.deploy.flower_app.server import run_app_cloud
+            from hierfl.apps.server import run_app_cloud
 
             run_app_cloud(config, folder, state, launched=launched)
         else:
@@ -260,7 +260,7 @@ def edge(
         expected_nodes = wait_with_children(config, name, folder) if waits else None
         with _enter_node_context(config, [name], state):
             if config.app is not None:
-                from hierfl.deploy.flower_app.edge import run_app_edge
+                from hierfl.apps.edge import run_app_edge
 
                 run_app_edge(config, name, folder)
             else:
@@ -445,7 +445,7 @@ def _run_devices(
     """Run devices until the end of the run; see `hierfl.clients.main.run`."""
     with _enter_node_context(config, devices, state, own_name):
         if config.app is not None:
-            from hierfl.deploy.flower_app.client import run_app_device
+            from hierfl.apps.client import run_app_device
 
             run_app_device(config, devices, own_name, get_state_folder(config, state))
         else:

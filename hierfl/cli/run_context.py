@@ -161,7 +161,7 @@ def open_run_state(
     from hierfl.cloud.views.state import RunState
 
     if config.app is not None:
-        from hierfl.deploy.flower_app import app
+        from hierfl.apps import app
 
         config = app.make_display_config(config)
     with closing(RunState(config)) as state:
@@ -194,7 +194,7 @@ def serve_result_page(
     from hierfl.cloud.views.page.server import serve_finished_page
 
     if config.app is not None:
-        from hierfl.deploy.flower_app import app
+        from hierfl.apps import app
 
         config = app.make_display_config(config)
     return serve_finished_page(config, endpoint, folder)

@@ -69,15 +69,15 @@ hierfl.deploy.flower.polling.grid:TunnelGrid goodbye=send_goodbyes
 hierfl.deploy.flower.polling.run_monitor:ParentRunMonitor heard_of=mark_alive over=has_completed
 hierfl.deploy.flower.tier_settings:EdgeRunSettings read=from_pyproject
 hierfl.deploy.flower.tier_settings:EdgeTierSettings read=from_pyproject write=write_edge_pyproject
-hierfl.deploy.flower_app.app:FlowerApp client=client_reference override=override_run_config requires=dependency_names server=server_reference
-hierfl.deploy.flower_app.client:DeviceClientApp leaves_out=omits_unchanged_arrays
+hierfl.apps.app:FlowerApp client=client_reference override=override_run_config requires=dependency_names server=server_reference
+hierfl.apps.client:DeviceClientApp leaves_out=omits_unchanged_arrays
 hierfl.flower.edges.edge_app:CloudInstruction config=copy_config number=server_round
 hierfl.flower.edges.edge_app:EdgeClientApp screen=drops_invalid_replies tell=report_fault
-hierfl.deploy.flower_app.journal:ReplyJournal hash=start_hashing keep=save_replies kept=remaining_exchanges nodes=peek_node_ids recall=recall_replies seed=seed_global_rngs
-hierfl.deploy.flower_app.rounds:AppRoundTracker aggregated=add_aggregated_metrics ask=observe_messages evaluated=add_server_metrics failed=current_failures faults_below=count_faults_below float32=count_float32_bytes last=last_metrics leave_journal=drop_unreplayed_rounds messages=count_message_bytes parameters=num_parameters payload=count_payload_bytes receive=observe_replies weight=weight_key
-hierfl.deploy.flower_app.rounds:LinkCounters of=from_report
-hierfl.deploy.flower_app.shared_grid:FlowerAppGrid calls=strategy_interceptor full=float32_ledger last_errors=describe_last_errors refuse_ruin=raise_if_all_failed rounds=round_tracker
-hierfl.deploy.flower_app.strategy_calls:StrategyInterceptor ask=check_messages rounds=round_tracker say=report_warning seen=intercept_strategies
+hierfl.apps.journal:ReplyJournal hash=start_hashing keep=save_replies kept=remaining_exchanges nodes=peek_node_ids recall=recall_replies seed=seed_global_rngs
+hierfl.apps.rounds:AppRoundTracker aggregated=add_aggregated_metrics ask=observe_messages evaluated=add_server_metrics failed=current_failures faults_below=count_faults_below float32=count_float32_bytes last=last_metrics leave_journal=drop_unreplayed_rounds messages=count_message_bytes parameters=num_parameters payload=count_payload_bytes receive=observe_replies weight=weight_key
+hierfl.apps.rounds:LinkCounters of=from_report
+hierfl.apps.shared_grid:FlowerAppGrid calls=strategy_interceptor full=float32_ledger last_errors=describe_last_errors refuse_ruin=raise_if_all_failed rounds=round_tracker
+hierfl.apps.strategy_calls:StrategyInterceptor ask=check_messages rounds=round_tracker say=report_warning seen=intercept_strategies
 hierfl.deploy.launcher.simulation:FederationSimulation events=inboxes watch=track_gradient_time workers=node_clocks
 hierfl.deploy.launcher.simulation:SimulatedGrid request=deliver_frame
 hierfl.deploy.launcher.simulation:SimulatedInbox idle=run_until

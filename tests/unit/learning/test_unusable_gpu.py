@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
+from hierfl.apps import processes
 from hierfl.config import load_config
 from hierfl.deploy.doctor.workload import check_compute_devices
-from hierfl.deploy.flower_app import processes
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.learning.runtime import compute_device
 from hierfl.learning.runtime.compute_device import select_compute_device, try_computing_on

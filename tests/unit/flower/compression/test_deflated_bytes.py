@@ -9,7 +9,7 @@ from flwr.app import Array, ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import message_size_mod
 
-from hierfl.deploy.flower_app.sizes import compute_float32_payload
+from hierfl.apps.sizes import compute_float32_payload
 from hierfl.errors import PayloadError
 from hierfl.flower import onebit
 from hierfl.flower.compression.bounded_end import BoundedServerEnd

@@ -1,0 +1,167 @@
+"""Which arrays of a ServerApp are kept, as the library safetensors reads them."""
+
+from __future__ import annotations
+
+from io import BytesIO
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord
+from flwr.common import Parameters, ndarrays_to_parameters
+from flwr.server.strategy import FedAvg as OlderFedAvg
+from flwr.serverapp.strategy import FedAvg
+from safetensors.numpy import load_file
+
+from hierfl.apps.final_model import NO_MODEL_LINE
+from hierfl.apps.strategy_calls import StrategyInterceptor
+from hierfl.errors import HierflError
+from hierfl.flower import Compressed
+
+
+class Counting(FedAvg):
+    """Needs no nodes: its model is the round's number, and from round 4 on it has none."""
+
+    def __init__(self):
+        super().__init__(fraction_train=0, fraction_evaluate=0)
+
+    def aggregate_train(self, server_round, replies):
+        return (make_record(w=[server_round]) if server_round < 4 else None), None
+
+
+def make_record(**arrays):
+    return ArrayRecord({name: Array(np.asarray(values)) for name, values in arrays.items()})
+
+
+def train(strategy, rounds):
+    grid = Mock(["send_and_receive", "get_node_ids", "push_messages", "pull_messages"])
+    for method in (grid.send_and_receive, grid.get_node_ids, grid.push_messages):
+        method.return_value = []
+    return strategy.start(grid, make_record(w=[0]), rounds)
+
+
+@pytest.fixture
+def model():
+    interceptor = StrategyInterceptor({1: 1, 2: 1}, Mock(), print)
+    with interceptor.intercept_strategies():
+        yield interceptor.final_model
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "kept.safetensors"
+
+
+def test_a_wrapped_strategys_result_is_kept_although_the_app_empties_it(model, file):
+    train(Compressed(Counting()), 5).arrays.clear()
+    assert model.save(file) == f"model: {file}"
+    assert load_file(file)["w"] == 3
+
+
+def test_what_a_subclass_returns_wins_over_the_last_round(model, file):
+    class Best(Counting):
+        def start(self, *arguments):
+            result = super().start(*arguments)
+            result.arrays = make_record(w=[1])
+            return result
+
+    train(Best(), 3)
+    assert model.save(file) == f"model: {file}"
+    assert load_file(file)["w"] == 1
+
+
+def test_of_several_starts_the_last_that_trains_is_kept(model, file):
+    for rounds in (3, 2, 0):
+        train(Counting(), rounds)
+    assert "the last of 2 trainings" in model.save(file)
+    assert load_file(file)["w"] == 2
+
+
+def test_an_own_loop_keeps_the_last_aggregate(model, file):
+    for number in range(1, 6):
+        Counting().aggregate_train(number, [])
+    assert "what Counting has aggregated last" in model.save(file)
+    assert load_file(file)["w"] == 3
+
+
+def test_an_older_server_may_treat_the_aggregate_as_an_update(model, file):
+    strategy = OlderFedAvg()
+    update = Mock(parameters=ndarrays_to_parameters([np.ones(1)]), num_examples=1)
+    strategy.aggregate_fit(1, [(None, update)], [])
+    strategy.evaluate(1, parameters=ndarrays_to_parameters([np.full(1, 8)]))
+    model.save(file)
+    assert load_file(file)["0"] == 8
+
+
+def test_an_untrained_model_is_not_kept(model, file):
+    train(FedAvg(fraction_train=0, fraction_evaluate=0), 2)
+    OlderFedAvg().evaluate(1, ndarrays_to_parameters([np.ones(1)]))
+    assert model.save(file) == NO_MODEL_LINE
+    assert not file.exists()
+
+
+def test_arrays_keep_their_values_shapes_and_dtypes(model, file):
+    arrays = {
+        "scalar": np.array(7),
+        "empty": np.zeros((0, 3), np.float16),
+        "fortran": np.arange(6.0).reshape(2, 3).T,
+        "big-endian": np.arange(3, dtype=">i4"),
+        "größe/0": np.array([True, False, True]),
+    }
+    model.note_result(make_record(**arrays))
+    model.save(file)
+    loaded = load_file(file)
+    for name, values in arrays.items():
+        assert np.array_equal(loaded[name], values)
+        assert loaded[name].dtype.name == values.dtype.name
+
+
+def test_what_safetensors_cannot_hold_is_kept_as_bytes(model, file):
+    tensors = ndarrays_to_parameters([np.ones(2), np.array(["cat", "dog"])]).tensors
+    model.note_result(Parameters([*tensors, b'{"trees": []}'], ""))
+    assert "raw bytes: 1" in model.save(file)
+    loaded = load_file(file)
+    assert np.load(BytesIO(loaded["1"].tobytes())).tolist() == ["cat", "dog"]
+    assert loaded["2"].tobytes() == b'{"trees": []}'
+
+
+def test_a_failed_write_names_the_file(model, file):
+    train(Counting(), 1)
+    file.mkdir()
+    with pytest.raises(HierflError, match=f"cannot write .*{file.name}"):
+        model.save(file)
+
+
+def test_a_start_that_returns_its_initial_arrays_is_no_training(model, file):
+    class LikeFlower143(FedAvg):
+        def start(self, grid, initial_arrays, num_rounds):
+            result = super().start(grid, initial_arrays, num_rounds)
+            result.arrays = result.arrays or make_record(w=[0])
+            return result
+
+    evaluation = LikeFlower143(fraction_train=0, fraction_evaluate=0)
+    train(evaluation, 1)
+    assert not model.exists
+    train(Counting(), 3)
+    train(Compressed(evaluation), 1)
+    assert model.save(file) == f"model: {file}"
+    assert load_file(file)["w"] == 3 and not model.list_warnings()
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "said"),
+    [
+        ([0.0, 1.0], [0.5, 1.0], ""),
+        ([0.0, 1.0], [np.nan, np.inf], "not finite: 2 values in the array 'w'"),
+        ([-np.inf, 1.0], [-np.inf, 2.0], ""),
+        ([-np.inf, 1.0], [np.nan, 2.0], "not finite: 1 value in the array 'w'"),
+        ([0.0], [1j, np.nan], "not finite: 1 value in the array 'w'"),
+        ([0.0, 0.1], [0.0, np.float32(0.1)], "is the initial one"),
+        ([0.0, 0.1], [0.0, 0.1001], ""),
+        (["a"], ["b"], ""),
+    ],
+)
+def test_a_model_that_is_not_finite_or_not_trained_has_a_warning(model, first, last, said):
+    model.note_start([make_record(frozen=[7.0], w=first)])
+    model.note_aggregate(make_record(frozen=[7.0], w=last), "FedAvg")
+    assert [said in line for line in model.list_warnings()] == [True] * bool(said)
