@@ -16,7 +16,7 @@ from hierfl.config import Config
 from hierfl.learning.training.setup import compute_model_fingerprint
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.link import link_pb2 as pb
-from hierfl.link.client import LinkClient, serve_clients
+from hierfl.link.client import PlainLinkClient, serve_clients
 from hierfl.link.connections import ConnectionPool
 from hierfl.link.failover_client import FailoverClient, make_failover_client
 from hierfl.link.options import ChildOptions
@@ -95,7 +95,7 @@ class DeviceConnections:
 
     def _make_client(
         self, name: str, connections: ConnectionPool, max_frame: int
-    ) -> LinkClient | FailoverClient:
+    ) -> PlainLinkClient | FailoverClient:
         """Return a device's link to its edge, or its links to all edges that it may move to.
 
         Their frames have at most `max_frame` bytes.
@@ -107,7 +107,7 @@ class DeviceConnections:
         identity = self._access.identities[name]
         vote = make_vote_handler(device, identity)
         make_link = partial(
-            LinkClient,
+            PlainLinkClient,
             on_idle=partial(self._prefetch_minibatch, device),
             model=compute_model_fingerprint(config, trainer.model, trainer.task.facts),
             max_frame=max_frame,
@@ -125,7 +125,7 @@ class DeviceConnections:
             )
         gates = []
 
-        def make_gated_link(edge: str, options: ChildOptions) -> LinkClient:
+        def make_gated_link(edge: str, options: ChildOptions) -> PlainLinkClient:
             gate = EdgeGate(device, edge, vote, self._compute_lock)
             gates.append(gate)
             return make_link(

@@ -11,7 +11,7 @@ from functools import partial
 
 from hierfl.link import frames
 from hierfl.link.child_driver import ChildDriver
-from hierfl.link.client import LinkClient
+from hierfl.link.client import PlainLinkClient
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
@@ -96,7 +96,7 @@ class DeviceHost:
         after: seconds without the parent, after which the devices are released.
     """
 
-    def __init__(self, grid: LinkGrid, client: LinkClient, after: float) -> None:
+    def __init__(self, grid: LinkGrid, client: PlainLinkClient, after: float) -> None:
         self._grid = grid
         self._client = client
         self._after_s = after

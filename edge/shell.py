@@ -19,7 +19,7 @@ from hierfl.errors import RunFailed
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.channel_options import MAX_FRAME_BYTES
-from hierfl.link.client import LinkClient
+from hierfl.link.client import PlainLinkClient
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options, make_parent_options
@@ -38,9 +38,12 @@ class EdgeShell(ABC):
     For the arguments, see `hierfl.edge.main.run`.
     """
 
+    client_class = PlainLinkClient
+    """The class of the edge's link to its parent."""
+
     # Created by `startup`:
     _grid: LinkGrid
-    _client: LinkClient
+    _client: PlainLinkClient
     _presence: PresenceReporter
 
     def __init__(
@@ -106,7 +109,7 @@ class EdgeShell(ABC):
             lambda _, costs: self._send_progress(costs),
             partial(self._forwarder.device_costs.collect_costs, devices),
         )
-        self._client = LinkClient(
+        self._client = self.client_class(
             **self._upstream,
             app=app,
             loop=loop,

@@ -80,7 +80,7 @@ if TYPE_CHECKING:
         Segmentation,
         Task,
     )
-    from hierfl.link.client import LinkClient
+    from hierfl.link.voting_client import LinkClient
 
     __version__: str
 
@@ -140,7 +140,7 @@ _MODULES = {
     "Facts": "hierfl.datastats.facts",
     "HierflError": "hierfl.errors",
     "ResultWarning": "hierfl.errors",
-    "LinkClient": "hierfl.link.client",
+    "LinkClient": "hierfl.link.voting_client",
     "LinkGrid": "hierfl.flower.link_grid",
     "LocalSteps": "hierfl.algorithms.base",
     "NextToken": "hierfl.learning.training.tasks",

@@ -47,7 +47,7 @@ from hierfl.errors import (
 )
 from hierfl.file_names import RunFiles
 from hierfl.link import link_pb2 as pb
-from hierfl.link.client import LinkClient
+from hierfl.link.client import PlainLinkClient
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options
@@ -207,7 +207,7 @@ class BoardSession:
                 raise BoardLost("its gateway is ending")
             return device.vote(request)
 
-        link = LinkClient(
+        link = PlainLinkClient(
             **self._upstream,
             app=make_device_app(device),
             vote=vote,
@@ -239,7 +239,7 @@ class BoardSession:
                 EnrolmentClient(**self._upstream).sit_out(f"its data cannot be used: {error}")
             raise DataError(str(error), getattr(error, "hint", None)) from None
 
-    def _finish(self, device: BoardDevice, trainer: BoardTrainer, link: LinkClient) -> None:
+    def _finish(self, device: BoardDevice, trainer: BoardTrainer, link: PlainLinkClient) -> None:
         """Let the board store the run's model: the best one, or else the last."""
         best = infer_best_round(self._config, self._name, link.best, link.missed_end, lambda: True)
         outcome = device.find_outcome(best)

@@ -38,7 +38,7 @@ from hierfl.edge.voting import VotingRound
 from hierfl.errors import HierflError, RunFailed, format_error
 from hierfl.file_names import RunFiles
 from hierfl.link import link_pb2 as pb
-from hierfl.link.client import LinkClient, serve_clients
+from hierfl.link.client import PlainLinkClient, serve_clients
 from hierfl.link.connections import ConnectionPool
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.options import make_parent_options
@@ -95,7 +95,7 @@ def serve_fake_devices(
         on_first_edge: called when the first edge listens.
 
     Raises:
-        HierflError: see `LinkClient.serve`.
+        HierflError: see `PlainLinkClient.serve`.
     """
     app = make_base_app(SharedBase(plan, EXAMPLES_PER_DEVICE))
     votes = prepare_ballots(plan.algorithm.layout.d)
@@ -108,7 +108,7 @@ def serve_fake_devices(
         return ballot(request.round, request.step, (position + request.step) % NUM_PREPARED_BALLOTS)
 
     device = partial(
-        LinkClient,
+        PlainLinkClient,
         plan=plan.digest.to_text(),
         max_frame=plan.max_frame_bytes,
         heartbeat=heartbeat,

@@ -40,6 +40,7 @@ from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.frames import REVISION_RELAYS_MESSAGES
 from hierfl.link.loop import LinkLoop
 from hierfl.link.vote_counts import VoteCounts
+from hierfl.link.voting_client import LinkClient
 from hierfl.loader import add_search_folder
 from hierfl.membership.child import LinkNews
 from hierfl.membership.policy import count_needed_children
@@ -88,6 +89,8 @@ class AppEdgeProcess(EdgeShell):
     Raises:
         ConfigError: if the topology has no Flower app.
     """
+
+    client_class = LinkClient  # it reads what the parent says of the strategy, for the votes below
 
     # Created by `startup`:
     _started_at: float

@@ -153,7 +153,7 @@ hierfl.link.admission:AdmissionPolicy admit=admit_call check=check_hello enter=r
 hierfl.link.admission:AdmissionRefused abort=abort_call
 hierfl.link.base_grid:BaseGrid members=roster
 hierfl.link.base_grid:RequestTracker abandon=abandon_requests fail=fail_requests forget=forget_unsent protocol_violated=handle_violation push=send_requests receive=receive_reply
-hierfl.link.connections:ChildStream idle=notify_idle next=read_frame progress=send_progress put=enqueue
+hierfl.link.connections:ChildStream idle=notify_idle next=read_frame progress=send_progress put=enqueue send_ballot=send_in_session
 hierfl.link.connections:ConnectionPool connection=get_connection
 hierfl.link.connections:ParentConnection caller=connector end=end_stream open=open_stream voted=voted_streams
 hierfl.link.connector:ParentConnector channel=create_channel claims=hello_fields dismissed=make_goodbye_error hello=make_hello persist=call_with_retries

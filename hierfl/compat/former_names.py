@@ -1544,6 +1544,7 @@ hierfl.link.caller:waiting_line hierfl.link.connector:format_retry_message
 hierfl.link.channel_options:MAX_STREAMS hierfl.link.channel_options:MAX_STREAMS_PER_CONNECTION
 hierfl.link.channel_options:client_options hierfl.link.channel_options:make_channel_options
 hierfl.link.channel_options:server_options hierfl.link.channel_options:make_server_options
+hierfl.link.client:LinkClient hierfl.link.voting_client:LinkClient
 hierfl.link.client:Responder hierfl.link.responder:RequestResponder
 hierfl.link.client:Vote hierfl.link.responder:VoteHandler
 hierfl.link.client:log_failure hierfl.link.responder:log_failure

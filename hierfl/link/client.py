@@ -22,7 +22,6 @@ from hierfl.errors import HierflError, LinkError, RunFailed
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission_watch import report_admission
-from hierfl.link.app_messages import STRATEGY_PRIVACY, find_privacy_mechanism, is_train_message
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.channel_options import MAX_FRAME_BYTES
 from hierfl.link.connections import ChildStream, ConnectionPool, ParentProtocolError
@@ -32,9 +31,9 @@ from hierfl.link.flower_compat import (
     MessageSerializer,
     ensure_task_identity,
 )
-from hierfl.link.flower_patches import patch_local_dp_mods
 from hierfl.link.frames import WireFrame
 from hierfl.link.loop import SIGNAL_POLL_S, CallInbox, LinkLoop
+from hierfl.link.message_session import MessageSession
 from hierfl.link.network_meter import NetworkMeter
 from hierfl.link.responder import (
     RequestResponder,
@@ -42,10 +41,8 @@ from hierfl.link.responder import (
     parse_request,
 )
 from hierfl.link.usage_reporter import UsageReporter
-from hierfl.link.vote_channel import VoteChannel, VoteInterrupted
 from hierfl.membership.child import LinkNews
 from hierfl.membership.deadlines import UNFINISHED_WORK_S
-from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +51,7 @@ T = TypeVar("T")
 
 
 class StreamClient(Protocol):
-    """A node that `serve_clients` can serve: a `LinkClient` or a `FailoverClient`."""
+    """A node that `serve_clients` can serve: a `PlainLinkClient` or a `FailoverClient`."""
 
     async def serve_until_done(self, inbox: CallInbox) -> Self:
         """Serve streams until the run is done; Flower messages are answered through `inbox`."""
@@ -80,12 +77,14 @@ class _MessageCosts:
     frames_below: Sequence[bytes] = ()
 
 
-class LinkClient:
+class PlainLinkClient:
     """Connects to a parent and replies to its requests until the run is over.
 
     Step requests are processed in the event loop's thread, which saves a thread switch; Flower
-    messages in the thread that calls `serve`. One request is processed at a time. During a
-    train message, the app's optimizers can vote: see `hierfl.optim`.
+    messages in the thread that calls `serve`. One request is processed at a time.
+
+    The devices and edges of a topology use this class. `hierfl.LinkClient` adds the votes of an
+    app's optimizers, through the hook `open_session`.
 
     Args:
         address: "host:port" of the parent.
@@ -118,6 +117,9 @@ class LinkClient:
         run_id: the run that this node is in; "" before the first welcome.
         on_news: called in the event loop when the parent admits this node, or an attempt fails.
     """
+
+    carries_votes = False
+    """Whether the sessions of this class can carry an app's ballots, which the parent is told."""
 
     def __init__(
         self,
@@ -167,11 +169,9 @@ class LinkClient:
         self._work: asyncio.Future[Any] | None = None  # the last call in the serving thread
         self._open_stream: tuple[ChildStream, asyncio.AbstractEventLoop] | None = None
         # The others are the devices of a topology's own loop, and edges.
-        self._may_vote = vote is None and interrupt is None
+        self._may_vote = self.carries_votes and vote is None and interrupt is None
         self._parent_holds_votes = False
         self._parent_revision = 0
-        if self._may_vote:
-            patch_local_dp_mods()
 
     @property
     def is_connected(self) -> bool:
@@ -209,6 +209,10 @@ class LinkClient:
             pass
 
     # -- in the event loop -----------------------------------------------------------------------
+
+    def open_session(self, stream: ChildStream, inbox: CallInbox) -> MessageSession:
+        """Return what accompanies the app's work on the Flower message that has just arrived."""
+        return MessageSession()
 
     async def serve_until_done(self, inbox: CallInbox) -> Self:
         """Serve streams until the run is done; Flower messages are answered through `inbox`."""
@@ -310,22 +314,18 @@ class LinkClient:
 
     async def _serve_message(self, inbox: CallInbox, stream: ChildStream, frame: WireFrame) -> None:
         """Let the app answer a Flower message in the serving thread, and send its reply."""
-        loop = asyncio.get_running_loop()
-        channel = stream.vote_channel = VoteChannel(
-            lambda ballot: loop.call_soon_threadsafe(stream.send_ballot, ballot),
-            partial(self._check_votes, inbox),
-        )
+        session = stream.session = self.open_session(stream, inbox)
         if stream.ended.done():
-            channel.interrupt()
-        work = _call_in_inbox_thread(inbox, partial(self._answer_message, channel), frame)
+            session.interrupt()
+        work = _call_in_inbox_thread(inbox, partial(self._answer_message, session), frame)
         try:
             is_answered = await self._wait_for_work(work, stream)
         finally:
-            stream.vote_channel = None
-            channel.interrupt()  # with failover, this task is cancelled while the app goes on
+            stream.session = None
+            session.interrupt()  # with failover, this task is cancelled while the app goes on
         if is_answered and (reply := work.result()) is not None:
-            # While it waited for a decision, the node did not hold the request.
-            self._send_reply(stream, reply, stream.message_arrived_at + channel.blocked_s)
+            # While the app waited for its parent, the node did not hold the request.
+            self._send_reply(stream, reply, stream.message_arrived_at + session.blocked_s)
 
     def _send_reply(self, stream: ChildStream, reply: WireFrame, held_since: float) -> None:
         costs = self._reply_costs
@@ -379,47 +379,18 @@ class LinkClient:
 
     # -- in the thread that serves ---------------------------------------------------------------
 
-    def _answer_message(self, channel: VoteChannel, frame: WireFrame) -> WireFrame | None:
-        """Return the app's reply; None if the stream has ended during a vote."""
+    def _answer_message(self, session: MessageSession, frame: WireFrame) -> WireFrame | None:
+        """Return the app's reply; None if the app has given the message up."""
         with self._asked_usage.count_work() if self._asked_usage else nullcontext():
             try:
                 request = parse_request(frame)
             except ValueError as error:
                 raise LinkError(f"the parent at {self._connector.address} sent {error}") from error
-            channel.is_training = self._may_vote and is_train_message(request)
-            channel.parent_weighs_votes = (
-                self._parent_holds_votes and self._parent_revision >= frames.REVISION_WEIGHS_VOTES
-            )
-            marks = frames.parse_frame(frame.data)
-            channel.strategy.CopyFrom(marks.strategy)
-            if marks.has_private_strategy:
-                channel.privacy = STRATEGY_PRIVACY
-            elif channel.is_training:
-                channel.privacy = find_privacy_mechanism(request)
             try:
-                with channel.open_to_optimizers():
-                    return self.responder.answer_message(request)
-            except VoteInterrupted as reason:
-                log.warning("%s gives up its train message: %s", self.name, reason)
-                return None
+                return session.answer_message(self.responder, request, frame)
             finally:
                 if self._asked_usage is not None:
-                    self._asked_usage.discount_wait(channel.blocked_s)
-
-    def _check_votes(self, inbox: CallInbox) -> None:
-        """Raise RunFailed if this node cannot vote."""
-        if len(inbox.served_nodes) > 1:
-            raise RunFailed(
-                f"{join_names(sorted(inbox.served_nodes))} share a process and train in turn, so "
-                "they cannot vote",
-                "Give each node its own process: leave out --processes or `hosts`, or lower "
-                "num_cpus in the client_resources of start_simulation.",
-            )
-        if not self._parent_holds_votes:
-            raise RunFailed(
-                f"the parent at {self._connector.address} holds no votes",
-                "Upgrade hierfl there: releases up to 0.8.0 have none.",
-            )
+                    self._asked_usage.discount_wait(session.blocked_s)
 
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         address = self._connector.address
@@ -452,7 +423,7 @@ def _send_with_costs(stream: ChildStream, costs: _MessageCosts) -> None:
 def serve_clients(clients: Iterable[C], loop: LinkLoop | None = None) -> Iterator[C]:
     """Serve all clients of a process in this thread, and yield each when its run is done.
 
-    If one of them fails, all are stopped; see `LinkClient.serve` for the errors.
+    If one of them fails, all are stopped; see `PlainLinkClient.serve` for the errors.
 
     Args:
         clients: the nodes.

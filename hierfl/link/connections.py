@@ -24,10 +24,10 @@ from hierfl.link.connector import ParentBusy, ParentConnector
 from hierfl.link.frame_writer import BallotAccumulator, FrameWriter, parse_bundle
 from hierfl.link.frames import FrameParser, FrameReader, StepAnswer, WireFrame
 from hierfl.link.host_names import needs_lookup
+from hierfl.link.message_session import MessageSession
 from hierfl.link.network_meter import DOWN, UP
 from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
 from hierfl.link.usage_reporter import UsageReporter
-from hierfl.link.vote_channel import VoteChannel
 from hierfl.tls.signing import NodeSigner
 
 MAX_UNREAD_FRAMES = 64
@@ -256,7 +256,7 @@ class ChildStream:
         message_arrived_at: when the last Flower message was complete, on the monotonic clock.
         message_sent_at: when this node has last sent one; 0: never.
         early_pushes: the pushed messages that wait for the stream's first reply.
-        vote_channel: that of the Flower message which the app works on; None between messages.
+        session: the app's work on the present Flower message; None between messages.
     """
 
     def __init__(
@@ -278,7 +278,7 @@ class ChildStream:
         self.message_arrived_at = 0.0
         self.message_sent_at = 0.0
         self.early_pushes: list[WireFrame] = []
-        self.vote_channel: VoteChannel | None = None
+        self.session: MessageSession | None = None
         self._is_idle = False  # whether `read_frame` waits, and nothing is unread
         self._number = connection.open_stream(self, connector, hello)
 
@@ -308,9 +308,9 @@ class ChildStream:
         self.message_sent_at = time.monotonic()
         self._writer.put(self._number, frame)
 
-    def send_ballot(self, frame: bytes) -> None:
-        """Queue the ballot of an app's optimizer, unless the stream or the message has ended."""
-        if self.vote_channel is not None and not self.ended.done():
+    def send_in_session(self, frame: bytes) -> None:
+        """Queue a frame of the present session, unless the stream or the session has ended."""
+        if self.session is not None and not self.ended.done():
             self._writer.put(self._number, frame)
 
     def start_deflating(self) -> None:
@@ -338,8 +338,7 @@ class ChildStream:
         frame = self._reader.feed(data, parse)
         if isinstance(frame, WireFrame):
             self.message_arrived_at = time.monotonic()
-        elif self.vote_channel is not None and frame is not None and frames.is_vote_answer(frame):
-            self.vote_channel.receive_answer(frame)
+        elif self.session is not None and frame is not None and self.session.take_frame(frame):
             return
         elif frame is not None and frame.step_request.HasField("optimizer"):
             return  # a signal has ended the app's wait, and its error reply has crossed this
@@ -357,8 +356,8 @@ class ChildStream:
         is_goodbye = isinstance(frame, pb.Frame) and frame.HasField("goodbye")
         if (is_goodbye or isinstance(frame, Exception)) and not self.ended.done():
             self.ended.set_result(None)
-            if self.vote_channel is not None:
-                self.vote_channel.interrupt()
+            if self.session is not None:
+                self.session.interrupt()
 
     def notify_idle(self) -> None:
         """Call `on_idle` after the node's ballot was written, unless a frame is waiting."""

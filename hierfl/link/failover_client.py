@@ -11,7 +11,7 @@ from functools import partial
 from hierfl.config import Config
 from hierfl.errors import HierflError, ParentUnreachable
 from hierfl.link.child_driver import ChildDriver, classify_error
-from hierfl.link.client import LinkClient
+from hierfl.link.client import PlainLinkClient
 from hierfl.link.connector import format_lost_parent_hint
 from hierfl.link.loop import CallInbox
 from hierfl.link.options import ChildOptions, make_options_by_edge
@@ -36,14 +36,14 @@ class FailoverClient:
 
     Attributes:
         name: the child's name.
-        best: see `LinkClient`.
-        missed_end: see `LinkClient`.
+        best: see `PlainLinkClient`.
+        missed_end: see `PlainLinkClient`.
         last_parent: the parent that has announced the end of the run.
     """
 
     def __init__(
         self,
-        clients: Mapping[str, LinkClient],
+        clients: Mapping[str, PlainLinkClient],
         after: float,
         patience: float,
         calls_all: bool = False,
@@ -78,7 +78,7 @@ class FailoverClient:
             )
 
     async def serve_until_done(self, inbox: CallInbox) -> FailoverClient:
-        """Serve streams until the run is done; see `LinkClient.serve` for the errors."""
+        """Serve streams until the run is done; see `PlainLinkClient.serve` for the errors."""
         loop = asyncio.get_running_loop()
         self._inbox = inbox
         self._end = loop.create_future()
@@ -144,7 +144,7 @@ def make_failover_client(
     config: Config,
     options: ChildOptions,
     identity: NodeIdentity | None,
-    make_client: Callable[[str, ChildOptions], LinkClient],
+    make_client: Callable[[str, ChildOptions], PlainLinkClient],
 ) -> FailoverClient:
     """Return a device's links to all edges that it may use.
 

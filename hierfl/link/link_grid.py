@@ -54,7 +54,7 @@ class LinkGrid(BaseGrid, StreamHandler):
             children that enrol later. None: there was no enrolment.
         on_progress: called with (child, progress) from the event loop's thread.
         on_presence: called with (child, attached) from the event loop's thread.
-        on_push: called with (child, frame) from that thread, for each `LinkClient.push`; None:
+        on_push: called with (child, frame) from that thread, for each `PlainLinkClient.push`; None:
             children may not push.
         options: see `ParentListener`: `quorum`, the share of the children whose replies end a call
             after its timeout (0, as in Flower); `max_missed`, `least`, `heartbeat`, `credentials`

@@ -39,7 +39,7 @@ class ParentOptions(ListenerOptions):
 
 
 class ChildOptions(ConnectorOptions):
-    """The settings with which a child calls its parent, for `ParentConnector` or `LinkClient`."""
+    """The settings with which a child calls its parent, for a `ParentConnector` or a client."""
 
     address: str
     name: str

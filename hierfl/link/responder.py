@@ -19,7 +19,6 @@ from hierfl.link.flower_compat import (
     make_error_reply,
 )
 from hierfl.link.frames import MESSAGE_FRAME_KINDS, StepAnswer, WireFrame
-from hierfl.link.vote_channel import raise_if_vote_failed
 from hierfl.process.container_advice import find_container_advice
 
 log = logging.getLogger(__name__)
@@ -40,6 +39,10 @@ class RequestResponder:
         context: the app's context.
         vote: replies to step requests; None if this node gets none.
         is_private: see `log_failure`.
+
+    Attributes:
+        raise_hidden_error: is called after each call of the app. A `MessageSession` can set it, to
+            raise an error with which the message must fail although the app has caught that error.
     """
 
     def __init__(
@@ -49,6 +52,7 @@ class RequestResponder:
         vote: VoteHandler | None = None,
         is_private: bool = False,
     ) -> None:
+        self.raise_hidden_error: Callable[[], None] = lambda: None
         self._app = app
         self._context = context
         self._vote = vote
@@ -110,9 +114,9 @@ class RequestResponder:
             try:
                 reply: object = self._app(request, self._context)
             except Exception:
-                raise_if_vote_failed()
+                self.raise_hidden_error()
                 raise
-            raise_if_vote_failed()
+            self.raise_hidden_error()
             if not isinstance(reply, Message):
                 raise TypeError(f"the app returned a {type(reply).__name__}, not a Message")
             if reply.metadata.reply_to_message_id != request.metadata.message_id:

@@ -16,13 +16,13 @@ from hierfl.config.digest import ConfigDigest
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.errors import PeerRefused
 from hierfl.link import frames
-from hierfl.link.client import LinkClient
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.environment_query import query_environment
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
+from hierfl.link.voting_client import LinkClient
 from tests.link.raw import RawChild, hello
 from tests.link.trees import LIMIT_S
 

@@ -14,7 +14,6 @@ from flwr.clientapp import ClientApp
 
 from hierfl.errors import LinkError
 from hierfl.link import pieces
-from hierfl.link.client import LinkClient
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
@@ -23,6 +22,7 @@ from hierfl.link.listener import ParentListener
 from hierfl.link.paced_calls import call_paced
 from hierfl.link.pause import PauseServer, download_model_parts
 from hierfl.link.pieces import MARK, RECEIPT, MessagePacer
+from hierfl.link.voting_client import LinkClient
 from tests.link.raw import Wire
 from tests.link.trees import LIMIT_S, Leaf, until_missing
 

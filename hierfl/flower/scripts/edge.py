@@ -33,9 +33,9 @@ from hierfl.flower.scripts.measuring import PowerSettings, ScriptSensors, record
 from hierfl.flower.scripts.open_grid import OpenGrid, draw_node_id
 from hierfl.flower.scripts.waiting import hold_waiting_edges, wait_for_server_run
 from hierfl.link import link_pb2 as pb
-from hierfl.link.client import LinkClient
 from hierfl.link.connector import ParentConnector
 from hierfl.link.loop import LinkLoop
+from hierfl.link.voting_client import LinkClient
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json
 
 log = logging.getLogger(__name__)

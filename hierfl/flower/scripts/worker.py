@@ -20,8 +20,9 @@ from flwr.clientapp import ClientApp
 from hierfl.errors import HierflError
 from hierfl.flower.scripts.client_app import ScriptClientApp
 from hierfl.link.base_grid import DEFAULT_RUN_ID
-from hierfl.link.client import LinkClient, serve_clients
+from hierfl.link.client import serve_clients
 from hierfl.link.connections import ConnectionPool
+from hierfl.link.voting_client import LinkClient
 
 EXIT_TIMEOUT_S = 10.0
 """Seconds that a worker has to end after the run, and that it waits for a lost server."""
