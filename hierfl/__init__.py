@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from hierfl.datastats.facts import Facts
     from hierfl.errors import HierflError, ResultWarning
     from hierfl.experiments.comparison import Comparison, compare
+    from hierfl.flower.link.voting_client import LinkClient
     from hierfl.flower.link_grid import LinkGrid
     from hierfl.learning.data.readers.base import Reader
     from hierfl.learning.data.types import Data, Node
@@ -80,7 +81,6 @@ if TYPE_CHECKING:
         Segmentation,
         Task,
     )
-    from hierfl.link.voting_client import LinkClient
 
     __version__: str
 
@@ -140,7 +140,7 @@ _MODULES = {
     "Facts": "hierfl.datastats.facts",
     "HierflError": "hierfl.errors",
     "ResultWarning": "hierfl.errors",
-    "LinkClient": "hierfl.link.voting_client",
+    "LinkClient": "hierfl.flower.link.voting_client",
     "LinkGrid": "hierfl.flower.link_grid",
     "LocalSteps": "hierfl.algorithms.base",
     "NextToken": "hierfl.learning.training.tasks",

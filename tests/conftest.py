@@ -166,7 +166,7 @@ def calling_pattern(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
     if request.param == "push_and_poll":
         from flwr.serverapp.strategy import Strategy
 
-        from hierfl.link.flower_patches import patch_strategy_start
+        from hierfl.flower.link.flower_patches import patch_strategy_start
         from tests.polling_flower.polling_start import make_polling_start
 
         monkeypatch.setattr(Strategy, "start", make_polling_start(Strategy.start))

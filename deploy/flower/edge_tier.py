@@ -57,13 +57,13 @@ from hierfl.deploy.flower.tier_settings import (
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error, sanitize_peer_message
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import create_edge_strategy, load_edge_strategy
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.strategy_checks import (
     PER_MODEL_STRATEGY_NAMES,
     check_sources_for_per_node_dp,
     find_names_in_sources,
 )
 from hierfl.learning.runtime.torch_settings import configure_torch_for_app
-from hierfl.link.app_messages import is_train_message
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import (
     frame_to_message,

@@ -23,9 +23,9 @@ from flwr.app import (
 from numpy.lib.format import write_array_header_1_0
 
 from hierfl.errors import HierflError
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.older_messages import convert_to_result, is_older_request
 from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
-from hierfl.link.app_messages import is_train_message
 
 REFUSAL_ERROR_CODE = 110
 """The code of an error reply that every later round of the app would get too."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from hierfl.flower.link.voting_grid import VotingGrid
 from hierfl.link.roster import ChildRecord
-from hierfl.link.voting_grid import VotingGrid
 from hierfl.membership.states import MemberStanding
 from hierfl.process.periodic import PeriodicThread
 from hierfl.telemetry.progress import RepliesAwaited

@@ -28,6 +28,7 @@ from hierfl.config import Config
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges.node_metrics import NODE_METRICS_KEY
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.flower.mod import onebit
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import serve_clients
@@ -37,7 +38,6 @@ from hierfl.link.failover_client import FailoverClient, make_failover_client
 from hierfl.link.frames import REVISION_KEEPS_APP_STATE
 from hierfl.link.options import ChildOptions, make_child_options
 from hierfl.link.usage_reporter import UsageReporter
-from hierfl.link.voting_client import LinkClient
 from hierfl.process.heap import keep_freed_memory
 from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json

@@ -25,13 +25,13 @@ from hierfl.apps.shared_grid import (
     recorded_call,
 )
 from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.link.flower_patches import intercept_methods
 from hierfl.link.exchange import (
     MessageExchange,
     PushedMessages,
     is_missing_reply,
     resolve_message_ids,
 )
-from hierfl.link.flower_patches import intercept_methods
 
 GridMethod = Callable[..., Any]
 

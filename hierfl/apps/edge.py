@@ -31,16 +31,16 @@ from hierfl.flower.edges.bundle import unpack_replies
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import create_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
+from hierfl.flower.link.app_messages import find_server_round, is_train_message
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.flower.strategy_checks import check_dp_sample_size, refuse_robust_strategy
 from hierfl.learning.runtime.torch_settings import configure_torch_for_app
 from hierfl.link import link_pb2 as pb
-from hierfl.link.app_messages import find_server_round, is_train_message
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.frames import REVISION_RELAYS_MESSAGES
 from hierfl.link.loop import LinkLoop
 from hierfl.link.vote_counts import VoteCounts
-from hierfl.link.voting_client import LinkClient
 from hierfl.loader import add_search_folder
 from hierfl.membership.child import LinkNews
 from hierfl.membership.policy import count_needed_children

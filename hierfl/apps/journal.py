@@ -41,9 +41,9 @@ from hierfl.apps.journal_files import DIGEST_BYTES, JournalFiles, StoredEntry
 from hierfl.errors import HierflError, IncompatibleReleaseError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.edges import node_metrics
+from hierfl.flower.link.app_messages import SECURE_AGGREGATION_STAGES, begins_secure_aggregation
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.link import frames
-from hierfl.link.app_messages import SECURE_AGGREGATION_STAGES, begins_secure_aggregation
 from hierfl.link.flower_compat import (
     MessageSerializer,
     content_to_bytes,

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Sequence
 from flwr.app import Message
 
 from hierfl.errors import RunFailed
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
-from hierfl.link.app_messages import is_train_message
 
 MAX_SHOWN_ERRORS = 3
 """The maximum number of nodes whose errors are shown when a ServerApp fails."""

@@ -16,8 +16,8 @@ from hierfl.errors import PayloadError
 from hierfl.flower.compression import payloads
 from hierfl.flower.compression.arrays import list_arrays
 from hierfl.flower.edges import bundle
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.wire import is_missing_model_reply
-from hierfl.link.app_messages import is_train_message
 from hierfl.link.traffic import TrafficDirection, TrafficLedger
 from hierfl.telemetry.tier_traffic import TierTraffic
 

@@ -42,10 +42,10 @@ from hierfl.cloud.views.base import (
 )
 from hierfl.config import CLOUD, Tree
 from hierfl.file_names import RunFiles
+from hierfl.flower.link.app_messages import find_server_round
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
-from hierfl.link.app_messages import find_server_round
 from hierfl.link.traffic import NO_FAULTS, FaultCounts, TrafficLedger
 from hierfl.link.vote_counts import VoteCounts
 from hierfl.planning.forecast import TrafficForecast

@@ -38,9 +38,13 @@ from hierfl.apps.strategy_calls import StrategyInterceptor
 from hierfl.errors import PayloadError, TooFewMembers
 from hierfl.flower.compression import unchanged_arrays
 from hierfl.flower.edges import bundle
+from hierfl.flower.link.app_messages import (
+    find_server_round,
+    is_train_message,
+    needs_further_secure_stage,
+)
 from hierfl.flower.link_grid import LinkGrid
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
-from hierfl.link.app_messages import find_server_round, is_train_message, needs_further_secure_stage
 from hierfl.link.exchange import MessageExchange, is_missing_reply
 from hierfl.link.flower_compat import set_message_id
 from hierfl.link.traffic import TrafficDirection

@@ -19,6 +19,9 @@ from hierfl.apps.final_model import FinalModel
 from hierfl.apps.rounds import AppRoundTracker
 from hierfl.errors import ConfigError
 from hierfl.flower.edges import node_metrics
+from hierfl.flower.link.app_messages import STRATEGY_PRIVACY, find_privacy_mechanism
+from hierfl.flower.link.flower_patches import intercept_methods, intercept_strategy_start
+from hierfl.flower.link.vote_channel import PRIVACY_HINT, describe_bypassed_privacy
 from hierfl.flower.strategy_checks import (
     RELAY_OPTION,
     cap_min_nodes,
@@ -33,10 +36,7 @@ from hierfl.flower.strategy_checks import (
     refuse_robust_strategy,
     unwrap_strategy,
 )
-from hierfl.link.app_messages import STRATEGY_PRIVACY, find_privacy_mechanism
 from hierfl.link.flower_compat import OlderStrategy
-from hierfl.link.flower_patches import intercept_methods, intercept_strategy_start
-from hierfl.link.vote_channel import PRIVACY_HINT, describe_bypassed_privacy
 from hierfl.process.log_throttle import warn_once
 
 StrategyMethod = Callable[..., Any]

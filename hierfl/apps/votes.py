@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import astuple
 
 from hierfl.config import Config
+from hierfl.flower.link.vote_warnings import LONE_VOTE_REASON
+from hierfl.flower.link.voting_grid import VotingGrid
 from hierfl.link.vote_counts import VoteCounts
-from hierfl.link.vote_warnings import LONE_VOTE_REASON
-from hierfl.link.voting_grid import VotingGrid
 from hierfl.process.periodic import PeriodicThread
 from hierfl.telemetry.progress import VotesCounted
 

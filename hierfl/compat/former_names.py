@@ -919,7 +919,7 @@ hierfl.deploy.stock_app.strategy_calls:OF_METRICS hierfl.apps.strategy_calls:AVE
 hierfl.deploy.stock_app.strategy_calls:OF_MODELS hierfl.apps.strategy_calls:AVERAGED_MODELS_WARNING
 hierfl.deploy.stock_app.strategy_calls:SELECTING hierfl.flower.strategy_checks:NON_AVERAGING_STRATEGIES
 hierfl.deploy.stock_app.strategy_calls:StrategyCalls hierfl.apps.strategy_calls:StrategyInterceptor
-hierfl.deploy.stock_app.strategy_calls:wrapped hierfl.link.flower_patches:intercept_methods
+hierfl.deploy.stock_app.strategy_calls:wrapped hierfl.flower.link.flower_patches:intercept_methods
 hierfl.deploy.testbed.build:IPV6 hierfl.deploy.testbed.build:IPV6_INTERFACES_FILE
 hierfl.deploy.testbed.build:LEAST_QUEUE hierfl.deploy.testbed.shaping:MIN_QUEUE_BYTES
 hierfl.deploy.testbed.build:NEEDED_BY hierfl.deploy.testbed.shaping:LINK_KEYS_BY_QDISC
@@ -1082,7 +1082,7 @@ hierfl.flower.unchanged:UNCHANGED hierfl.flower.compression.unchanged_arrays:UNC
 hierfl.flower.unchanged:arrays_of hierfl.flower.compression.unchanged_arrays:copy_request_arrays
 hierfl.flower.unchanged:leave_out hierfl.flower.compression.unchanged_arrays:omit_unchanged_arrays
 hierfl.flower.unchanged:put_back hierfl.flower.compression.unchanged_arrays:restore_unchanged_arrays
-hierfl.flower.wire:CLIPPING_NORM hierfl.link.app_messages:CLIPPING_NORM_KEY
+hierfl.flower.wire:CLIPPING_NORM hierfl.flower.link.app_messages:CLIPPING_NORM_KEY
 hierfl.flower.wire:Down hierfl.flower.compression.flat.records:DownlinkRecord
 hierfl.flower.wire:FINER hierfl.flower.compression.flat.records:EARLY_ROUNDS_CODEC
 hierfl.flower.wire:FINEST hierfl.flower.compression.flat.records:HIGH_PRECISION_CODEC
@@ -1095,7 +1095,7 @@ hierfl.flower.wire:checksum hierfl.flower.compression.flat.records:compute_model
 hierfl.flower.wire:codec_of hierfl.flower.compression.flat.records:make_codec_from_spec
 hierfl.flower.wire:is_coarse hierfl.flower.compression.flat.records:is_coarse_codec
 hierfl.flower.wire:is_too_large hierfl.flower.compression.flat.records:is_codec_error_too_large
-hierfl.flower.wire:is_train hierfl.link.app_messages:is_train_message
+hierfl.flower.wire:is_train hierfl.flower.link.app_messages:is_train_message
 hierfl.flower.wire:lacks_model hierfl.flower.wire:is_missing_model_reply
 hierfl.flower.wire:reason hierfl.flower.wire:get_error_reason
 hierfl.flower.wire:take_update hierfl.flower.compression.flat.records:pop_encoded_update
@@ -1544,7 +1544,15 @@ hierfl.link.caller:waiting_line hierfl.link.connector:format_retry_message
 hierfl.link.channel_options:MAX_STREAMS hierfl.link.channel_options:MAX_STREAMS_PER_CONNECTION
 hierfl.link.channel_options:client_options hierfl.link.channel_options:make_channel_options
 hierfl.link.channel_options:server_options hierfl.link.channel_options:make_server_options
-hierfl.link.client:LinkClient hierfl.link.voting_client:LinkClient
+hierfl.link.app_messages hierfl.flower.link.app_messages
+hierfl.link.cluster_vote hierfl.flower.link.cluster_vote
+hierfl.link.vote_channel hierfl.flower.link.vote_channel
+hierfl.link.vote_exchange hierfl.flower.link.vote_exchange
+hierfl.link.vote_warnings hierfl.flower.link.vote_warnings
+hierfl.link.voting_grid hierfl.flower.link.voting_grid
+hierfl.link.strategy_loop hierfl.flower.link.strategy_loop
+hierfl.link.flower_patches hierfl.flower.link.flower_patches
+hierfl.link.client:LinkClient hierfl.flower.link.voting_client:LinkClient
 hierfl.link.client:Responder hierfl.link.responder:RequestResponder
 hierfl.link.client:Vote hierfl.link.responder:VoteHandler
 hierfl.link.client:log_failure hierfl.link.responder:log_failure

@@ -20,6 +20,7 @@ from flwr.serverapp import Grid
 from hierfl.flower.compression.formats import Compressor, exempt_arrays
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.grid_wrapper import GridWrapper
+from hierfl.flower.link.flower_patches import patch_older_server
 from hierfl.flower.older_messages import has_failed_status
 from hierfl.flower.strategy_checks import needs_only_mean
 from hierfl.flower.wire import get_error_reason
@@ -30,7 +31,6 @@ from hierfl.link.flower_compat import (
     older_records,
     older_server,
 )
-from hierfl.link.flower_patches import patch_older_server
 
 flower_log = logging.getLogger("flwr")  # the log that apps and scripts show
 

@@ -9,13 +9,13 @@ from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import ConfigError
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.flower.scripts.client_app import ClientFailed, ScriptClientApp
 from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, wait_for_server
 from hierfl.flower.scripts.measuring import PowerSettings, ScriptSensors
 from hierfl.flower.scripts.open_grid import draw_node_id
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import import_older_module
-from hierfl.link.voting_client import LinkClient
 from hierfl.telemetry.progress import encode_progress_json
 
 

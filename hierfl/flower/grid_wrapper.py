@@ -8,8 +8,8 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
+from hierfl.flower.link.strategy_loop import show_strategy
 from hierfl.link.flower_compat import Run
-from hierfl.link.strategy_loop import show_strategy
 
 
 class GridWrapper(Grid):
@@ -20,7 +20,7 @@ class GridWrapper(Grid):
 
     @property
     def wakes_on_reply(self) -> bool:
-        """Whether the wrapped grid opts in to the loop of `hierfl.link.strategy_loop`."""
+        """Whether the wrapped grid opts in to the loop of `hierfl.flower.link.strategy_loop`."""
         return getattr(self._grid, "wakes_on_reply", False) is True
 
     def note_strategy(self, strategy: object) -> None:

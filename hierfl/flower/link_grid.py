@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from hierfl.flower import tallies
+from hierfl.flower.link.cluster_vote import BallotTally
+from hierfl.flower.link.voting_grid import VotingGrid
 from hierfl.flower.strategy_checks import (
     DEFAULT_WEIGHT_KEY,
     find_per_model_strategy,
     get_weight_key,
     has_differential_privacy,
 )
-from hierfl.link.cluster_vote import BallotTally
-from hierfl.link.voting_grid import VotingGrid
 
 
 class LinkGrid(VotingGrid):

@@ -12,8 +12,8 @@ from hierfl.errors import PayloadError
 from hierfl.flower.compression.flat.mod import ClientAppHandler, run_flat_mod
 from hierfl.flower.compression.node_end import NodeEnd
 from hierfl.flower.compression.payloads import LACKS_ARRAYS_REASON, is_compressed
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.wire import LACKS_MODEL_ERROR_CODE, ONEBIT_RECORD_KEY
-from hierfl.link.app_messages import is_train_message
 
 log = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ from flwr.serverapp.strategy import (
 )
 
 from hierfl.errors import ConfigError
+from hierfl.flower.link.vote_warnings import describe_bypassed_strategy
 from hierfl.link.flower_compat import OlderStrategy
-from hierfl.link.vote_warnings import describe_bypassed_strategy
 from hierfl.units import format_count
 
 DEFAULT_WEIGHT_KEY = "num-examples"

@@ -22,7 +22,7 @@ import numpy as np
 
 from hierfl.codecs.tensor_signs import TensorSignsCodec
 from hierfl.errors import PayloadError
-from hierfl.link.cluster_vote import TensorBallot
+from hierfl.flower.link.cluster_vote import TensorBallot
 from hierfl.numerics.buffers import Vector
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.rng import draw_random_bytes, make_keyed_generator

@@ -75,7 +75,7 @@ class BaseGrid(Grid, StepTransport):
     """
 
     wakes_on_reply = True
-    """`send_and_receive` returns as soon as the last reply is there; see `strategy_loop`."""
+    """`send_and_receive` returns as soon as the last reply is there, so nobody need poll."""
 
     def __init__(
         self, roster: ChildRoster, loop: GridLoop | None = None, inbox: CallInbox | None = None

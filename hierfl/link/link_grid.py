@@ -26,7 +26,6 @@ from hierfl.link.admission import REFUSAL_DELAY_S, AdmissionRefused, CallContext
 from hierfl.link.base_grid import BaseGrid, MessageBatch
 from hierfl.link.channel_options import MAX_CALL_BYTES, MAX_FRAME_BYTES
 from hierfl.link.enrolment import EnrolmentServer
-from hierfl.link.flower_patches import patch_strategy_start
 from hierfl.link.frames import FrameOutbox, WireFrame
 from hierfl.link.listener import CallServer, ListenerOptions, ParentListener
 from hierfl.link.loop import LinkLoop
@@ -120,6 +119,9 @@ class LinkGrid(BaseGrid, StreamHandler):
         Raises:
             LinkError: if the address cannot be bound now.
         """
+        # hierfl's own nodes call `start_listening`, and so never import this.
+        from hierfl.flower.link.flower_patches import patch_strategy_start
+
         patch_strategy_start()
         return self.start_listening(model=model, run=run, max_frame=max_frame, common=common)
 

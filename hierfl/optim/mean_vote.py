@@ -25,8 +25,8 @@ from torch.optim.optimizer import (
 )
 
 from hierfl.errors import RunFailed
+from hierfl.flower.link.vote_channel import VoteChannel, VotePlace, find_vote_channel
 from hierfl.learning.runtime.joint_copies import run_together
-from hierfl.link.vote_channel import VoteChannel, VotePlace, find_vote_channel
 from hierfl.optim import tensor_bits, voter
 from hierfl.optim.sign_sgd import SignSGD
 from hierfl.optim.tensor_bits import get_codec, view_as_real

@@ -1,4 +1,7 @@
-"""Finds out at a node whether `--vote` suits the app; `hierfl.link.vote_warnings` has the lines."""
+"""Finds out at a node whether `--vote` suits the app.
+
+The texts of the warnings are in `hierfl.flower.link.vote_warnings`.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,10 @@ from flwr.app import Context, Message, RecordDict
 
 from hierfl.flower.compression.arrays import NUMPY_STYPE, count_coordinates, list_arrays
 from hierfl.flower.compression.flat.mod import ClientAppHandler
+from hierfl.flower.link.vote_channel import VoteChannel, find_vote_channel
+from hierfl.flower.link.vote_warnings import VoteFinding
 from hierfl.learning.runtime.joint_copies import copy_to_host
 from hierfl.link import link_pb2 as pb
-from hierfl.link.vote_channel import VoteChannel, find_vote_channel
-from hierfl.link.vote_warnings import VoteFinding
 from hierfl.optim import step_watcher, voter
 from hierfl.optim.step_watcher import StepWatcher, WatchedParameter
 

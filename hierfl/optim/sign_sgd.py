@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer, ParamsT
 
+from hierfl.flower.link.vote_channel import VotePlace, find_vote_channel
 from hierfl.learning.runtime.joint_copies import copy_to_host, run_together
-from hierfl.link.vote_channel import VotePlace, find_vote_channel
 from hierfl.numerics.zero_signs import (
     MIN_NONZERO_MAGNITUDE,
     locate_zero_signs,

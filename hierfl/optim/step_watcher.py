@@ -24,11 +24,11 @@ from torch.optim.optimizer import (
 )
 
 from hierfl.flower.compression.arrays import NUMPY_STYPE, read_floats, read_shape_and_dtype
+from hierfl.flower.link.cluster_vote import MAX_NODE_WEIGHT
+from hierfl.flower.link.vote_channel import VoteChannel, find_vote_channel
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.strategy_checks import DEFAULT_WEIGHT_KEY
 from hierfl.learning.runtime.joint_copies import HOST, copy_to_host
-from hierfl.link.cluster_vote import MAX_NODE_WEIGHT
-from hierfl.link.vote_channel import VoteChannel, find_vote_channel
 from hierfl.optim import voter
 from hierfl.optim.tensor_bits import view_as_real
 

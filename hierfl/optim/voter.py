@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hierfl.errors import PayloadError, RunFailed
+from hierfl.flower.link.vote_channel import VoteChannel, VotePlace
 from hierfl.link import link_pb2 as pb
-from hierfl.link.vote_channel import VoteChannel, VotePlace
 from hierfl.numerics.layout import Layout
 from hierfl.optim.tensor_bits import are_finite, compute_checksum, view_as_real
 from hierfl.process.log_throttle import warn_once

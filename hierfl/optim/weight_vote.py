@@ -24,11 +24,11 @@ from torch import Tensor
 
 from hierfl.errors import PayloadError, RunFailed
 from hierfl.flower.compression.flat.mod import ClientAppHandler
+from hierfl.flower.link.vote_channel import VoteChannel, find_vote_channel
+from hierfl.flower.link.vote_warnings import VoteFinding
 from hierfl.flower.tallies import FINE_PASSES
 from hierfl.learning.runtime.joint_copies import HOST, request_copies, run_together
 from hierfl.link import link_pb2 as pb
-from hierfl.link.vote_channel import VoteChannel, find_vote_channel
-from hierfl.link.vote_warnings import VoteFinding
 from hierfl.numerics.layout import Layout
 from hierfl.optim import step_watcher, tensor_bits
 from hierfl.optim.step_watcher import StepWatcher, WatchedParameter

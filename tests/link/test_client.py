@@ -20,6 +20,7 @@ from hierfl.errors import (
     PeerRefused,
     RunFailed,
 )
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import flower_compat, frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import serve_clients
@@ -33,7 +34,6 @@ from hierfl.link.connector import ParentBusy, ParentConnector, RetryPolicy
 from hierfl.link.failover_client import FailoverClient
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
-from hierfl.link.voting_client import LinkClient
 from tests.link.raw import RawParent
 from tests.link.trees import LIMIT_S, Leaf, echo_app, echoing, say
 from tests.ports import reserve_address

@@ -12,6 +12,7 @@ import grpc.aio
 import pytest
 
 from hierfl.errors import LinkError, PeerRefused
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import connector, frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import serve_clients
@@ -20,7 +21,6 @@ from hierfl.link.frame_writer import FrameWriter, parse_bundle
 from hierfl.link.frames import CHUNK_BYTES, WireFrame
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
-from hierfl.link.voting_client import LinkClient
 from hierfl.tls.identity import NodeIdentity
 from tests.link.nodes import Federation
 from tests.link.trees import (

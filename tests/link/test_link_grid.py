@@ -13,9 +13,9 @@ from flwr.clientapp import ClientApp
 from grpc._cython.cygrpc import ExecuteBatchError
 
 from hierfl.errors import LinkError, RunFailed
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.stream_server import StreamServer
-from hierfl.link.voting_client import LinkClient
 from tests.link.raw import RawChild, hello
 from tests.link.trees import (
     LIMIT_S,

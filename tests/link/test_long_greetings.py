@@ -15,6 +15,7 @@ from flwr.clientapp import ClientApp
 from hierfl.config.digest import ConfigDigest
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.errors import PeerRefused
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import frames
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment import EnrolmentServer
@@ -22,7 +23,6 @@ from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.environment_query import query_environment
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
-from hierfl.link.voting_client import LinkClient
 from tests.link.raw import RawChild, hello
 from tests.link.trees import LIMIT_S
 

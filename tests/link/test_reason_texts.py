@@ -10,13 +10,13 @@ import pytest
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import ParentFailed, PeerRefused
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
-from hierfl.link.voting_client import LinkClient
 from tests.link.trees import LIMIT_S, echo_app, say
 
 MAX_FRAME = frames.compute_frame_limit(100)

@@ -10,8 +10,8 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import RunFailed
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.link_grid import LinkGrid
-from hierfl.link.voting_client import LinkClient
 from tests.link.raw import Wire
 from tests.link.trees import (
     LIMIT_S,

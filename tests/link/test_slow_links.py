@@ -13,6 +13,7 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import LinkError
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import pieces
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment import EnrolmentServer
@@ -22,7 +23,6 @@ from hierfl.link.listener import ParentListener
 from hierfl.link.paced_calls import call_paced
 from hierfl.link.pause import PauseServer, download_model_parts
 from hierfl.link.pieces import MARK, RECEIPT, MessagePacer
-from hierfl.link.voting_client import LinkClient
 from tests.link.raw import Wire
 from tests.link.trees import LIMIT_S, Leaf, until_missing
 

@@ -17,6 +17,7 @@ from flwr.serverapp import Grid
 
 import hierfl.deploy.flower.polling.grid as polling
 from hierfl.errors import PeerRefused
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import DEFAULT_RUN_ID, BaseGrid
 from hierfl.link.connections import ConnectionPool
@@ -35,7 +36,6 @@ from hierfl.link.loop import LinkLoop
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder, VoteHandler
 from hierfl.link.traffic import TrafficCount
-from hierfl.link.voting_client import LinkClient
 
 ensure_task_identity(DEFAULT_RUN_ID)
 

@@ -13,7 +13,7 @@ from tests.system.links import needs_links
 SCRIPT = """
 import os, subprocess, threading, time
 from hierfl.flower.scripts.open_grid import OpenGrid
-from hierfl.link.voting_client import LinkClient
+from hierfl.flower.link.voting_client import LinkClient
 from flwr.clientapp import ClientApp
 
 subprocess.run("ip link set lo up".split(), check=True)

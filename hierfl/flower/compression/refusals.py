@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from flwr.app import Message
 
 from hierfl.errors import ConfigError
-from hierfl.link.app_messages import CLIPPING_KEYS
+from hierfl.flower.link.app_messages import CLIPPING_KEYS
 
 
 def check_clipping(messages: Iterable[Message]) -> None:

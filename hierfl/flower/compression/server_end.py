@@ -27,8 +27,8 @@ from hierfl.flower.compression.request_history import ArrayRecipients, RequestHi
 from hierfl.flower.compression.rounds import TrainingRounds
 from hierfl.flower.compression.steps import is_small
 from hierfl.flower.compression.versions import SentArray, VersionStore
+from hierfl.flower.link.app_messages import SECURE_AGGREGATION_KEY, is_train_message
 from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_missing_model_reply
-from hierfl.link.app_messages import SECURE_AGGREGATION_KEY, is_train_message
 
 log = logging.getLogger(__name__)
 flower_log = logging.getLogger("flwr")  # the log that apps and scripts show

@@ -12,8 +12,8 @@ from flwr.serverapp import Grid
 from hierfl.flower.compression.formats import Compressor
 from hierfl.flower.compression.refusals import make_uncompressed_error
 from hierfl.flower.compression.server_end import EncodedRequest
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.wire import ONEBIT_RECORD_KEY, is_missing_model_reply
-from hierfl.link.app_messages import is_train_message
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from copy import copy
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from hierfl.flower.compression.payloads import compute_reply_limit, count_towards_limit
-from hierfl.link.app_messages import is_train_message
+from hierfl.flower.link.app_messages import is_train_message
 
 UNCHANGED_ARRAY_STYPE = "hierfl.unchanged"
 """The `stype` of an array without data, which stands for the request's array of the same name."""

@@ -19,9 +19,9 @@ from hierfl.flower.compression import payloads
 from hierfl.flower.compression.arrays import Floats, list_arrays, read_floats, read_shape_and_dtype
 from hierfl.flower.compression.payloads import Form
 from hierfl.flower.compression.uplink import RoundedUpdate, average_updates
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY, has_failed_status
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
-from hierfl.link.app_messages import is_train_message
 
 
 def describe_edge_work(averages: bool) -> str:

@@ -21,9 +21,9 @@ from hierfl.flower.edges import bundle
 from hierfl.flower.edges.edge_app import EdgeClientApp
 from hierfl.flower.edges.edge_strategy import make_edge_strategy
 from hierfl.flower.grid_wrapper import GridWrapper
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.strategy_checks import check_dp_sample_size
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
-from hierfl.link.app_messages import is_train_message
 from hierfl.process.log_throttle import warn_once
 
 log = logging.getLogger(__name__)

@@ -30,6 +30,8 @@ from hierfl.flower.edges.reply_checks import (
     find_damaged_replies,
     find_invalid_replies,
 )
+from hierfl.flower.link.app_messages import CLIPPING_KEYS, is_train_message
+from hierfl.flower.link.strategy_loop import show_strategy
 from hierfl.flower.mod import onebit
 from hierfl.flower.older_messages import (
     convert_from_results,
@@ -48,8 +50,6 @@ from hierfl.flower.strategy_checks import (
     unwrap_strategy,
 )
 from hierfl.flower.wire import get_error_reason
-from hierfl.link.app_messages import CLIPPING_KEYS, is_train_message
-from hierfl.link.strategy_loop import show_strategy
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from hierfl.flower.edges import bundle
 from hierfl.flower.edges.averaging import ReplyAverager, describe_edge_work
 from hierfl.flower.edges.reports import DeviceReports
 from hierfl.flower.grid_wrapper import GridWrapper
-from hierfl.link.app_messages import is_train_message
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.exchange import MessageExchange, PushedMessages, resolve_message_ids
 from hierfl.link.flower_compat import make_error_reply, set_message_id

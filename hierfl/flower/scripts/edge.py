@@ -27,6 +27,7 @@ from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.edge_strategy import copy_edge_strategy, make_edge_strategy
 from hierfl.flower.edges.reports import DeviceReporter
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.flower.scripts.edge_log import EdgeLog
 from hierfl.flower.scripts.endpoints import SERVER_PATIENCE_S, make_server_tls
 from hierfl.flower.scripts.measuring import PowerSettings, ScriptSensors, record_nodes
@@ -35,7 +36,6 @@ from hierfl.flower.scripts.waiting import hold_waiting_edges, wait_for_server_ru
 from hierfl.link import link_pb2 as pb
 from hierfl.link.connector import ParentConnector
 from hierfl.link.loop import LinkLoop
-from hierfl.link.voting_client import LinkClient
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json
 
 log = logging.getLogger(__name__)

@@ -18,11 +18,11 @@ from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import HierflError
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.flower.scripts.client_app import ScriptClientApp
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.client import serve_clients
 from hierfl.link.connections import ConnectionPool
-from hierfl.link.voting_client import LinkClient
 
 EXIT_TIMEOUT_S = 10.0
 """Seconds that a worker has to end after the run, and that it waits for a lost server."""

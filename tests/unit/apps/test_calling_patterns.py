@@ -20,9 +20,9 @@ from hierfl.flower import OneBit, onebit
 from hierfl.flower.compression.flat import compressor as compression
 from hierfl.flower.compression.flat.compressor import ModelCompressor
 from hierfl.flower.compression.grid import CompressedGrid
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.exchange import is_missing_reply
 from hierfl.link.link_grid import LinkGrid
-from hierfl.link.voting_client import LinkClient
 from tests.link.trees import LIMIT_S, Leaf
 from tests.polling_flower.polling_start import PollingGrid, make_polling_start, push_and_poll
 

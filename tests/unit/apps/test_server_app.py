@@ -25,7 +25,7 @@ from hierfl.cloud.views.state import RunState
 from hierfl.config import load_config, make_config
 from hierfl.errors import RunFailed, format_error
 from hierfl.flower import OneBit
-from hierfl.link.voting_client import LinkClient
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.runs.result_warnings import ResultWarnings
 
 DEEP = """

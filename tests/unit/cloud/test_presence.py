@@ -21,8 +21,8 @@ from hierfl.cloud.views.state import RunState
 from hierfl.config import load_config
 from hierfl.config.digest import compute_config_digest
 from hierfl.edge import main as edge_main
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.link_grid import LinkGrid
-from hierfl.link.voting_client import LinkClient
 from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
 from hierfl.runs.status import format_status, read_status

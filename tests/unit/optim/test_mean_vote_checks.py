@@ -11,8 +11,8 @@ from flwr.serverapp.strategy import FedMedian
 from torch import nn
 from torch.optim import SGD, Adam
 
+from hierfl.flower.link.vote_warnings import VoteFinding
 from hierfl.link import frames
-from hierfl.link.vote_warnings import VoteFinding
 from hierfl.optim.mean_vote import vote_with_all_optimizers
 from hierfl.optim.mean_vote_checks import MeanVoteChecker
 from tests.voting_nodes import fill_weights, make_net, open_model_cluster, run_steps

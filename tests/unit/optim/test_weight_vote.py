@@ -16,7 +16,7 @@ from torch import nn
 from torch.optim import SGD, Adam
 from torch.testing import assert_close
 
-from hierfl.link.vote_warnings import VoteFinding
+from hierfl.flower.link.vote_warnings import VoteFinding
 from hierfl.optim import vote
 from hierfl.optim.step_watcher import MAX_WATCHED_MODELS, report_all_steps
 from hierfl.optim.weight_vote import vote_on_weights

@@ -8,8 +8,8 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.errors import RunFailed
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.link_grid import LinkGrid
-from hierfl.link.voting_client import LinkClient
 from hierfl.membership.policy import get_min_children
 from hierfl.rounds.attendance import AttendancePolicy, await_first_children
 from tests.link.trees import LIMIT_S, Leaf, echo_app, say

@@ -8,8 +8,8 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.errors import RunAlreadyFinished
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.enrolment_client import EnrolmentClient
-from hierfl.link.voting_client import LinkClient
 from hierfl.rounds import between_runs
 from tests.link.trees import LIMIT_S, Leaf, echo_app
 from tests.ports import reserve_address

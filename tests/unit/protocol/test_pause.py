@@ -14,6 +14,7 @@ import pytest
 from hierfl.config import Config, load_config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.errors import ParentFailed, PeerRefused
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import run_waiter
 from hierfl.link.child_state import EMPTY_REPLY
 from hierfl.link.connector import CallCancelled, ParentConnector
@@ -23,7 +24,6 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
 from hierfl.link.options import make_child_options, make_idle_options
 from hierfl.link.run_waiter import wait_for_run, wait_for_run_end
-from hierfl.link.voting_client import LinkClient
 from hierfl.membership import idle, nat
 from hierfl.rounds.between_runs import hold_children_between_runs
 from hierfl.rounds.missed_model import fetch_parent_model

@@ -16,13 +16,13 @@ from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.config import load_config
 from hierfl.edge.voting import VotingRound
 from hierfl.errors import RunFailed
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.responder import RequestResponder
 from hierfl.link.roster import MAX_VIOLATIONS, ChildRoster, ExclusionLevel
-from hierfl.link.voting_client import LinkClient
 from hierfl.membership.pacing import RoundPaces
 from hierfl.numerics.layout import Layout
 from hierfl.protocol.messages import (

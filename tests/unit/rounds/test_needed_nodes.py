@@ -11,8 +11,8 @@ from hierfl.config import load_config
 from hierfl.config.digest import compute_config_digest
 from hierfl.config.hosts import list_process_roles
 from hierfl.errors import ConfigError, RunFailed
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.link_grid import LinkGrid
-from hierfl.link.voting_client import LinkClient
 from hierfl.membership.policy import can_run_without
 from hierfl.rounds.attendance import AttendancePolicy, await_first_children
 from hierfl.runs.participation import describe_unstarted_nodes

@@ -43,8 +43,8 @@ from hierfl.flower.compression.refusals import (
     check_clipping,
     make_missing_mod_error,
 )
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
-from hierfl.link.app_messages import is_train_message
 from hierfl.numerics.buffers import Vector
 from hierfl.numerics.rng import make_keyed_generator
 

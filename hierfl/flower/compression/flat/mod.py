@@ -32,8 +32,8 @@ from hierfl.flower.compression.flat.records import (
 )
 from hierfl.flower.compression.flat.snapshot import SnapshotCodec
 from hierfl.flower.compression.flat.tensors import ArrayRecordSchema
+from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.wire import LACKS_MODEL_ERROR_CODE, ONEBIT_RECORD_KEY
-from hierfl.link.app_messages import is_train_message
 from hierfl.numerics.buffers import Vector
 from hierfl.numerics.layout import Layout
 from hierfl.numerics.rng import make_keyed_generator

@@ -20,7 +20,7 @@ from hierfl.flower.compression.flat.mod import run_flat_mod
 from hierfl.flower.compression.formats import use_compressor_class
 from hierfl.flower.edges import bundle
 from hierfl.flower.edges.averaging import ReplyAverager
-from hierfl.link.app_messages import SECURE_AGGREGATION_KEY
+from hierfl.flower.link.app_messages import SECURE_AGGREGATION_KEY
 from hierfl.link.flower_compat import count_payload_bytes
 from tests.unit.flower.compression.federation import Federation, draw, rms
 

@@ -8,9 +8,9 @@ import pytest
 from flwr.clientapp import ClientApp
 
 from hierfl.errors import LinkError, ParentFailed, ParentUnreachable, RunFailed
+from hierfl.flower.link.voting_client import LinkClient
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.flower.scripts.waiting import hold_waiting_edges, wait_for_server_run
-from hierfl.link.voting_client import LinkClient
 from tests.ports import reserve_address
 from tests.system.harness import LIMIT_S, wait_until
 

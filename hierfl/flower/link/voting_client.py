@@ -10,17 +10,21 @@ from functools import partial
 from flwr.app import Message
 
 from hierfl.errors import RunFailed
+from hierfl.flower.link.app_messages import (
+    STRATEGY_PRIVACY,
+    find_privacy_mechanism,
+    is_train_message,
+)
+from hierfl.flower.link.flower_patches import patch_local_dp_mods
+from hierfl.flower.link.vote_channel import VoteChannel, VoteInterrupted, raise_if_vote_failed
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
-from hierfl.link.app_messages import STRATEGY_PRIVACY, find_privacy_mechanism, is_train_message
 from hierfl.link.client import PlainLinkClient
 from hierfl.link.connections import ChildStream
-from hierfl.link.flower_patches import patch_local_dp_mods
 from hierfl.link.frames import WireFrame
 from hierfl.link.loop import CallInbox
 from hierfl.link.message_session import MessageSession
 from hierfl.link.responder import RequestResponder
-from hierfl.link.vote_channel import VoteChannel, VoteInterrupted, raise_if_vote_failed
 from hierfl.units import join_names
 
 log = logging.getLogger("hierfl.link.client")  # users filter a client's log by this name

@@ -5,7 +5,7 @@ until the parent has a ballot of each node. A node's first ballot is empty, and 
 so that nothing of its data leaves it before the parent has agreed.
 
 This module has no I/O and no clock, and does not read the ballots: a `BallotTally` does.
-`hierfl.link.vote_exchange` connects it to the streams.
+`hierfl.flower.link.vote_exchange` connects it to the streams.
 """
 
 from __future__ import annotations

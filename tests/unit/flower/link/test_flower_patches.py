@@ -5,7 +5,7 @@ from inspect import unwrap
 import pytest
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from hierfl.link.flower_patches import intercept_strategy_start
+from hierfl.flower.link.flower_patches import intercept_strategy_start
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.memory_grid import MemoryGrid
 

@@ -8,15 +8,15 @@ from functools import cached_property
 
 from flwr.app import Message
 
+from hierfl.flower.link.app_messages import find_server_round, is_train_message
+from hierfl.flower.link.cluster_vote import BallotTally
+from hierfl.flower.link.vote_channel import get_own_channel
+from hierfl.flower.link.vote_exchange import VoteExchange
 from hierfl.link import link_pb2 as pb
-from hierfl.link.app_messages import find_server_round, is_train_message
 from hierfl.link.base_grid import MessageBatch
-from hierfl.link.cluster_vote import BallotTally
 from hierfl.link.frames import FrameOutbox, WireFrame
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRecord, ExclusionLevel
-from hierfl.link.vote_channel import get_own_channel
-from hierfl.link.vote_exchange import VoteExchange
 
 
 class VotingGrid(LinkGrid):

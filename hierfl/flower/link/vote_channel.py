@@ -17,10 +17,10 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple, NoReturn
 
 from hierfl.errors import LinkError, RunFailed, sanitize_peer_message
+from hierfl.flower.link.vote_warnings import VoteFinding
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.loop import SIGNAL_POLL_S
-from hierfl.link.vote_warnings import VoteFinding
 from hierfl.process.log_throttle import warn_once
 
 log = logging.getLogger(__name__)

@@ -23,19 +23,19 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from hierfl.errors import LinkError, PayloadError, format_for_peer, sanitize_peer_message
-from hierfl.link import frames
-from hierfl.link import link_pb2 as pb
-from hierfl.link.channel_options import MAX_FRAME_BYTES
-from hierfl.link.cluster_vote import ClosedStep, ClusterVote, TallyFactory
-from hierfl.link.roster import ChildRecord, ChildRoster
-from hierfl.link.traffic import TrafficDirection, TrafficLedger
-from hierfl.link.vote_counts import VoteCounts, VoteLedger
-from hierfl.link.vote_warnings import (
+from hierfl.flower.link.cluster_vote import ClosedStep, ClusterVote, TallyFactory
+from hierfl.flower.link.vote_warnings import (
     LONE_VOTE_REASON,
     VoteFinding,
     describe_bypassed_strategy,
     judge_gradient_votes,
 )
+from hierfl.link import frames
+from hierfl.link import link_pb2 as pb
+from hierfl.link.channel_options import MAX_FRAME_BYTES
+from hierfl.link.roster import ChildRecord, ChildRoster
+from hierfl.link.traffic import TrafficDirection, TrafficLedger
+from hierfl.link.vote_counts import VoteCounts, VoteLedger
 from hierfl.membership.states import MemberStanding
 from hierfl.process.log_throttle import warn_once
 from hierfl.units import format_latency, join_names

@@ -17,13 +17,14 @@ from flwr.common import FitIns, ndarrays_to_parameters
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 
 from hierfl import LinkClient
+from hierfl.flower.link import cluster_vote, vote_exchange
+from hierfl.flower.link.vote_channel import VoteInterrupted
 from hierfl.flower.tallies import make_tally
-from hierfl.link import cluster_vote, frames, link_grid, vote_exchange
+from hierfl.link import frames, link_grid
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import serve_clients
 from hierfl.link.flower_compat import older_records
 from hierfl.link.roster import ChildRoster
-from hierfl.link.vote_channel import VoteInterrupted
 from hierfl.optim import SignSGD, vote
 from tests.link.raw import RawChild, hello
 from tests.voting_nodes import LIMIT_S, make_net, open_cluster, run_steps

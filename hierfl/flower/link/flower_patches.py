@@ -26,9 +26,9 @@ from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
+from hierfl.flower.link.strategy_loop import make_waiting_start
+from hierfl.flower.link.vote_channel import get_own_channel
 from hierfl.link.flower_compat import list_local_dp_mods, older_server
-from hierfl.link.strategy_loop import make_waiting_start
-from hierfl.link.vote_channel import get_own_channel
 
 MethodWrapper = Callable[..., Any]
 """Is called instead of a method, with the bound method, the instance and the arguments."""
