@@ -9,8 +9,8 @@ SCRIPTS := $(if $(filter Windows_NT,$(OS)),Scripts,bin)
 BIN := .venv/$(SCRIPTS)
 STAMP := .venv/installed
 FAST := tests/unit/cli tests/unit/codecs tests/unit/config tests/unit/numerics tests/unit/optim \
-	tests/unit/planning tests/unit/preflight tests/unit/protocol tests/unit/test_doctests.py \
-	tests/link/test_golden.py
+	tests/unit/planning tests/unit/preflight tests/unit/protocol tests/unit/shipping \
+	tests/unit/test_doctests.py tests/link/test_golden.py
 PRODUCT := hierfl clients cloud deploy edge examples
 # The short benchmarks; benchmarks/README.md describes the others.
 BENCHMARKS := step vote demo engine

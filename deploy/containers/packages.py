@@ -15,7 +15,6 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from hierfl.config.requirements import parse_requirements
 from hierfl.deploy.resolver import (
     CONFLICT_REMEDY,
     PackageResolver,
@@ -25,6 +24,7 @@ from hierfl.deploy.resolver import (
 )
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.package_paths import SOURCE_DIR
+from hierfl.shipping.requirements import parse_requirements
 
 IMAGE_EXTRAS = frozenset({"digits"})
 """The extras that deploy/Dockerfile installs."""

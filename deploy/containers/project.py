@@ -14,7 +14,6 @@ from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.boards import list_gateways
 from hierfl.config.hosts import list_process_nodes, list_process_roles
 from hierfl.config.reach import EdgeReach
-from hierfl.config.requirements import TopologyRequirements, find_requirements
 from hierfl.deploy.containers.app_data import AppDataMounts
 from hierfl.deploy.containers.mounts import format_mount_source, format_topology_path
 from hierfl.deploy.containers.own_settings import select_container_settings
@@ -23,6 +22,7 @@ from hierfl.deploy.containers.user_files import MountedUserFiles
 from hierfl.learning.models.network_files import find_local_network
 from hierfl.learning.runtime.dataset_sources import DATASET_SOURCES
 from hierfl.process.container_advice import is_in_container
+from hierfl.shipping.requirements import TopologyRequirements, find_requirements
 
 MAX_LATER_CONTAINERS = 10
 """How many of the nodes that `least` leaves out get a service; `devices: any` has 100 names."""

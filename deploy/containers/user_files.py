@@ -11,14 +11,14 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from hierfl.config import Config
-from hierfl.config.data_files import list_data_files
-from hierfl.config.data_owners import locate_node_data
-from hierfl.config.exported_files import list_node_patterns
-from hierfl.config.file_notice import describe_withheld_files
-from hierfl.config.file_routes import FileReason
-from hierfl.config.file_rules import FileRules
-from hierfl.config.project_files import list_code_files
 from hierfl.errors import ConfigError
+from hierfl.shipping.data_files import list_data_files
+from hierfl.shipping.data_owners import locate_node_data
+from hierfl.shipping.exported_files import list_node_patterns
+from hierfl.shipping.file_notice import describe_withheld_files
+from hierfl.shipping.file_routes import FileReason
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.project_files import list_code_files
 from hierfl.units import join_names
 
 MAX_SINGLE_FILES = 100

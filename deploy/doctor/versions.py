@@ -10,7 +10,6 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
 from hierfl.config import Config
-from hierfl.config.requirements import list_extra_rules
 from hierfl.deploy.doctor.finding import (
     DoctorFinding,
     make_failure,
@@ -18,6 +17,7 @@ from hierfl.deploy.doctor.finding import (
     make_warning,
 )
 from hierfl.errors import format_pip_command
+from hierfl.shipping.requirements import list_extra_rules
 
 ALWAYS_SHOWN_PACKAGES = ("hierfl", "flwr", "grpcio", "torch", "numpy")
 """The packages whose versions are always shown."""

@@ -28,8 +28,6 @@ from flwr.serverapp import Grid, ServerApp
 
 from hierfl.apps.app import iter_app_modules, load_app_component
 from hierfl.config import CLOUD
-from hierfl.config.file_rules import FileRules
-from hierfl.config.project_files import list_code_files
 from hierfl.deploy.flower.app import CLIENT_APP_ERROR_CODE, print_expected_errors
 from hierfl.deploy.flower.invitation import FlowerNode
 from hierfl.deploy.flower.node_dispatcher import wait_for_nodes
@@ -72,6 +70,8 @@ from hierfl.link.flower_compat import (
     message_to_bytes,
 )
 from hierfl.link.responder import RequestResponder
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.project_files import list_code_files
 
 STATE_RECORD_KEY = "hierfl.edge_tier"
 """The key in an edge's `context.state` of the token that identifies its relay socket."""

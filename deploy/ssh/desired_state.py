@@ -15,7 +15,6 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.node_config import drop_foreign_settings
 from hierfl.config.paths import find_model_description, make_path_relative
-from hierfl.config.requirements import TopologyRequirements, needs_torch
 from hierfl.config.secrets import drop_cloud_secrets, has_secrets
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.package import InstallPackage
@@ -27,6 +26,7 @@ from hierfl.deploy.ssh.units import (
     list_host_units,
     render_unit_file,
 )
+from hierfl.shipping.requirements import TopologyRequirements, needs_torch
 from hierfl.tls.identity import CA_FILE_STEM
 from hierfl.tls.policy import find_revocation_file_in, load_identity
 from hierfl.tls.revocation import REVOCATION_FILE_NAME

@@ -15,7 +15,6 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.boards import list_boards, list_gateways
 from hierfl.config.reach import EdgeReach
-from hierfl.config.requirements import find_requirements, format_hierfl_requirement
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.deployment import UNKNOWN_ARGUMENTS, Deployment
 from hierfl.deploy.ssh.desired_state import DesiredHostState, EncoderFiles, TopologyFileCache
@@ -43,6 +42,7 @@ from hierfl.deploy.ssh.versions import HostVersions
 from hierfl.errors import ConfigError
 from hierfl.learning.models.network_files import plan_network_copy
 from hierfl.quoting import escape_unprintable
+from hierfl.shipping.requirements import find_requirements, format_hierfl_requirement
 from hierfl.tls.policy import load_revocation_list, refuse_plain_text_exposure
 from hierfl.units import format_bytes, format_count
 

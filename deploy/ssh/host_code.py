@@ -12,16 +12,16 @@ from itertools import islice
 from pathlib import Path, PurePosixPath
 
 from hierfl.config import CLOUD, Config
-from hierfl.config.code_bundle import is_code
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.exported_files import list_node_patterns
-from hierfl.config.file_routes import FileReason, FileRoute
 from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.project_files import list_project_files
 from hierfl.config.user_modules import iter_module_references
 from hierfl.deploy.ssh.desired_state import locate_data_root
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost
 from hierfl.deploy.ssh.units import list_host_nodes, locate_cloud_data
+from hierfl.shipping.code_bundle import is_code
+from hierfl.shipping.exported_files import list_node_patterns
+from hierfl.shipping.file_routes import FileReason, FileRoute
+from hierfl.shipping.project_files import list_project_files
 from hierfl.units import join_names
 
 _NOTE_PATTERN = re.compile(r"/(\.|readme)", re.IGNORECASE)

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
-from hierfl.config.requirements import format_hierfl_requirement
 from hierfl.deploy.ssh.desired_state import iter_folder_entries, pack_tar_archive
 from hierfl.deploy.ssh.inventory import HostPaths
 from hierfl.deploy.ssh.package import InstallPackage
@@ -19,6 +18,7 @@ from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.deploy.ssh.ssh import HostUnreachable, LineSplitter, RemoteShell, make_script_error
 from hierfl.errors import RunFailed
 from hierfl.process.manager import LOG_TAIL_LINES
+from hierfl.shipping.requirements import format_hierfl_requirement
 from hierfl.units import format_count, format_duration
 
 PROGRESS_INTERVAL_S = 10.0

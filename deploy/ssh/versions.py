@@ -17,7 +17,6 @@ from pathlib import Path
 from packaging.markers import Marker
 from packaging.utils import canonicalize_name
 
-from hierfl.config.requirements import format_hierfl_requirement, parse_requirements
 from hierfl.deploy.resolver import (
     CONFLICT_REMEDY,
     PackageResolver,
@@ -27,6 +26,7 @@ from hierfl.deploy.resolver import (
 )
 from hierfl.errors import ConfigError
 from hierfl.process.replace_file import replace_file
+from hierfl.shipping.requirements import format_hierfl_requirement, parse_requirements
 
 ARCHITECTURES = ("x86_64", "aarch64")
 PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")

@@ -23,7 +23,6 @@ from hierfl.config import Config, Tree
 from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.requirements import parse_requirements
 from hierfl.config.sections import App
 from hierfl.config.user_modules import fingerprint_modules
 from hierfl.errors import ConfigError, format_pip_command
@@ -35,6 +34,7 @@ from hierfl.link.flower_compat import (
 )
 from hierfl.loader import import_object
 from hierfl.redaction import hide_value_secrets
+from hierfl.shipping.requirements import parse_requirements
 from hierfl.units import format_count
 
 AppConfigValue = bool | float | int | str

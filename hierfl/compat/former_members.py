@@ -57,7 +57,7 @@ hierfl.codecs.topk:TopK _positions=_decode_positions
 hierfl.codecs.topksign:TopKSign _tensors_of=_find_tensor_indices
 hierfl.config.digest:ConfigDigest differing=find_differing_keys
 hierfl.config.environment:EnvironmentFingerprint difference=describe_difference of_model=with_model_options other_packages=describe_package_differences
-hierfl.config.code_bundle:UserCodeBundle files=read_files
+hierfl.shipping.code_bundle:UserCodeBundle files=read_files
 hierfl.deploy.doctor.finding:DoctorFinding grade=severity line=format_line what=subject
 hierfl.deploy.flower.commands:SuperLinkSpec command=build_command connection=build_connection_entry public_keys=list_public_keys
 hierfl.deploy.flower.commands:SuperNodeSpec command=build_command

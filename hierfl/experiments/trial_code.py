@@ -12,11 +12,6 @@ from pathlib import Path
 
 from hierfl.code_copy import CODE_COPY_VARIABLE, freeze_user_code
 from hierfl.config import Config
-from hierfl.config.code_bundle import SETTINGS_SUFFIXES
-from hierfl.config.file_routes import FileReason
-from hierfl.config.file_rules import FileRules
-from hierfl.config.folder_entry import FolderEntry
-from hierfl.config.project_files import list_code_files, list_project_files
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.process import slurm
@@ -29,6 +24,11 @@ from hierfl.runs.code_record import (
     read_code_record,
 )
 from hierfl.runs.folder import report_write_errors
+from hierfl.shipping.code_bundle import SETTINGS_SUFFIXES
+from hierfl.shipping.file_routes import FileReason
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.folder_entry import FolderEntry
+from hierfl.shipping.project_files import list_code_files, list_project_files
 
 
 @contextmanager

@@ -10,16 +10,16 @@ from contextlib import suppress
 from pathlib import Path
 
 from hierfl.config import CLOUD, Config
-from hierfl.config.code_bundle import UserCodeBundle
-from hierfl.config.data_files import list_data_files
-from hierfl.config.data_owners import locate_node_data
-from hierfl.config.file_notice import describe_reasons
-from hierfl.config.file_routes import FileReason, FileRoute
-from hierfl.config.file_rules import FileRules
-from hierfl.config.folder_entry import FolderEntry
-from hierfl.config.project_files import list_code_files, list_project_files
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.errors import ConfigError
+from hierfl.shipping.code_bundle import UserCodeBundle
+from hierfl.shipping.data_files import list_data_files
+from hierfl.shipping.data_owners import locate_node_data
+from hierfl.shipping.file_notice import describe_reasons
+from hierfl.shipping.file_routes import FileReason, FileRoute
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.folder_entry import FolderEntry
+from hierfl.shipping.project_files import list_code_files, list_project_files
 
 _FOOTNOTE = """
 Each node also gets its own settings and key. Containers mount their nodes' data. A host gets them

@@ -12,10 +12,7 @@ from pathlib import Path
 
 from hierfl.code_copy import read_user_file
 from hierfl.config import Config
-from hierfl.config.code_bundle import SETTINGS_SUFFIXES
 from hierfl.config.digest import HASH_HEX_DIGITS
-from hierfl.config.file_rules import FileRules
-from hierfl.config.project_files import list_code_files
 from hierfl.config.user_modules import (
     find_import_root,
     fingerprint_modules,
@@ -25,6 +22,9 @@ from hierfl.config.user_modules import (
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import replace_file
+from hierfl.shipping.code_bundle import SETTINGS_SUFFIXES
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.project_files import list_code_files
 
 MAX_NAMED_FILES = 3
 

@@ -19,7 +19,6 @@ from typing import Any
 from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
 from hierfl.config.formats import make_change_marks, make_model_header, may_have_own_loader
-from hierfl.config.project_files import list_project_files
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
@@ -34,6 +33,7 @@ from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
 from hierfl.runs.earlier_results import find_unused_path, has_results, link_or_copy
 from hierfl.runs.kept_models import keep_model, retire_settled_models, trace_model_folder
 from hierfl.runs.stored_model import STORED_CONFIG_KEYS, parse_model_json
+from hierfl.shipping.project_files import list_project_files
 
 log = logging.getLogger(__name__)
 

@@ -19,14 +19,14 @@ from hierfl.cloud.flower_strategy.state import StrategyState
 from hierfl.cloud.views.base import Waiting
 from hierfl.config import load_config
 from hierfl.config.digest import compute_config_digest, hash_run_values
-from hierfl.config.project_files import list_project_files
-from hierfl.config.requirements import needs_torch
 from hierfl.config.user_modules import fingerprint_user_code
 from hierfl.deploy.flower.settings import build_topology
 from hierfl.errors import ConfigError
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.planning.plan import resolve_config
 from hierfl.runs.folder import change_run_config
+from hierfl.shipping.project_files import list_project_files
+from hierfl.shipping.requirements import needs_torch
 from tests.federation import strategy_project as project
 
 OWN = f"{project.__name__}:"

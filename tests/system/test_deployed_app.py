@@ -17,9 +17,9 @@ import torch
 import yaml
 
 from hierfl.config import load_config
-from hierfl.config.project_files import list_project_files
 from hierfl.deploy.resolver import format_pins
 from hierfl.deploy.ssh.package import prepare_install_package
+from hierfl.shipping.project_files import list_project_files
 from tests.system import machines
 from tests.system.containers import COMPOSE_IN_IMAGE, DOCKER, ROOT, with_engines
 from tests.system.harness import ENVIRONMENT, metrics, summary

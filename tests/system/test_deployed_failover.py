@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from hierfl.config.project_files import list_project_files
 from hierfl.deploy.ssh import units
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.inventory import HostPaths
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.planning.plan import resolve_config
+from hierfl.shipping.project_files import list_project_files
 from tests.system.failover_site import WAIT_S, open_site
 from tests.system.harness import ENVIRONMENT, metrics, summary
 

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import load_config
-from hierfl.config.project_files import list_project_files
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
 from hierfl.deploy.ssh.units import UNIT_ROLES, render_unit_file
 from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
+from hierfl.shipping.project_files import list_project_files
 from tests.system.harness import ENVIRONMENT, LIMIT_S, hierfl, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.cold_start]

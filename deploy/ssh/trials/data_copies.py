@@ -14,7 +14,6 @@ from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 
 from hierfl.config import Config
-from hierfl.config.file_rules import FileRules
 from hierfl.deploy.ssh.desired_state import FOLDER_HASH, locate_data_root
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.trials.data_snapshot import DataEntry, record_data_entry
@@ -29,6 +28,7 @@ from hierfl.deploy.ssh.trials.layout import FOLDER_SUFFIX
 from hierfl.deploy.ssh.trials.machine import TrialMachine
 from hierfl.deploy.ssh.units import list_host_units
 from hierfl.learning.runtime import dataset_sources
+from hierfl.shipping.file_rules import FileRules
 from hierfl.units import format_bytes, format_count
 
 ARCHIVE_BYTES = 16 << 20

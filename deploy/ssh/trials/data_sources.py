@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import NoReturn
 
 from hierfl.config import CLOUD, Config
-from hierfl.config.data_files import list_data_files
-from hierfl.config.file_routes import FileReason
-from hierfl.config.file_rules import FileRules
 from hierfl.config.node_config import AppNodeConfigs
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
+from hierfl.shipping.data_files import list_data_files
+from hierfl.shipping.file_routes import FileReason
+from hierfl.shipping.file_rules import FileRules
 from hierfl.units import join_names
 
 APP_DATA_FOLDER = "data"

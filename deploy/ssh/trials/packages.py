@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from hierfl.config import Config
-from hierfl.config.requirements import find_requirements, needs_torch
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import HostInventory
@@ -14,6 +13,7 @@ from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.trials.layout import FOLDER_SUFFIX
 from hierfl.deploy.ssh.trials.machine import MachineFacts
 from hierfl.deploy.ssh.units import list_host_units
+from hierfl.shipping.requirements import find_requirements, needs_torch
 
 
 class TrialPackages:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from hierfl.config import Config
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.project_files import list_project_files
+from hierfl.shipping.project_files import list_project_files
 
 
 def list_app_sources(config: Config, folder: Path) -> list[Path]:

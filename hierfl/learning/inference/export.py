@@ -16,7 +16,6 @@ import torch
 from torch import nn
 
 from hierfl.config import Config
-from hierfl.config.exported_files import choose_exported_files
 from hierfl.config.paths import COMMON_MODEL_FOLDER
 from hierfl.errors import ConfigError, HierflError, format_pip_command
 from hierfl.file_names import RunFiles
@@ -54,6 +53,7 @@ from hierfl.runs.model_folder import (
 from hierfl.runs.privacy_records import PrivacyRecords, read_model_records, serialize_records
 from hierfl.runs.results import read_summary
 from hierfl.runs.stored_model import STORED_CONFIG_KEYS
+from hierfl.shipping.exported_files import choose_exported_files
 
 log = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from hierfl.config.code_bundle import SAFE_PATH_PATTERN
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.learning.runtime.dataset_sources import find_writable_cache, get_cache_folder
 from hierfl.loader import get_search_folders
+from hierfl.shipping.code_bundle import SAFE_PATH_PATTERN
 
 log = logging.getLogger(__name__)
 

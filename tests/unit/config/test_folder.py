@@ -14,11 +14,11 @@ from hierfl import loader
 from hierfl.api.topology import Topology
 from hierfl.config import load_config
 from hierfl.config.paths import make_path_relative
-from hierfl.config.project_files import list_project_files
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.planning.plan import resolve_config
+from hierfl.shipping.project_files import list_project_files
 from tests.unit.conftest import Result
 
 TEXT = """

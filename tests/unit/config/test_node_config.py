@@ -6,9 +6,9 @@ import pytest
 
 from hierfl.config import load_config, read_config
 from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.project_files import list_project_files
 from hierfl.deploy.flower import up
 from hierfl.errors import ConfigError
+from hierfl.shipping.project_files import list_project_files
 
 TREE = "edges: [{name: east, devices: [a, a.b]}, {name: west, devices: [c]}]\n"
 

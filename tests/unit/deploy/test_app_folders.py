@@ -10,12 +10,12 @@ import pytest
 import yaml
 
 from hierfl.config import load_config
-from hierfl.config.project_files import list_project_files
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.shipping.project_files import list_project_files
 
 APP = Path(__file__).parents[3] / "examples/deployed-app/app"
 TOPOLOGY = Path("tree.yaml")

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import make_config
-from hierfl.config.project_files import list_project_files
 from hierfl.deploy.containers import packages
 from hierfl.deploy.ssh import package, versions
 from hierfl.deploy.ssh.apply import apply_desired_state
@@ -18,6 +17,7 @@ from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.package import prepare_install_package
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError, RunFailed
+from hierfl.shipping.project_files import list_project_files
 from tests.local_host import CONFIG
 from tests.system import flower_apps
 

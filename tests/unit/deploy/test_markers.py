@@ -21,14 +21,14 @@ from flwr.cli.build import build_fab_from_disk
 
 from hierfl import __version__
 from hierfl.config import load_config
-from hierfl.config.exported_files import list_node_patterns
-from hierfl.config.project_files import list_project_files
 from hierfl.deploy.containers.own_settings import distribute_settings
 from hierfl.deploy.flower import edge_tier
 from hierfl.deploy.flower.invitation import FlowerNode
 from hierfl.deploy.flower.tier_settings import EdgeTierSettings
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.edge.joining import make_free_names
+from hierfl.shipping.exported_files import list_node_patterns
+from hierfl.shipping.project_files import list_project_files
 from tests.marked_projects import (
     LAYOUTS,
     MODULE_LAYOUTS,

@@ -13,7 +13,6 @@ import pytest
 
 from hierfl.code_copy import freeze_user_code
 from hierfl.config import load_config
-from hierfl.config.project_files import list_project_files
 from hierfl.experiments.code_versions import exclude_other_code
 from hierfl.experiments.table import ExperimentTable, build_sweep_table
 from hierfl.experiments.trial_code import share_code_copy, warn_of_saved_files
@@ -22,6 +21,7 @@ from hierfl.loader import import_object
 from hierfl.process.manager import ProcessManager
 from hierfl.runs.code_record import describe_code_change, hash_user_sources, record_code
 from hierfl.runs.folder import claim_run_folder
+from hierfl.shipping.project_files import list_project_files
 from tests.unit.run_folders import write_run
 
 NETWORK = """

@@ -19,12 +19,12 @@ import xlsxwriter
 
 from hierfl.config import load_config
 from hierfl.config.data_section import Csv
-from hierfl.config.requirements import list_extra_rules
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.base import ReadRequest
 from hierfl.learning.data.readers.csv_table import CsvReader
 from hierfl.learning.data.samples import as_samples
 from hierfl.learning.inference.table_input import TableInput
+from hierfl.shipping.requirements import list_extra_rules
 from hierfl.tables.columns import TableColumns
 
 START = datetime(2026, 1, 5)

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import load_config
-from hierfl.config.file_rules import FileRules
 from hierfl.deploy.ssh.trials import data_copies
 from hierfl.deploy.ssh.trials.data_sources import list_copied_paths, select_data_sources
 from hierfl.errors import ConfigError
 from hierfl.learning.runtime import dataset_sources
+from hierfl.shipping.file_rules import FileRules
 from tests.unit.deploy.ssh.trial_host import HOSTS, SWEEP, needs_root
 
 pytestmark = pytest.mark.usefixtures("lab")

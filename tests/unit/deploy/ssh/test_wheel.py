@@ -11,12 +11,12 @@ import pytest
 from packaging.requirements import Requirement
 
 from hierfl.config import make_config
-from hierfl.config.requirements import needs_torch
 from hierfl.deploy.ssh import apply
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.package import build_running_wheel, list_package_files
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.package_paths import SOURCE_DIR
+from hierfl.shipping.requirements import needs_torch
 from tests.local_host import CONFIG
 
 

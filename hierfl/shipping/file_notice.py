@@ -12,8 +12,8 @@ from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
-from hierfl.config.file_routes import CERTAIN_REASONS, FileReason
 from hierfl.quoting import escape_unprintable
+from hierfl.shipping.file_routes import CERTAIN_REASONS, FileReason
 from hierfl.units import format_bytes
 
 MAX_FILES_OF_KIND = 10

@@ -18,16 +18,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hierfl.code_copy import compute_once
-from hierfl.config import private_files
-from hierfl.config.code_bundle import SAFE_PATH_PATTERN, is_code
-from hierfl.config.data_owners import DataOwners, find_data_owners, find_innermost
-from hierfl.config.file_patterns import FilePatterns
-from hierfl.config.file_routes import FileReason, FileRoute
-from hierfl.config.folder_entry import FolderEntry
-from hierfl.config.project_dependencies import read_pyproject
 from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
 from hierfl.config.user_modules import find_module_source, locate_user_modules
+from hierfl.shipping import private_files
+from hierfl.shipping.code_bundle import SAFE_PATH_PATTERN, is_code
+from hierfl.shipping.data_owners import DataOwners, find_data_owners, find_innermost
+from hierfl.shipping.file_patterns import FilePatterns
+from hierfl.shipping.file_routes import FileReason, FileRoute
+from hierfl.shipping.folder_entry import FolderEntry
+from hierfl.shipping.project_dependencies import read_pyproject
 
 _HIDDEN_SECRET_PATTERN = re.compile(
     r"\.(env(\..*|rc)?|git(-credentials)?|ssh|gnupg|aws|azure|kube|docker|pgpass|(net|npm|pypi)rc"

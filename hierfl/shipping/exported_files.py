@@ -11,18 +11,18 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
-from hierfl.config.code_bundle import UserCodeBundle
-from hierfl.config.data_owners import has_only_public_data, list_fitting_paths
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.file_patterns import escape_pattern
-from hierfl.config.file_routes import QUIET_REASONS, FileReason, FileRoute
-from hierfl.config.file_rules import FileRules
-from hierfl.config.project_files import list_code_files, list_project_files
 from hierfl.config.read import read_config
 from hierfl.config.schema import Config
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
+from hierfl.shipping.code_bundle import UserCodeBundle
+from hierfl.shipping.data_owners import has_only_public_data, list_fitting_paths
+from hierfl.shipping.file_patterns import escape_pattern
+from hierfl.shipping.file_routes import QUIET_REASONS, FileReason, FileRoute
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.project_files import list_code_files, list_project_files
 
 MAX_SINGLE_PATTERNS = 100
 """More files are named by their folders, since the patterns must fit into a command line."""

@@ -9,11 +9,11 @@ from typing import Any
 
 import yaml
 
-from hierfl.config.file_routes import FileReason
 from hierfl.config.nodes import Edge
 from hierfl.config.schema import Config
 from hierfl.file_names import RunFiles
 from hierfl.redaction import hide_value_secrets
+from hierfl.shipping.file_routes import FileReason
 
 _HEAD_BYTES = 1 << 16
 """How much of a file is searched for a key, or for the keys of a topology."""

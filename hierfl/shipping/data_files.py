@@ -7,9 +7,9 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hierfl.config.file_routes import FileReason
-from hierfl.config.file_rules import FileRules
-from hierfl.config.folder_entry import FolderEntry
+from hierfl.shipping.file_routes import FileReason
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.folder_entry import FolderEntry
 
 
 @dataclass(frozen=True)

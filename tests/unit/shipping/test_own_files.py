@@ -13,8 +13,6 @@ import pytest
 import yaml
 
 from hierfl.config import Config, load_config
-from hierfl.config.code_bundle import MAX_CODE_BYTES
-from hierfl.config.project_files import list_project_files
 from hierfl.config.read import read_config
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.desired_state import DesiredHostState
@@ -24,6 +22,8 @@ from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import SystemdUnit, render_unit_file
 from hierfl.errors import ConfigError
+from hierfl.shipping.code_bundle import MAX_CODE_BYTES
+from hierfl.shipping.project_files import list_project_files
 from tests.system.flower_apps import EMPTY, write_app
 
 EDGES = "edges=[{name: e, devices: [d, f]}]"

@@ -11,11 +11,11 @@ from typing import Any
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from hierfl.config.code_bundle import read_project_file
 from hierfl.config.user_modules import (
     iter_imported_modules,
 )
 from hierfl.errors import ConfigError
+from hierfl.shipping.code_bundle import read_project_file
 
 _HIERFL_REQUIREMENT_PATTERN = re.compile(
     r"\s*hierfl(?![\w.-])\s*(\[(?P<extras>[^]]*)\])?", re.IGNORECASE

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from hierfl.config.code_bundle import UserCodeBundle
-from hierfl.config.project_files import list_project_files
 from hierfl.config.schema import Config
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.config.sections import MetricExporters
 from hierfl.config.user_modules import iter_module_references
 from hierfl.errors import ConfigError
+from hierfl.shipping.code_bundle import UserCodeBundle
+from hierfl.shipping.project_files import list_project_files
 
 ALL_ROLES = ("cloud", "edge", "device")
 

@@ -9,10 +9,10 @@ from functools import cached_property
 from pathlib import Path
 
 from hierfl.code_copy import read_user_file
-from hierfl.config.file_notice import describe_files, describe_withheld_files, find_git_ignored
-from hierfl.config.file_routes import QUIET_REASONS, FileReason, FileRoute
-from hierfl.config.private_files import has_private_key, read_head
 from hierfl.errors import ConfigError
+from hierfl.shipping.file_notice import describe_files, describe_withheld_files, find_git_ignored
+from hierfl.shipping.file_routes import QUIET_REASONS, FileReason, FileRoute
+from hierfl.shipping.private_files import has_private_key, read_head
 
 MAX_CODE_BYTES = 32 << 20
 """The maximum total size in bytes of the user's copied code; data belong in `data.root`."""

@@ -11,13 +11,13 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hierfl.config import Config, load_config
-from hierfl.config.data_files import list_data_files
-from hierfl.config.exported_files import list_node_patterns
-from hierfl.config.file_notice import find_git_ignored
-from hierfl.config.file_rules import FileRules
-from hierfl.config.project_files import list_code_files, list_project_files
 from hierfl.deploy.containers.user_files import MAX_SINGLE_FILES, MountedUserFiles
 from hierfl.errors import ConfigError
+from hierfl.shipping.data_files import list_data_files
+from hierfl.shipping.exported_files import list_node_patterns
+from hierfl.shipping.file_notice import find_git_ignored
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.project_files import list_code_files, list_project_files
 from tests.marked_projects import write_files
 
 TREE = "edges=[{name: east, devices: [a, b]}, {name: west, devices: [c]}]"

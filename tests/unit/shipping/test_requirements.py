@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.config import load_config
-from hierfl.config.requirements import EXTRA_RULES, find_requirements
 from hierfl.deploy.doctor import versions
+from hierfl.shipping.requirements import EXTRA_RULES, find_requirements
 
 
 def test_each_rule_names_an_extra_of_the_project() -> None:

@@ -11,15 +11,20 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from hierfl.code_copy import compute_once
-from hierfl.config.code_bundle import SAFE_PATH_PATTERN, UserCodeBundle, is_code, read_project_file
-from hierfl.config.file_routes import CERTAIN_REASONS, FileReason, FileRoute
-from hierfl.config.file_rules import FileRules
-from hierfl.config.folder_entry import FolderEntry
-from hierfl.config.project_dependencies import read_dependencies
 from hierfl.config.schema import Config
 from hierfl.config.user_modules import find_module_source, iter_imported_modules
 from hierfl.errors import ConfigError
 from hierfl.quoting import escape_unprintable
+from hierfl.shipping.code_bundle import (
+    SAFE_PATH_PATTERN,
+    UserCodeBundle,
+    is_code,
+    read_project_file,
+)
+from hierfl.shipping.file_routes import CERTAIN_REASONS, FileReason, FileRoute
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.folder_entry import FolderEntry
+from hierfl.shipping.project_dependencies import read_dependencies
 
 
 def list_project_files(config: Config, private: Iterable[Path | None] = ()) -> UserCodeBundle:
