@@ -114,7 +114,7 @@ def make_codec(name: str, layout: Layout, **params: int | float) -> AnyCodec:
         raise ConfigError("codec", f"{name} is not a codec class", CODEC_INTERFACE_HINT)
     if isinstance(factory, type):
         _check_required_methods(name, factory)
-    parameter_names = list(inspect.signature(factory).parameters)[1:]
+    parameter_names = _list_options(factory)
     for key in params:
         if key not in parameter_names:
             raise ConfigError(
@@ -125,6 +125,20 @@ def make_codec(name: str, layout: Layout, **params: int | float) -> AnyCodec:
     codec = factory(layout, **params)
     _check_codec_interface(name, codec)
     return codec
+
+
+def list_codecs_with_option(option: str) -> list[str]:
+    """Return the names of the built-in codecs whose constructor takes an option.
+
+    >>> list_codecs_with_option("bits")
+    ['qsgd', 'rounding']
+    """
+    return [name for name, codec_class in CODECS.items() if option in _list_options(codec_class)]
+
+
+def _list_options(factory: Callable[..., AnyCodec]) -> list[str]:
+    """Return the options that a codec declares: its constructor's arguments after the layout."""
+    return list(inspect.signature(factory).parameters)[1:]
 
 
 def halve_zeros(codec: object) -> None:

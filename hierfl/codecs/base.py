@@ -124,6 +124,6 @@ def add_decoded(vector: Vector, decoded: Vector) -> Vector:
 
     Args:
         vector: float32[d], which is not changed.
-        decoded: float32[d], no longer needed. That of your own codec may be read-only.
+        decoded: float32[d], no longer needed. Your own codec may return it read-only.
     """
     return np.add(vector, decoded, out=decoded if decoded.flags.writeable else None)

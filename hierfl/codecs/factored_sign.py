@@ -31,13 +31,13 @@ class FactoredSign(Codec):
 
     A convolution is treated as a matrix: output channels x all other axes. r_i and c_j are integers
     from 0 to 3. They are the rounded binary logarithm of the ratio between the largest mean |x| of
-    a row (or column) and that of row i (or column j). Adafactor factors its scales in a similar way
-    (Shazeer and Stern 2018, arXiv 1804.04235). With P = 2^-(r_i + c_j), the best a is
+    a row (or column) and the mean |x| of row i (or column j). Adafactor factors its scales in a
+    similar way (Shazeer and Stern 2018, arXiv 1804.04235). With P = 2^-(r_i + c_j), the best a is
 
         a = <P, |x|> / <P, P>,    ||x - decode(encode(x))||^2 = ||x||^2 - <P, |x|>^2 / <P, P>,
 
     up to the rounding of a to float32. This is a contraction, because <P, |x|> > 0 unless x is 0.
-    The error is smaller than that of `sign` if the rows or columns have different magnitudes, as in
+    The error is smaller than with `sign` if the rows or columns have different magnitudes, as in
     a model's first layer, whose columns belong to different inputs. The cost is 2 more bits per row
     and column.
 

@@ -33,7 +33,7 @@ class Ternary(Codec):
         ||x - decode(encode(x))||^2 = ||x||^2 - (sum of the k largest |x|)^2 / k
                                    <= ||x||^2 - ||x||_1^2 / n  <=  (1 - 1/n) ||x||^2
 
-    For normally distributed coordinates the error is 0.19 ||x||^2, about half of that of `Sign`.
+    For normally distributed coordinates the error is 0.19 ||x||^2, about half the error of `Sign`.
     The codec is biased. The ternary code of Wen et al. 2017 (arXiv 1705.07878) is unbiased; it is
     `Qsgd` with 2 bits, which is not a contraction, so its residual would grow.
 

@@ -120,7 +120,7 @@ BUILT_IN_TRAITS: Mapping[str, str] = {
 """The names of each built-in algorithm's traits with its default options.
 
 `hierfl.planning.traits` reads them from the classes, which this layer cannot import. With this
-copy, which a test keeps equal, one error has the conflicts of keys and those of the algorithm.
+copy, which a test keeps equal, one error lists both the keys' and the algorithm's conflicts.
 """
 
 
@@ -206,7 +206,7 @@ def _replace_algorithm(config: Any, name: str = "hier-signsgd") -> KeyChanges:
     defaults = {key: get_default(config, key) for key in ("algorithm.options", "uplink")}
     given = {"algorithm.options": config.algorithm.options, "uplink": config.uplink}
     changes = {} if config.algorithm.name == name else {"algorithm.name": name}
-    return changes | {key: one for key, one in defaults.items() if given[key] != one}
+    return changes | {key: default for key, default in defaults.items() if given[key] != default}
 
 
 def make_algorithm_feature(trait: AlgorithmTrait) -> Feature:
@@ -254,7 +254,9 @@ def _make_node_feature(name: str, find_changes: Callable[[Any], KeyChanges]) -> 
 
 def _reset_edge_uplinks(config: Any) -> KeyChanges:
     default = get_default(config, "uplink")
-    return {f"{key}.uplink": default for key, *_, one in config.tree.inner if one.uplink != default}
+    return {
+        f"{key}.uplink": default for key, *_, edge in config.tree.inner if edge.uplink != default
+    }
 
 
 def _remove_app(config: Any) -> KeyChanges:
@@ -607,11 +609,13 @@ LATER_TARGET = _make_feature(
 # -- channels and attacks --------------------------------------------------------------------------
 
 CHANNEL = make_key_feature("channel")
-AVERAGING_CHANNEL = _make_channel_feature("an analog or digital `channel`", lambda it: it.averages)
-BALLOT_CHANNEL = _make_channel_feature(
-    "a `channel` that changes ballots", lambda it: not it.averages
+AVERAGING_CHANNEL = _make_channel_feature(
+    "an analog or digital `channel`", lambda channel: channel.averages
 )
-FSK_CHANNEL = _make_channel_feature("`channel.kind: fsk`", lambda it: it.kind == "fsk")
+BALLOT_CHANNEL = _make_channel_feature(
+    "a `channel` that changes ballots", lambda channel: not channel.averages
+)
+FSK_CHANNEL = _make_channel_feature("`channel.kind: fsk`", lambda channel: channel.kind == "fsk")
 LABEL_FLIP = make_key_feature("faults.label_flip")
 COLLUSION = Feature(
     "`faults.colluding`",

@@ -221,16 +221,11 @@ class Algorithm(FormerAlgorithmKeys):
         return MAX_STEPS_PER_ROUND if self.round_time else self.edge_steps
 
 
-_CODECS_BY_OPTION = {
-    "bits": ("qsgd", "rounding"),
-    "fraction": ("topk", "topk-sign", "topk-2bit", "random-k"),
-}
-
-
 class Hop(ConfigSection):
     """The codec that compresses one direction of traffic; null is the algorithm's default.
 
-    A custom codec, `module:attribute`, receives the options that its constructor accepts.
+    A codec declares its options as the keyword arguments of its constructor. That holds for the
+    built-in codecs, and for your own, `module:attribute`.
     """
 
     codec: NonEmptyText | None = None
@@ -240,10 +235,14 @@ class Hop(ConfigSection):
     @field_validator("bits", "fraction")
     @classmethod
     def _check_option_fits_codec(cls, value: float | None, info: ValidationInfo) -> float | None:
-        owners = _CODECS_BY_OPTION[str(info.field_name)]
         codec = info.data.get("codec")
-        own = codec is None or ":" in codec
-        if value is not None and not own and codec not in owners:
+        if value is None or codec is None or ":" in codec:
+            return value
+        # The codecs need NumPy, which most topologies are read without.
+        from hierfl.codecs import list_codecs_with_option
+
+        owners = list_codecs_with_option(str(info.field_name))
+        if codec not in owners:
             named = " or ".join(owners)
             raise make_validation_error(
                 f"should not be set: it belongs to codec: {named}, not to codec: {codec}"
