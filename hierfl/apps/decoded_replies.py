@@ -72,7 +72,8 @@ class DecodedReplyRecorder:
             "pull_messages": self._pull_messages,
         }
         return intercept_methods(
-            CompressedGrid, {name: partial(_wrap_outermost, one) for name, one in wrappers.items()}
+            CompressedGrid,
+            {name: partial(_wrap_outermost, wrapper) for name, wrapper in wrappers.items()},
         )
 
     def _send_and_receive(
@@ -122,7 +123,9 @@ class DecodedReplyRecorder:
         replayed.sort(key=lambda reply: self._ranks.pop(reply.metadata.reply_to_message_id, 0))
         # A pull may send a message again, whose change of a node's state counts with its batch.
         pulled = self._unsaved if wanted is None else wanted
-        calls = (self._unsaved[one].call for one in pulled if one in self._unsaved)
+        calls = (
+            self._unsaved[pulled_id].call for pulled_id in pulled if pulled_id in self._unsaved
+        )
         with _send_within(next(calls, RecordedCall())):
             replies = list(method(wanted, **filters))
         for reply in replies:

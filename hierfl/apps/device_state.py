@@ -74,12 +74,14 @@ class DeviceStateKeeper:
         self._run = run
         # A part of its own, which a topology's device in the same folder does not take for a model.
         self._checkpoints = checkpoints = store.make_sibling_store(STATE_PART).join_run(run)
-        found = (checkpoints.restore(one, _read_version, ()) for one in checkpoints.list_rounds())
+        found = (
+            checkpoints.restore(number, _read_version, ()) for number in checkpoints.list_rounds()
+        )
         self._versions = [*filter(None, found)]
         self._current = SerializedState()
         self._is_loaded = not self._versions  # whether `_current` is the last of the versions
         self._problem = ""  # why the state is not on the disk
-        attempts = [one.position[0].attempt for one in self._versions]
+        attempts = [version.position[0].attempt for version in self._versions]
         self._former_attempts = {*attempts}.difference(attempts[-1:])
 
     def is_superseded(self, stamp: MessageStamp) -> bool:
@@ -172,7 +174,7 @@ class DeviceStateKeeper:
     def _write_last_version(self, state: SerializedState) -> None:
         version = self._versions[-1]
         values: dict[str, JsonValue] = {"position": [[*tier] for tier in version.position]}
-        self._checkpoints.pinned_rounds = [one.number for one in self._versions]
+        self._checkpoints.pinned_rounds = [kept.number for kept in self._versions]
         try:
             self._checkpoints.write(
                 Checkpoint(self._run, version.number, state.to_arrays(), values)
@@ -217,12 +219,16 @@ def _select_needed_versions(
     versions: list[_StateVersion], stamp: MessageStamp
 ) -> list[_StateVersion]:
     """Return the versions to which a restart of the device or of any parent can go back."""
-    last_by_batch = {one.position[0].batch: one.number for one in versions}
+    last_by_batch = {version.position[0].batch: version.number for version in versions}
     open_count = sum(batch >= stamp.first_open for batch in last_by_batch)
     kept_count = min(open_count + CLOSED_BATCHES_KEPT, MAX_BATCHES_KEPT)
     needed = [*last_by_batch.values()][-kept_count:]
     for depth in range(1, len(stamp.position) + 1):
         # The node at this depth would begin again with the message that it is answering.
-        earlier = [one.number for one in versions if one.position[:depth] != stamp.position[:depth]]
+        earlier = [
+            version.number
+            for version in versions
+            if version.position[:depth] != stamp.position[:depth]
+        ]
         needed += earlier[-1:]
-    return [one for one in versions if one.number in needed]
+    return [version for version in versions if version.number in needed]

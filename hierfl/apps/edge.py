@@ -153,7 +153,10 @@ class AppEdgeProcess(EdgeShell):
     def _answer_bundle(self, request: Message) -> Message:
         reply = self._relay.answer_bundle(request, self._app.timeout)
         if is_train_message(request):
-            trained = sum(one.has_content() for one in unpack_replies(reply.content).values())
+            trained = sum(
+                device_reply.has_content()
+                for device_reply in unpack_replies(reply.content).values()
+            )
             self._report_step(find_server_round(request) or 1, 1, trained)
         self._report_traffic()
         self._device_reporter.report()

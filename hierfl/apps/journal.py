@@ -222,7 +222,9 @@ class ReplyJournal:
 
         Its later stages need keys that the nodes have only in memory.
         """
-        if not any(one.has_content() and begins_secure_aggregation(one) for one in messages[:1]):
+        if not any(
+            message.has_content() and begins_secure_aggregation(message) for message in messages[:1]
+        ):
             return
         with self._lock:
             if not self._files.get_path(self._next_number + SECURE_AGGREGATION_STAGES - 1).exists():
@@ -431,8 +433,8 @@ class ReplyJournal:
             return []
         numbers = range(self._next_number, self._next_number + len(messages))
         entries = [*filter(None, map(self._read_entry, numbers))]
-        wanted = sorted(digest_messages([one]) for one in messages)
-        return entries if sorted(one.request_digest for one in entries) == wanted else []
+        wanted = sorted(digest_messages([message]) for message in messages)
+        return entries if sorted(saved.request_digest for saved in entries) == wanted else []
 
     def _set_aside_remaining(self) -> None:
         self._prefetched = None
@@ -522,12 +524,12 @@ def digest_messages(messages: Sequence[Message], without: str | None = None) -> 
         messages: the messages.
         without: the name of a record that is left out of the digest; None: all records are hashed.
     """
-    contents = {id(each.content): each.content for each in messages}
+    contents = {id(message.content): message.content for message in messages}
     digests = {key: _digest_content(content, without) for key, content in contents.items()}
     parts = sorted(
-        f"{each.metadata.dst_node_id} {each.metadata.message_type} ".encode()
-        + digests[id(each.content)]
-        for each in messages
+        f"{message.metadata.dst_node_id} {message.metadata.message_type} ".encode()
+        + digests[id(message.content)]
+        for message in messages
     )
     return hashlib.sha256(b"".join(parts)).digest()
 

@@ -155,8 +155,8 @@ class JournalFiles:
 
     def _read_parts(self, locations: Sequence[_PartLocation]) -> list[bytes]:
         parts = {}
-        in_order = sorted({*locations}, key=lambda one: (one.number, one.offset))
-        for number, group in groupby(in_order, lambda one: one.number):
+        in_order = sorted({*locations}, key=lambda location: (location.number, location.offset))
+        for number, group in groupby(in_order, lambda location: location.number):
             with self.get_path(number).open("rb") as file:
                 for location in group:
                     file.seek(location.offset)

@@ -190,7 +190,9 @@ class PlacedDevices(_FailoverMembers):
         """
         roster = self._roster
         placement = notice.placement.restrict_to_edge(self._parent, self._own_devices)
-        if strangers := [one for one in placement.list_guests(self._parent) if one not in roster]:
+        if strangers := [
+            guest for guest in placement.list_guests(self._parent) if guest not in roster
+        ]:
             raise TooFewMembers(f"{strangers[0]} may not use {self._parent}")
         self._placement = placement
         self.notice = replace(notice, placement=DevicePlacement(placement.serial))
@@ -303,7 +305,9 @@ class PlacingMembers(_FailoverMembers):
         there = dict.fromkeys(spared, unchanged) | dict(reports)
         absent = self._placer.correct_absent_nodes(absent, there)
         unfinished = tuple(absent)
-        there |= {child: replace(one, unfinished=unfinished) for child, one in reports.items()}
+        there |= {
+            child: replace(report, unfinished=unfinished) for child, report in reports.items()
+        }
         away = self._placer.close_round(state, there)
         state.round += 1
         self._is_placed = False

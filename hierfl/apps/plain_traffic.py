@@ -84,7 +84,9 @@ def _count_bundle_arrays(messages: Sequence[Message], *, has_one_model: bool) ->
     `has_one_model`, these count once.
     """
     sizes: dict[Hashable, int] = {}
-    contents = {id(one.content): one.content for one in messages if one.has_content()}
+    contents = {
+        id(message.content): message.content for message in messages if message.has_content()
+    }
     for content in contents.values():
         counts_once = has_one_model and payloads.is_compressed(content)
         for place, array in list_arrays(content).items():

@@ -492,7 +492,7 @@ class AppRoundTracker(View):
 
     def _count_voters_below(self, node: str) -> int:
         """Return how many devices took part in the last step of a child of the cloud."""
-        names = [one.node.name for one in self._tree.below(node)]
+        names = [descendant.node.name for descendant in self._tree.below(node)]
         absent = self._attendance.list_absent(names)
         edges = (name for name in names if name in self._tree.clusters and name not in absent)
         return sum(self._voters.get(edge, 0) for edge in edges) or 1

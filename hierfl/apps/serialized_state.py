@@ -106,5 +106,7 @@ class SerializedState:
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint) -> SerializedState:
         """Return the state whose `to_arrays` a checkpoint has."""
-        index, *payloads = (checkpoint.get_bytes(str(one)) for one in range(len(checkpoint.arrays)))
+        index, *payloads = (
+            checkpoint.get_bytes(str(number)) for number in range(len(checkpoint.arrays))
+        )
         return cls(index.decode(), tuple(payloads))

@@ -253,7 +253,10 @@ def _adopt_compressors(
         if isinstance(compressor, ServerEnd):
             compressor.warn = warnings.add
         # One that has compressed holds models, and an app may start any number of trainings.
-        compressors[:] = [*(one for one in compressors if not one.has_compressed), compressor]
+        compressors[:] = [
+            *(earlier for earlier in compressors if not earlier.has_compressed),
+            compressor,
+        ]
 
     # The topology's choice also holds for a wrapper in the app's code, so that both can be tried.
     end_class = _get_end_class(config)
@@ -428,7 +431,7 @@ def _make_server_app_error(error: Exception | SystemExit, node_errors: list[str]
     """
     found = traceback.extract_tb(error.__traceback__)
     frames = traceback.StackSummary.from_list(  # without the lines that mark columns
-        [(one.filename, one.lineno or 0, one.name, one.line) for one in found]
+        [(frame.filename, frame.lineno or 0, frame.name, frame.line) for frame in found]
     )
     flower_frames = [
         n for n, frame in enumerate(frames) if FLOWER_PACKAGE_FOLDER in Path(frame.filename).parents

@@ -76,13 +76,13 @@ class RecordedCall:
             Message(
                 RecordDict(
                     {
-                        ATTENDANCE_KEY: make_record(one.attendance),
-                        _ANSWERED_KEY: ConfigRecord({"names": [*one.answered]}),
+                        ATTENDANCE_KEY: make_record(exchange.attendance),
+                        _ANSWERED_KEY: ConfigRecord({"names": [*exchange.answered]}),
                     }
                 ),
                 reply_to=request,
             )
-            for one in self.exchanges
+            for exchange in self.exchanges
         ]
 
 
@@ -282,15 +282,23 @@ class FlowerAppGrid(LinkGrid):
 
     def replay_exchange(self, messages: list[Message], saved: list[Message]) -> MessageExchange:
         """Return an exchange with replies from the journal, and record who took part in it."""
-        replies = [one for one in saved if one.has_error() or ATTENDANCE_KEY not in one.content]
+        replies = [
+            reply for reply in saved if reply.has_error() or ATTENDANCE_KEY not in reply.content
+        ]
         notes = [
-            one.content for one in saved if one.has_content() and ATTENDANCE_KEY in one.content
+            reply.content
+            for reply in saved
+            if reply.has_content() and ATTENDANCE_KEY in reply.content
         ]
         for note in notes or [RecordDict()]:
             answered: Any = (
                 note.config_records[_ANSWERED_KEY]["names"]
                 if _ANSWERED_KEY in note
-                else [self.names[one.metadata.src_node_id] for one in replies if one.has_content()]
+                else [
+                    self.names[reply.metadata.src_node_id]
+                    for reply in replies
+                    if reply.has_content()
+                ]
             )
             attendance = pop_record(note, ATTENDANCE_KEY, ExchangeAttendance)
             self._record_attendance(messages, attendance, answered)
@@ -316,7 +324,9 @@ class FlowerAppGrid(LinkGrid):
             with suppress(PayloadError):  # the `RelayGrid` logs it
                 inner = bundle.unpack_replies(reply.content).values()
                 unpacked += [
-                    one for one in inner if one.metadata.src_node_id in self.relayed_devices
+                    device_reply
+                    for device_reply in inner
+                    if device_reply.metadata.src_node_id in self.relayed_devices
                 ]
         return unpacked
 
@@ -337,7 +347,9 @@ class FlowerAppGrid(LinkGrid):
 
     def _record_metrics(self, replies: Sequence[Message]) -> None:
         if self.round_tracker is not None:
-            self.round_tracker.observe_replies([(self._get_sender(one), one) for one in replies])
+            self.round_tracker.observe_replies(
+                [(self._get_sender(reply), reply) for reply in replies]
+            )
 
     def _count_float32_bytes(
         self, messages: Sequence[Message], direction: TrafficDirection
@@ -345,15 +357,19 @@ class FlowerAppGrid(LinkGrid):
         """Add sent messages ("down") or replies ("up") to `float32_ledger` and `plain_traffic`."""
         # Messages often share one content object, which is measured only once.
         sizes = {
-            id(one.content): compute_float32_payload(one.content)
-            for one in messages
-            if one.has_content()
+            id(message.content): compute_float32_payload(message.content)
+            for message in messages
+            if message.has_content()
         }
-        for one in messages:
-            node = one.metadata.dst_node_id if direction == "down" else one.metadata.src_node_id
-            size = sizes[id(one.content)] if one.has_content() else 0
+        for message in messages:
+            node = (
+                message.metadata.dst_node_id
+                if direction == "down"
+                else message.metadata.src_node_id
+            )
+            size = sizes[id(message.content)] if message.has_content() else 0
             self.float32_ledger.add(self.names[node], direction, payload=size, message=size)
-            self.plain_traffic.add_message(self.names[node], direction, one)
+            self.plain_traffic.add_message(self.names[node], direction, message)
 
     def raise_if_all_failed(self) -> None:
         """See `NodeErrors`. Flower's strategies do not fail, but go on with the old model."""
@@ -520,7 +536,11 @@ class _LiveExchange:
             return missing
         if not roster.least or len(there) < roster.least:
             return []
-        return [one for one in missing if roster.of(one).member.standing is MemberStanding.RELEASED]
+        return [
+            node_id
+            for node_id in missing
+            if roster.of(node_id).member.standing is MemberStanding.RELEASED
+        ]
 
     def _accept_reply(self, reply: Message) -> bool:
         """Restore and note a reply; return False if it only says that its child is absent."""
@@ -612,7 +632,7 @@ class _LiveExchange:
             return
         first = min(failures, key=lambda reply: reply.metadata.src_node_id)
         names = self._grid.names
-        asked = sum(names[one.metadata.dst_node_id] in self._able for one in self._messages)
+        asked = sum(names[message.metadata.dst_node_id] in self._able for message in self._messages)
         left = asked - len(failures)
         if left <= 0 and not self._reports:
             raise self._grid.node_errors.make_error(first)

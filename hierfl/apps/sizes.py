@@ -64,6 +64,8 @@ def _count_float32_element_bytes(dtype: str) -> int:
 
 def _count_raw_bytes(record: ConfigRecord) -> int:
     values: list[Any] = [
-        one for value in record.values() for one in (value if isinstance(value, list) else [value])
+        scalar
+        for value in record.values()
+        for scalar in (value if isinstance(value, list) else [value])
     ]
     return sum(len(value) for value in values if isinstance(value, bytes))

@@ -187,7 +187,9 @@ class StateLedger:
 
     def make_note(self, batches: Sequence[StampedBatch], round_: int = 0) -> bytes:
         """Return what the journal keeps of a round's batches whose replies it saves together."""
-        report = merge_state_reports([one for batch in batches for one in batch.reports])
+        report = merge_state_reports(
+            [batch_report for batch in batches for batch_report in batch.reports]
+        )
         note = {
             "round": round_,
             "attempt": self._attempt,

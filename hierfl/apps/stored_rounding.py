@@ -66,8 +66,8 @@ def _restore_former_record(record: ConfigRecord) -> ConfigRecord:
 
 class _RoundedVersionStore(VersionStore):
     def find_newest(self, recipients: ArrayRecipients) -> RoundedArray | None:
-        held = (self._stored[one].held for one in self._sort_newest_first(recipients.held))
-        return next((one for one in held if isinstance(one, RoundedArray)), None)
+        held = (self._stored[version].held for version in self._sort_newest_first(recipients.held))
+        return next((array for array in held if isinstance(array, RoundedArray)), None)
 
     def encode_whole(self, sent: SentArray) -> Array:
         if sent.rounded is not None:

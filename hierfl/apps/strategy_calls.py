@@ -128,7 +128,7 @@ class StrategyInterceptor:
             return
         if self.edge_mode is not None and any(map(_lacks_numeric_model, messages)):
             self.edge_mode.prefer_relay(has_addressed_edges=True)
-        if any(node_metrics.NODE_METRICS_KEY not in one.content for one in messages):
+        if any(node_metrics.NODE_METRICS_KEY not in message.content for message in messages):
             self._warn_of_averaging("the ServerApp", AVERAGED_METRICS_WARNING)
 
     @contextmanager
@@ -164,7 +164,9 @@ class StrategyInterceptor:
             self._check_with_edges(strategy)
         with self._adopt_topology_minimum(strategy):
             requests = list(method(*args, **kwargs) or ())
-        node_ids = [one[0].node_id if is_older else one.metadata.dst_node_id for one in requests]
+        node_ids = [
+            request[0].node_id if is_older else request.metadata.dst_node_id for request in requests
+        ]
         if node_ids and method.__name__ != "configure_evaluate":
             check_dp_sample_size(strategy, sum(map(self._count_devices, node_ids)))
         if self._sees_edges and not is_older:
@@ -317,5 +319,5 @@ def _lacks_numeric_model(message: Message) -> bool:
     """Return whether a message has no arrays that an edge's strategy could start from."""
     model = next(iter(message.content.array_records.values()), None)
     return model is None or (
-        bool(model) and all(one.dtype in ("", "uint8") for one in model.values())
+        bool(model) and all(array.dtype in ("", "uint8") for array in model.values())
     )

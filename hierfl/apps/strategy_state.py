@@ -83,7 +83,9 @@ def _digest_value(value: object) -> bytes | int:
     digest = hashlib.sha256()
     try:
         # The callback gets the memory of arrays, which is thus not copied.
-        digest.update(pickle.dumps(value, 5, buffer_callback=lambda one: digest.update(one.raw())))
+        digest.update(
+            pickle.dumps(value, 5, buffer_callback=lambda buffer: digest.update(buffer.raw()))
+        )
     except Exception:  # each class may raise its own
         return id(value)
     return digest.digest()

@@ -58,7 +58,9 @@ class TopologyRelay(RelayGrid):
                     unreachable.append(name)
         if link.may_choose_children:
             link.unreachable_devices = unreachable
-            link.known_node_ids = [one * _ROUTE_BASE + child for one, child in routes.items()]
+            link.known_node_ids = [
+                device_id * _ROUTE_BASE + child for device_id, child in routes.items()
+            ]
         return routes
 
     def get_node_ids(self) -> list[int]:

@@ -82,7 +82,8 @@ class BatchingGrid(GridWrapper):
             received = self._grid.send_and_receive(messages, timeout=timeout)
         by_id = {reply.metadata.reply_to_message_id: reply for reply in received}
         replies = [
-            by_id.get(one.metadata.message_id) or make_missing_reply(one) for one in messages
+            by_id.get(message.metadata.message_id) or make_missing_reply(message)
+            for message in messages
         ]
         self._on_replies(replies)
         return replies
@@ -133,7 +134,9 @@ class ScriptClientProxy(GridClientProxy):
 
 def _check_config(ins: Any) -> None:
     """Raise ValueError for a value that cannot be sent; apps and simulations may have lists."""
-    check_older_config({key: one for key, one in ins.config.items() if not isinstance(one, list)})
+    check_older_config(
+        {key: setting for key, setting in ins.config.items() if not isinstance(setting, list)}
+    )
 
 
 def _restore_types(result: Any) -> Any:

@@ -107,7 +107,7 @@ def start_simulation(
         raise ConfigError("num_clients", "it should be at least 1")
     clusters = _assign_clients(edges, num_clients)
     settings = _plan_edges(clusters, edge_rounds, edge_strategy)
-    has_cluster_clients = any(one.runs_strategy for one in settings)
+    has_cluster_clients = any(edge_settings.runs_strategy for edge_settings in settings)
     exact = parse_exact_arrays(exact_arrays)
     server, config = make_server(server, config, strategy, client_manager)
     node_count = len(clusters) if has_cluster_clients else num_clients
@@ -116,7 +116,7 @@ def start_simulation(
     environments = _plan_workers(client_resources or {}, ray_init_args)[:num_clients]
     token = secrets.token_hex(16)
     with ExitStack() as stack:
-        workers = [stack.enter_context(start_worker(one)) for one in environments]
+        workers = [stack.enter_context(start_worker(environment)) for environment in environments]
         setup = _pickle("actor_kwargs", (actor_kwargs or {}).get("on_actor_init_fn"))
         function = _pickle("client_fn", client_fn)
         options: dict[str, Any] = {"loop": stack.enter_context(LinkLoop()), "token": token}
@@ -134,7 +134,7 @@ def start_simulation(
             threads.callback(thread.join, EXIT_TIMEOUT_S)
         for index, worker in enumerate(workers):
             partitions = range(index, num_clients, len(workers))
-            addresses = {one: parents[one] for one in partitions}
+            addresses = {partition: parents[partition] for partition in partitions}
             send_task(worker, WorkerTask(addresses, num_clients, token, setup, function))
         grid.wait_for_clients(node_count, edge_grids or [grid])
         if has_cluster_clients:
@@ -173,7 +173,7 @@ class _SimulationGrid(OpenGrid):
 
     def send_and_receive(self, *arguments: Any, **options: Any) -> Any:
         replies = super().send_and_receive(*arguments, **options)
-        self._wait_until(lambda: not any(one.link.missing() for one in self._client_grids))
+        self._wait_until(lambda: not any(grid.link.missing() for grid in self._client_grids))
         return replies
 
     def _wait_until(self, is_ready: Callable[[], bool]) -> None:
@@ -230,12 +230,14 @@ def _plan_edges(clusters: list[list[int]], rounds: int | None, source: Any) -> l
     return settings
 
 
-def _plan_workers(each: Mapping[str, float], total: Mapping[str, Any]) -> list[dict[str, str]]:
+def _plan_workers(
+    per_worker: Mapping[str, float], total: Mapping[str, Any]
+) -> list[dict[str, str]]:
     """Return the environment variables of as many workers as Ray would have actors."""
-    cpus = each.get("num_cpus") or 1
+    cpus = per_worker.get("num_cpus") or 1
     count = int((total.get("num_cpus") or count_usable_cores()) / cpus)
     gpus = [""]  # as with Ray, a client that asks for no GPU sees none
-    if share := each.get("num_gpus"):
+    if share := per_worker.get("num_gpus"):
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         numbers = range(math.ceil(total.get("num_gpus") or 1))
         gpus = [*map(str, numbers)] if visible is None else visible.split(",")

@@ -82,8 +82,12 @@ def unwrap_strategy(strategy: Strategy | OlderStrategy) -> list[Any]:
     found: list[object] = [strategy]
     # The list grows during the loop, so wrappers are followed to any depth.
     for layer in found:
-        inner = (one for one in vars(layer).values() if isinstance(one, Strategy | OlderStrategy))
-        found += [one for one in inner if one not in found]
+        inner = (
+            attribute
+            for attribute in vars(layer).values()
+            if isinstance(attribute, Strategy | OlderStrategy)
+        )
+        found += [wrapped for wrapped in inner if wrapped not in found]
     return found
 
 
@@ -106,10 +110,12 @@ def needs_only_mean(strategy: object) -> bool:
         for name in ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
         if hasattr(strategy, name)
     ]
-    owners = {getattr(one, "__qualname__", "").partition(".")[0] for one in functions}
+    owners = {getattr(function, "__qualname__", "").partition(".")[0] for function in functions}
     if aggregate_metrics := getattr(strategy, "train_metrics_aggr_fn", None):
         functions.append(aggregate_metrics)  # it gets whole replies
-    packages = {str(getattr(one, "__module__", "")).partition(".")[0] for one in functions}
+    packages = {
+        str(getattr(function, "__module__", "")).partition(".")[0] for function in functions
+    }
     return packages == {"flwr"} and owners <= AVERAGING_STRATEGIES
 
 
@@ -118,7 +124,7 @@ NON_AVERAGING_STRATEGIES = (Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg
 
 PER_MODEL_STRATEGY_NAMES = frozenset(
     {
-        *(one.__name__ for one in NON_AVERAGING_STRATEGIES),
+        *(strategy_class.__name__ for strategy_class in NON_AVERAGING_STRATEGIES),
         "Krum",
         "FedXgbNnAvg",
         "DifferentialPrivacyServerSideAdaptiveClipping",
@@ -255,9 +261,9 @@ def find_names_in_sources(
     imports = [part for parts in modules.values() for part in parts if isinstance(part, ast.alias)]
     originals = {name: name for name in names}
     while aliases := {
-        one.asname: originals[one.name]
-        for one in imports
-        if one.name in originals and one.asname and one.asname not in originals
+        alias.asname: originals[alias.name]
+        for alias in imports
+        if alias.name in originals and alias.asname and alias.asname not in originals
     }:
         originals |= aliases
     for file, parts in modules.items():

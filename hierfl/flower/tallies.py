@@ -73,7 +73,9 @@ class TensorTally(ABC):
 
     def count_values(self, tensors: Sequence[bytes]) -> int:
         """Return the number of weights in a valid ballot or decision."""
-        return sum(size for size, one in zip(self._layout.sizes, tensors, strict=False) if one)
+        return sum(
+            size for size, payload in zip(self._layout.sizes, tensors, strict=False) if payload
+        )
 
     def describe_difference(self, other: TensorTally) -> tuple[str, str] | None:
         """Return what this optimizer has, and what the other has instead; None if both fit."""
@@ -120,7 +122,7 @@ class MeanTally(TensorTally):
         self, ballots: Sequence[TensorBallot], node: str, round_: int, step: int
     ) -> Iterator[bytes]:
         for index in range(len(self._layout.shapes)):
-            payloads = [one.tensors[index] for one in ballots if one.tensors[index]]
+            payloads = [ballot.tensors[index] for ballot in ballots if ballot.tensors[index]]
             if not payloads:
                 yield b""
             elif len(ballots) == 1 and index not in self._residuals:
@@ -160,11 +162,11 @@ class WeightedTally(MeanTally):
     def decide(
         self, ballots: Sequence[TensorBallot], node: str, round_: int, step: int
     ) -> Iterator[bytes]:
-        passes = FINE_PASSES if any(one.is_last for one in ballots) else 1
+        passes = FINE_PASSES if any(ballot.is_last for ballot in ballots) else 1
         for number, index in product(range(passes), range(len(self._layout.shapes))):
-            senders = [one for one in ballots if one.tensors[index]]
+            senders = [ballot for ballot in ballots if ballot.tensors[index]]
             if number == 0:
-                total = sum(one.weight for one in senders)
+                total = sum(sender.weight for sender in senders)
                 for ballot in senders:
                     share = ballot.weight / total if total else 1 / len(senders)
                     self._add_payloads(index, [ballot.tensors[index]], share)
@@ -185,7 +187,7 @@ class SignTally(TensorTally):
     ) -> Iterator[bytes]:
         generator = make_keyed_generator(0, node, round_, step, "tie")  # an app has no `seed`
         for index, size in enumerate(self._layout.sizes):
-            payloads = [one.tensors[index] for one in ballots if one.tensors[index]]
+            payloads = [ballot.tensors[index] for ballot in ballots if ballot.tensors[index]]
             if len(payloads) < 2:
                 yield b"".join(payloads)
                 continue

@@ -92,7 +92,7 @@ class MessageDispatcher:
     def is_busy(self) -> bool:
         """Whether `pull` still has something to send or to return."""
         sessions = self._sessions.values()
-        return bool(self._requests or self._replies) or any(one.is_busy for one in sessions)
+        return bool(self._requests or self._replies) or any(session.is_busy for session in sessions)
 
     def push(self, messages: Iterable[Message], timeout: float = math.inf) -> None:
         """Give messages their ids and send them; a client has `timeout` seconds for its reply."""
@@ -124,7 +124,7 @@ class MessageDispatcher:
             pass
         self._read_answers()
         now = time.monotonic()
-        if late := [key for key, one in self._requests.items() if now > one.deadline]:
+        if late := [key for key, request in self._requests.items() if now > request.deadline]:
             self.link.requests.abandon_requests(late)
             self._add_replies(make_missing_reply(self._requests.pop(key).message) for key in late)
         self._send_bundles()
@@ -169,7 +169,9 @@ class MessageDispatcher:
 
     def _end_session(self, child: int, reason: str) -> None:
         if session := self._sessions.pop(child, None):
-            self._add_replies(make_error_reply(one, reason) for one in session.list_messages())
+            self._add_replies(
+                make_error_reply(message, reason) for message in session.list_messages()
+            )
 
     def _read_answers(self) -> None:
         while self._answers:
@@ -192,7 +194,7 @@ class MessageDispatcher:
     def _add_replies(self, replies: Iterable[Message]) -> None:
         replies = list(replies)
         self.observer.note_replies(replies)
-        self._replies.update((one.metadata.reply_to_message_id, one) for one in replies)
+        self._replies.update((reply.metadata.reply_to_message_id, reply) for reply in replies)
 
     def _send_bundles(self) -> None:
         for child, session in self._sessions.items():
@@ -201,7 +203,7 @@ class MessageDispatcher:
                 bundles = [session.make_bundle(child)]
                 link_ids = self.link.requests.send_requests(bundles, self._answers)
                 session.open_bundles.update(link_ids)
-        is_waiting = any(one.is_busy for one in self._sessions.values())
+        is_waiting = any(session.is_busy for session in self._sessions.values())
         self.link.roster.usage.clock.set_waiting(self, is_waiting)
 
 

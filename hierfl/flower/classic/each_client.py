@@ -171,7 +171,7 @@ class EachClientUplink:
         self._count_message(node_id, DOWN, data)
         client = self._clients[node_id]
         assert client.call is not None  # its end is the last event of a call
-        is_idle = not any(one.call and one.request for one in self._clients.values())
+        is_idle = not any(peer.call and peer.request for peer in self._clients.values())
         try:
             instruction = self._reader.read(data, node_id, is_idle=is_idle)
         except (LinkError, PayloadError) as error:
@@ -206,7 +206,9 @@ class EachClientUplink:
 
     def _return_results(self) -> None:
         requests = [client.request for client in self._clients.values() if client.request]
-        for reply in self._sender.pull_messages([one.metadata.message_id for one in requests]):
+        for reply in self._sender.pull_messages(
+            [request.metadata.message_id for request in requests]
+        ):
             node_id = reply.metadata.src_node_id
             client = self._clients[node_id]
             client.request = None

@@ -39,7 +39,11 @@ class SentArrays:
             numbers.append(self._numbers[value])
         head["numbers"] = numbers
         kept = self._update_models(messages)
-        head["forget"] = [self._numbers.pop(one) for one in list(self._numbers) if one not in kept]
+        head["forget"] = [
+            self._numbers.pop(frozen_array)
+            for frozen_array in list(self._numbers)
+            if frozen_array not in kept
+        ]
 
     def _update_models(self, messages: Iterable[Message]) -> set[Hashable]:
         """Note the clients' latest models, and return the arrays that the edge is to keep."""

@@ -60,7 +60,9 @@ def read_instruction(instruction: pb.Instruction) -> tuple[str, RecordDict]:
 def encode_result(kind: str, content: RecordDict) -> bytes:
     """Return the result for a reply of a message type; other records are left out."""
     stem = f"{RECORD_STEMS[kind]}res"
-    records: dict[str, Any] = {name.removeprefix(f"{stem}."): one for name, one in content.items()}
+    records: dict[str, Any] = {
+        name.removeprefix(f"{stem}."): record for name, record in content.items()
+    }
     result = pb.Result()
     body = getattr(result, kind)
     body.status.code = records["status"]["code"]
@@ -102,7 +104,9 @@ def read_result(kind: str, result: pb.Result) -> RecordDict:
     if kind in ("train", "get_parameters"):
         records["parameters"] = _read_model(body.model)
     records["status"] = ConfigRecord({"code": body.status.code, "message": body.status.text})
-    return RecordDict({f"{RECORD_STEMS[kind]}res.{name}": one for name, one in records.items()})
+    return RecordDict(
+        {f"{RECORD_STEMS[kind]}res.{name}": record for name, record in records.items()}
+    )
 
 
 def _write_model(record: ArrayRecord, model: pb.Model) -> None:

@@ -52,7 +52,9 @@ class CompressedGrid(GridWrapper):
         decoded = []
         while True:  # twice at most, since a message is resent only once
             replies = list(self._grid.send_and_receive(messages, timeout=timeout))
-            by_id = {each.request.message.metadata.message_id: each for each in pending}
+            by_id = {
+                unanswered.request.message.metadata.message_id: unanswered for unanswered in pending
+            }
             pending = []
             for reply in replies:
                 answered = by_id.get(reply.metadata.reply_to_message_id)
@@ -64,7 +66,7 @@ class CompressedGrid(GridWrapper):
                     decoded.append(whole)
             if not pending:
                 return sorted(decoded, key=lambda reply: reply.metadata.src_node_id)
-            messages = [self._encode_retry(each) for each in pending]
+            messages = [self._encode_retry(unanswered) for unanswered in pending]
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         """Compress and send messages, and return their ids."""

@@ -106,7 +106,9 @@ class NodeEnd:
         for place, array in list_arrays(content).items():
             values = read_floats(array)
             if values is None or is_small(values) or place in exempt:
-                source = next((at for at, one in received.items() if one.data == array.data), "")
+                source = next(
+                    (at for at, candidate in received.items() if candidate.data == array.data), ""
+                )
             else:
                 source = _find_nearest(values, bases, place)
             if (size := payloads.count_towards_limit(array)) > room:
@@ -198,7 +200,7 @@ def _decode_array(
 
 
 def _is_unchanged(array: Array, received: Array) -> bool:
-    described = [(one.stype, read_shape_and_dtype(one)) for one in (array, received)]
+    described = [(compared.stype, read_shape_and_dtype(compared)) for compared in (array, received)]
     if described[0] != described[1]:
         return False
     if array.data == received.data:

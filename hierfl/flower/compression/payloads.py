@@ -261,7 +261,7 @@ def merge_held(earlier: Mapping[str, _Held], received: Mapping[str, _Held]) -> d
 
     An evaluation often has fewer arrays than the training before and after it.
     """
-    others = [(place, one) for place, one in earlier.items() if place not in received]
+    others = [(place, held) for place, held in earlier.items() if place not in received]
     return dict([*received.items(), *others[: len(received)]])
 
 

@@ -12,7 +12,7 @@ from hierfl.flower.link.app_messages import CLIPPING_KEYS
 
 def check_clipping(messages: Iterable[Message]) -> None:
     """Raise ConfigError if messages ask nodes to clip their updates for differential privacy."""
-    configs = [config for one in messages for config in one.content.config_records.values()]
+    configs = [config for message in messages for config in message.content.config_records.values()]
     if any(key in config for config in configs for key in CLIPPING_KEYS):
         raise make_insufficient_noise_error("the differential privacy of this strategy")
 

@@ -40,12 +40,14 @@ def decode_arrays(arrays: Mapping[str, Array], sent: Sequence[SentArray]) -> lis
     returned = {place: _find_returned(array, sent) for place, array in arrays.items()}
     payloads.check_coordinate_limit(
         arrays.values(),
-        payloads.compute_reply_limit(one.original for one in sent),
-        [one.original for one in returned.values() if one is not None],
+        payloads.compute_reply_limit(sent_array.original for sent_array in sent),
+        [sent_array.original for sent_array in returned.values() if sent_array is not None],
     )
     return [
-        DecodedArray(copy(one.original), one) if one else _decode_array(arrays[place], sent)
-        for place, one in returned.items()
+        DecodedArray(copy(sent_array.original), sent_array)
+        if sent_array
+        else _decode_array(arrays[place], sent)
+        for place, sent_array in returned.items()
     ]
 
 

@@ -189,7 +189,9 @@ class RoundSums:
         """Count an array, unless it is not finite."""
         sent = read_floats(reply.sent.original)
         assert sent is not None
-        samples = np.array([take_sample(one, SAMPLE_SIZE) for one in (reply.values, sent)], float)
+        samples = np.array(
+            [take_sample(values, SAMPLE_SIZE) for values in (reply.values, sent)], float
+        )
         if not math.isfinite(compute_rms(samples)):
             return
         self.samples = self.samples + reply.weight * samples

@@ -164,17 +164,21 @@ class RequestHistory:
         self, place: str, shape: tuple[int, ...], sample: Floats, recipients: ArrayRecipients
     ) -> VersionSample | None:
         """Return the version before an array; the latest may be the model of other nodes."""
-        known = [self._samples[one] for one in sorted(recipients.held) if one in self._samples]
-        candidates = [(one, 2.0) for one in known]  # these must be clearly nearer
+        known = [
+            self._samples[version]
+            for version in sorted(recipients.held)
+            if version in self._samples
+        ]
+        candidates = [(held_sample, 2.0) for held_sample in known]  # these must be clearly nearer
         if place in self._latest:
             sent, latest = self._latest[place]
             if recipients.are_all or sent.version in recipients.held:
                 candidates.insert(0, (latest, 1.0))
         short = _shorten(sample)
         distances = [
-            (factor * compute_rms(one.shorten().compute_change(short)), one)
-            for one, factor in candidates
-            if one.shape == shape
+            (factor * compute_rms(candidate.shorten().compute_change(short)), candidate)
+            for candidate, factor in candidates
+            if candidate.shape == shape
         ]
         return min(distances, key=lambda pair: pair[0])[1] if distances else None
 

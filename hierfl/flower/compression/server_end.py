@@ -165,7 +165,9 @@ class ServerEnd:
 
     def warn_of_unknown_exemptions(self) -> None:
         """Warn once of each entry of `exact_arrays` that has matched no array so far."""
-        if unknown := [one for one in self.exact_arrays if one not in self._known_exemptions]:
+        if unknown := [
+            exemption for exemption in self.exact_arrays if exemption not in self._known_exemptions
+        ]:
             self._known_exemptions.update(unknown)
             self.warn(
                 f"warning: exact_arrays: no message has had an array {', '.join(unknown)}; give "
@@ -188,8 +190,10 @@ class ServerEnd:
         check_clipping(chosen)
         if chosen:
             self._has_error_reply = False
-        flat = [one for one in chosen if one.metadata.dst_node_id in self._flat_nodes]
-        others = [one for one in chosen if one.metadata.dst_node_id not in self._flat_nodes]
+        flat = [message for message in chosen if message.metadata.dst_node_id in self._flat_nodes]
+        others = [
+            message for message in chosen if message.metadata.dst_node_id not in self._flat_nodes
+        ]
         return [*self._encode_flat(flat), *(self._encode_batch(others) if others else ())]
 
     def _encode_flat(self, messages: list[Message]) -> list[CompressedRequest]:
@@ -199,10 +203,12 @@ class ServerEnd:
         groups = self._group_messages(messages)
         self._encode_arrays(groups)
         if training := [group for group in groups if is_train_message(group.messages[0])]:
-            sent = {(at, id(one)): one for g in training for at, (one, _) in g.results.items()}
+            sent = {
+                (at, id(array)): array for g in training for at, (array, _) in g.results.items()
+            }
             self.rounds.add_requests(
-                [one.metadata.dst_node_id for group in training for one in group.messages],
-                [(place, one) for (place, _), one in sent.items()],
+                [message.metadata.dst_node_id for group in training for message in group.messages],
+                [(place, array) for (place, _), array in sent.items()],
             )
             if self.rounds.count > 1:  # the first round may have other arrays
                 self.warn_of_unknown_exemptions()
@@ -210,7 +216,9 @@ class ServerEnd:
         requests = {}
         for group in groups:
             arrays = {place: group.results[place][0] for place in group.arrays}
-            held = payloads.merge_held(group.held, {at: one.version for at, one in arrays.items()})
+            held = payloads.merge_held(
+                group.held, {at: array.version for at, array in arrays.items()}
+            )
             held = interned.setdefault(tuple(held.items()), held)
             content = self._build_content(group.content, (group.results[at][1] for at in arrays))
             shared = content, [*arrays.values()], held
@@ -248,7 +256,9 @@ class ServerEnd:
                     are_all = has_several and len(by_source) == 1
                     recipients = _describe_recipients(place, members, are_all=are_all)
                     sent = self._history.round(place, original, source, recipients)
-                encoded = self._versions.encode(sent, {one.held.get(place) for one in members})
+                encoded = self._versions.encode(
+                    sent, {member.held.get(place) for member in members}
+                )
                 if self._deflates_bytes and (
                     plain := [held for held in encoded if encoded[held] is original]
                 ):
@@ -256,7 +266,7 @@ class ServerEnd:
                 for group in members:
                     group.results[place] = sent, encoded[group.held.get(place)]
         self._history.finish_batch()
-        sizes = [sum(len(one.data) for one in group.arrays.values()) for group in groups]
+        sizes = [sum(len(array.data) for array in group.arrays.values()) for group in groups]
         self._versions.forget_oldest(max(sizes))
 
     def _find_exempt_places(self, content: RecordDict) -> set[str]:
@@ -307,7 +317,9 @@ class ServerEnd:
             return self._flat.encode_whole_model(request)
         metadata = request.message.metadata
         node = metadata.dst_node_id
-        content = payloads.replace_arrays(request.content, (one.original for one in request.arrays))
+        content = payloads.replace_arrays(
+            request.content, (sent.original for sent in request.arrays)
+        )
         message = Message(content, node, metadata.message_type, group_id=metadata.group_id)
         if node in self._flat_nodes:
             flat = self._encode_flat([message])
@@ -355,7 +367,9 @@ class ServerEnd:
         self.is_reported = False
         if is_train_message(request.message):
             self._learn_from_reply(reply.content, decoded, request)
-        reply.content = payloads.replace_arrays(reply.content, (one.array for one in decoded))
+        reply.content = payloads.replace_arrays(
+            reply.content, (decoded_array.array for decoded_array in decoded)
+        )
         del reply.content[ONEBIT_RECORD_KEY]
         if self._held_by_node.get(node) == request.serial:
             self._held_by_node[node] = request.held
@@ -369,16 +383,18 @@ class ServerEnd:
         sent = dict(zip(request.held, request.arrays, strict=False))  # it begins with their places
         weight = _find_weight(content)
         replies = {}
-        for (place, encoded), one in zip(list_arrays(content).items(), decoded, strict=True):
-            if (values := read_floats(one.array)) is None or is_small(values):
+        for (place, encoded), decoded_array in zip(
+            list_arrays(content).items(), decoded, strict=True
+        ):
+            if (values := read_floats(decoded_array.array)) is None or is_small(values):
                 continue
-            self._has_rounded_reply |= bool(one.error)
-            if place in exempt and one.error:
+            self._has_rounded_reply |= bool(decoded_array.error)
+            if place in exempt and decoded_array.error:
                 self._warn_of_ignored_exemptions(node)
-            for base in filter(None, (one.base, sent.get(place), *request.arrays)):
+            for base in filter(None, (decoded_array.base, sent.get(place), *request.arrays)):
                 if getattr(read_floats(base.original), "shape", None) == values.shape:
-                    payload = len(encoded.data), one.error
-                    replies[place] = ArrayReply(values, base, one.error, weight, payload)
+                    payload = len(encoded.data), decoded_array.error
+                    replies[place] = ArrayReply(values, base, decoded_array.error, weight, payload)
                     break
         self.rounds.add_reply(node, replies)
 
@@ -400,7 +416,7 @@ def _describe_recipients(
 ) -> ArrayRecipients:
     metadata = [message.metadata for group in groups for message in group.messages]
     return ArrayRecipients(
-        [(one.dst_node_id, one.message_type) for one in metadata],
+        [(header.dst_node_id, header.message_type) for header in metadata],
         {group.held[place] for group in groups if place in group.held},
         are_all,
         any(is_train_message(group.messages[0]) for group in groups),

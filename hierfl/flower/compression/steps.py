@@ -53,7 +53,7 @@ def is_small(values: Floats) -> bool:
 
 def has_only_whole_numbers(values: Floats) -> bool:
     """Return whether floats are counts, a mask or the like, which must stay exact."""
-    return all(np.array_equal(one, np.rint(one)) for one in (take_sample(values, 64), values))
+    return all(np.array_equal(part, np.rint(part)) for part in (take_sample(values, 64), values))
 
 
 @dataclass(frozen=True)
@@ -73,10 +73,10 @@ class Steps:
     def expand(self, dtype: np.dtype[np.floating]) -> Floats:
         """Return the steps in a shape that broadcasts to that of `fold_shape`."""
         rows, columns = (
-            np.ldexp(self.step, -(one if one.any() else one[:1]).astype(np.int32))
+            np.ldexp(self.step, -(halvings if halvings.any() else halvings[:1]).astype(np.int32))
             .clip(min=MIN_STEP)
             .astype(dtype)
-            for one in (self.rows, self.columns)
+            for halvings in (self.rows, self.columns)
         )
         steps: Floats = np.minimum(rows[:, None, None], columns)
         return steps
@@ -136,7 +136,11 @@ class Scale:
         folded = values.reshape(fold_shape(values.shape))
         by_row = _measure_slices(folded - folded[:, :1, :1], "i")
         by_column = _measure_slices(folded - folded[:1, :1], "k") if folded.shape[2] > 1 else None
-        spreads = [compute_rms(one) for one in (by_row, by_column) if one is not None]
+        spreads = [
+            compute_rms(slice_spreads)
+            for slice_spreads in (by_row, by_column)
+            if slice_spreads is not None
+        ]
         spread = min(filter(None, spreads), default=0.0)
         distinct = np.unique(take_sample(values))
         # Without rows or without columns, no slices may show that values differ in scale.

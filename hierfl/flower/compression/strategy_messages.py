@@ -43,7 +43,11 @@ class StrategyMessages:
         messages = list(messages)
         self._batch += 1
         oldest = self._batch - MAX_UNANSWERED_BATCHES
-        self._unanswered = {node: one for node, one in self._unanswered.items() if one[0] > oldest}
+        self._unanswered = {
+            node: batch_and_request
+            for node, batch_and_request in self._unanswered.items()
+            if batch_and_request[0] > oldest
+        }
         requests: Iterable[Any] = self._compressor.encode_requests(messages)
         for request in requests:
             self._unanswered[request.message.metadata.dst_node_id] = self._batch, request

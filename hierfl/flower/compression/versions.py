@@ -143,5 +143,5 @@ class VersionStore:
         self._stored_bytes -= stored.numbers.nbytes
 
     def _sort_newest_first(self, versions: Iterable[bytes | None]) -> list[bytes]:
-        known = [one for one in versions if one is not None and one in self._stored]
+        known = [version for version in versions if version is not None and version in self._stored]
         return sorted(known, key=lambda version: -self._stored[version].serial)

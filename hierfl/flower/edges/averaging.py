@@ -53,7 +53,7 @@ class ReplyAverager:
             and is_train_message(reply)
             and not (has_failed_status(reply.content) or payloads.is_flat(reply.content))
         ]
-        if len(contents) < 2 or any(len(one.array_records) != 1 for one in contents):
+        if len(contents) < 2 or any(len(content.array_records) != 1 for content in contents):
             return
         models = [model for content in contents for model in content.array_records.values()]
         schemas = {
@@ -65,7 +65,7 @@ class ReplyAverager:
             return
         limit = max(
             payloads.compute_reply_limit(list_arrays(content).values())
-            for content in {id(one.content): one.content for one in requests}.values()
+            for content in {id(request.content): request.content for request in requests}.values()
         )
         try:
             for model in models:
@@ -111,7 +111,7 @@ class ReplyAverager:
         except PayloadError:
             return None
         is_compressed = any(array.stype == payloads.COMPRESSED_STYPE for array, _ in arrays)
-        if is_compressed and len(mean.data) > sum(map(len, {one.data for one, _ in arrays})):
+        if is_compressed and len(mean.data) > sum(map(len, {array.data for array, _ in arrays})):
             return None
         if error is not None:
             self._errors[key] = error

@@ -51,8 +51,13 @@ def unpack_requests(bundle: RecordDict) -> list[Message]:
     index = _read_index(bundle)
     contents = [_build_content(bundle, records) for records in index["contents"]]
     return [
-        Message(contents[one["content"]], one["node"], one["type"], group_id=one["group"])
-        for one in index["messages"]
+        Message(
+            contents[described["content"]],
+            described["node"],
+            described["type"],
+            group_id=described["group"],
+        )
+        for described in index["messages"]
     ]
 
 
@@ -65,15 +70,19 @@ def unpack_replies(bundle: RecordDict) -> dict[int, Message]:
     replies = {}
     try:
         index = _read_index(bundle)
-        for one in index["messages"]:
-            request = Message(RecordDict(), one["node"], one["type"], group_id=one["group"])
-            if "error" in one:
-                reply = Message(Error(int(one["error"]), str(one["reason"])), reply_to=request)
+        for described in index["messages"]:
+            request = Message(
+                RecordDict(), described["node"], described["type"], group_id=described["group"]
+            )
+            if "error" in described:
+                reply = Message(
+                    Error(int(described["error"]), str(described["reason"])), reply_to=request
+                )
             else:
-                records = index["contents"][one["content"]]
+                records = index["contents"][described["content"]]
                 _check_repetitions(bundle, records)
                 reply = Message(_build_content(bundle, records), reply_to=request)
-            replies[int(one["position"])] = reply
+            replies[int(described["position"])] = reply
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
         raise PayloadError("a malformed bundle of replies") from None
     return replies
@@ -85,10 +94,15 @@ def _read_index(bundle: RecordDict) -> Any:
 
 def _check_repetitions(bundle: RecordDict, records: Mapping[str, Any]) -> None:
     """Raise PayloadError if one reply refers to the same arrays so often that they fill memory."""
-    stored = [one for one in records.values() if isinstance(one, str)]
+    stored = [reference for reference in records.values() if isinstance(reference, str)]
     if ARRAYS_KEY in stored or len({*stored}) < len(stored):
         raise PayloadError("a bundle that repeats a record within a reply")
-    keys = [key for one in records.values() if not isinstance(one, str) for key in one.values()]
+    keys = [
+        key
+        for reference in records.values()
+        if not isinstance(reference, str)
+        for key in reference.values()
+    ]
     if len({*keys}) < len(keys):
         arrays = bundle.array_records[ARRAYS_KEY]
         limit = compute_reply_limit(arrays[key] for key in {*keys})
@@ -102,7 +116,9 @@ def _build_content(bundle: RecordDict, records: Mapping[str, Any]) -> RecordDict
         if isinstance(stored, str):
             content[name] = deepcopy(bundle[stored])
         else:
-            content[name] = ArrayRecord({one: copy(arrays[key]) for one, key in stored.items()})
+            content[name] = ArrayRecord(
+                {array_name: copy(arrays[key]) for array_name, key in stored.items()}
+            )
     return content
 
 
@@ -132,7 +148,9 @@ class _BundleWriter:
         if message.has_error():
             entry |= {"error": message.error.code, "reason": message.error.reason or ""}
         else:
-            records = {name: self._add_record(name, one) for name, one in message.content.items()}
+            records = {
+                name: self._add_record(name, record) for name, record in message.content.items()
+            }
             entry["content"] = self._contents.setdefault(json.dumps(records), len(self._contents))
         self._messages.append(entry)
 

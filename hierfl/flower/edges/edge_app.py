@@ -180,7 +180,9 @@ class EdgeClientApp(ClientApp):
         if down.session != self._session:
             self._session = down.session
             exact_arrays = read_exact_arrays(message.content)
-            with observe_compressors(lambda one: exempt_arrays(one, exact_arrays)):
+            with observe_compressors(
+                lambda new_compressor: exempt_arrays(new_compressor, exact_arrays)
+            ):
                 if isinstance(self.strategy, CompressingStrategy):
                     self.strategy.forget_model()
                 else:
@@ -221,7 +223,8 @@ class EdgeClientApp(ClientApp):
             content = convert_to_result(content, get_weight_key(self.strategy), replies)
         target: Any = find_result_metrics(content) if instruction.is_older else content
         sources: list[Any] = [
-            (find_result_metrics(one) or {}) if instruction.is_older else one for one in replies
+            (find_result_metrics(reply) or {}) if instruction.is_older else reply
+            for reply in replies
         ]
         common, others = further_records.merge_further_values(sources, target.keys())
         target.update(common)
@@ -278,7 +281,8 @@ class EdgeClientApp(ClientApp):
             arrays = make_empty_model() if instruction.is_older and not merged else merged
             self.on_round(instruction.server_round, number - first + 1, len(successful))
         key = next(
-            (key for one in successful for key in one.content.array_records), instruction.arrays_key
+            (key for reply in successful for key in reply.content.array_records),
+            instruction.arrays_key,
         )
         records = self._build_metrics_reply(instruction, successful, metrics)
         return RecordDict({key: arrays, **records}), successful
@@ -352,7 +356,11 @@ class EdgeClientApp(ClientApp):
     ) -> RecordDict:
         """Return the aggregated metrics, with the total weight that the parent averages by."""
         key = get_weight_key(self.strategy)
-        records = [item for reply in successful for item in reply.content.metric_records.items()]
+        records = [
+            named_record
+            for reply in successful
+            for named_record in reply.content.metric_records.items()
+        ]
         weights = [record[key] for _, record in records if key in record]
         total = sum(weight for weight in weights if isinstance(weight, int | float))
         name = records[0][0] if records else "metrics"

@@ -23,13 +23,15 @@ def merge_further_values(
     >>> merge_further_values([{"a": 1, "b": 2, "c": 3}, {"a": 1, "b": 5, "c": 4}], ["c"])
     ({'a': 1}, {'b'})
     """
-    keys = {key for one in mappings for key in one if not key.startswith("hierfl.")} - {*handled}
+    keys = {key for mapping in mappings for key in mapping if not key.startswith("hierfl.")} - {
+        *handled
+    }
     common = {
         key: value
         for key, value in (mappings[0].items() if mappings else ())
         if key in keys
         and not isinstance(value, ArrayRecord | MetricRecord)
-        and all(one.get(key) == value for one in mappings)
+        and all(mapping.get(key) == value for mapping in mappings)
     }
     return common, keys - common.keys()
 

@@ -41,7 +41,7 @@ def request_node_metrics(strategy: Strategy, messages: Sequence[Message]) -> Non
         if not isinstance(function, _NodeMetricsAggregator):
             setattr(layer, name, _NodeMetricsAggregator(function))
     # Messages often share one content object, which needs the record only once.
-    for content in {id(each.content): each.content for each in messages}.values():
+    for content in {id(message.content): message.content for message in messages}.values():
         content[NODE_METRICS_KEY] = ConfigRecord(
             {"wanted": is_wanted, "weight": get_weight_key(strategy)}
         )
@@ -71,7 +71,7 @@ class _NodeMetricsAggregator:
 
     def __call__(self, contents: list[RecordDict], weighted_by: str) -> MetricRecord:
         return self._function(
-            [node for one in contents for node in _unpack_node_metrics(one)], weighted_by
+            [node for content in contents for node in _unpack_node_metrics(content)], weighted_by
         )
 
 
@@ -98,8 +98,8 @@ def build_node_metrics_record(
     nodes = [
         json.dumps(dict(metrics))
         for reply in replies
-        for one in _unpack_node_metrics(reply.content)
-        for metrics in one.metric_records.values()
+        for node_content in _unpack_node_metrics(reply.content)
+        for metrics in node_content.metric_records.values()
     ]
     return RecordDict({NODE_METRICS_KEY: ConfigRecord({"nodes": nodes})})
 

@@ -97,7 +97,7 @@ class OlderStrategyAdapter(FedAvg):
         pairs = configure(server_round, parameters, manager) or ()
         self._asked = {proxy.node_id: proxy for proxy, _ in pairs}
         contents = {}  # clients with the same instruction share one, which is encoded once
-        for key, instruction in {id(one): one for _, one in pairs}.items():
+        for key, instruction in {id(ins): ins for _, ins in pairs}.items():
             own = instruction.parameters
             values = {**config, "server-round": server_round, **instruction.config}
             contents[key] = RecordDict(
@@ -106,7 +106,7 @@ class OlderStrategyAdapter(FedAvg):
                     self.configrecord_key: ConfigRecord(values),
                 }
             )
-        return [Message(contents[id(one)], proxy.node_id, message_type) for proxy, one in pairs]
+        return [Message(contents[id(ins)], proxy.node_id, message_type) for proxy, ins in pairs]
 
     def _name_arrays(self, parameters: Any) -> ArrayRecord:
         """Return `Parameters` under the names of the parent's arrays, if there are as many."""

@@ -123,8 +123,10 @@ class RelayGrid(GridWrapper):
         replies = self.send_and_receive(messages, timeout=min(limits, default=None))
         if self.weight_key is not None:
             self._averager.average(messages, replies, self.weight_key)
-        positions = {one.metadata.message_id: position for position, one in enumerate(messages)}
-        by_position = {positions[one.metadata.reply_to_message_id]: one for one in replies}
+        positions = {
+            message.metadata.message_id: position for position, message in enumerate(messages)
+        }
+        by_position = {positions[reply.metadata.reply_to_message_id]: reply for reply in replies}
         return Message(bundle.pack_replies(by_position), reply_to=request)
 
     def _start_exchange(
@@ -132,7 +134,7 @@ class RelayGrid(GridWrapper):
     ) -> MessageExchange:
         routes = self.find_routes()
         by_child = defaultdict(list)
-        for message in sorted(messages, key=lambda one: one.metadata.dst_node_id):
+        for message in sorted(messages, key=lambda message: message.metadata.dst_node_id):
             set_message_id(message, uuid.uuid4().hex)
             if (child := routes.get(message.metadata.dst_node_id)) is not None:
                 by_child[child].append(message)
@@ -150,16 +152,21 @@ class RelayGrid(GridWrapper):
         self, child: int, messages: list[Message], timeout: float | None
     ) -> Iterator[Parcel]:
         if self.get_device_id(child) is not None:
-            for one in messages:
-                kind = one.metadata.message_type
-                yield Message(one.content, child, kind, group_id=one.metadata.group_id), [one]
+            for message in messages:
+                kind = message.metadata.message_type
+                yield (
+                    Message(message.content, child, kind, group_id=message.metadata.group_id),
+                    [message],
+                )
             return
         edge = self._link.roster.of(child)
         if edge.revision < REVISION_RELAYS_MESSAGES:
             raise RunFailed(f"{edge.name} cannot relay messages", "Upgrade hierfl there.")
         options: dict[str, str | float] = {} if timeout is None else {"timeout": timeout}
         if is_train_message(messages[0]):
-            if self.weight_key is not None and not all(is_flat(one.content) for one in messages):
+            if self.weight_key is not None and not all(
+                is_flat(message.content) for message in messages
+            ):
                 options["weight"] = self.weight_key
             if (line := describe_edge_work("weight" in options)) != self._announced_line:
                 self._announced_line = line

@@ -47,7 +47,9 @@ def find_invalid_replies(
         if own := [flaw for flaw in flaws if not is_older or counts[flaw] < len(suspects)]:
             found[node] = own[0]
     keys_by_node = {
-        node: _collect_metric_keys(one) for node, one in contents.items() if node not in found
+        node: _collect_metric_keys(content)
+        for node, content in contents.items()
+        if node not in found
     }
     if keys_by_node:
         # Nothing says which metrics are right, so the most common set of names counts.
@@ -82,8 +84,10 @@ def _choose_expected_arrays(contents: Sequence[RecordDict], sent: ArrayRecord) -
     """Return `sent` if a reply has its names and shapes, else arrays with the most common ones."""
     models = [model for content in contents for model in content.array_records.values()]
     # Empty and unreadable models must not outvote a trained one.
-    models = [one for one in models if one and all(a.dtype for a in one.values())] or models
-    layouts = [tuple((key, *array.shape) for key, array in one.items()) for one in (sent, *models)]
+    models = [model for model in models if model and all(a.dtype for a in model.values())] or models
+    layouts = [
+        tuple((key, *array.shape) for key, array in model.items()) for model in (sent, *models)
+    ]
     if not models or layouts[0] in layouts[1:]:
         return sent
     return models[layouts[1:].index(Counter(layouts[1:]).most_common(1)[0][0])]

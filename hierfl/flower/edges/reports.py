@@ -62,7 +62,9 @@ class DeviceReporter(PeriodicThread):
         with self._lock:
             if self._sent is None:
                 return
-            progress = _PREFIX + b" ".join(b"%d" % one for one in sorted(self._list_devices()))
+            progress = _PREFIX + b" ".join(
+                b"%d" % node_id for node_id in sorted(self._list_devices())
+            )
             if progress != self._sent or time.monotonic() > self._sent_at + REPEAT_INTERVAL_S:
                 self._send(progress)
                 self._sent = progress

@@ -204,9 +204,11 @@ class ClusterVote:
         optimizer.steps += 1
         optimizer.last_step = self._steps
         self._compare_weights(optimizer)
-        names = sorted(name for name, one in self.ballots.items() if one.optimizer is optimizer)
+        names = sorted(
+            name for name, ballot in self.ballots.items() if ballot.optimizer is optimizer
+        )
         contents = [self.ballots.pop(name).content for name in names]
-        ballots = [one for one in contents if one.tensors]
+        ballots = [content for content in contents if content.tensors]
         if self.ballots and not self._has_split:
             self._has_split = True
             self._warn(
@@ -231,12 +233,12 @@ class ClusterVote:
         if ballot.tensors:  # first, since a malformed ballot must not fail the other nodes
             tally.check_ballot(ballot.tensors)
         fitting = [
-            one
-            for one in self._optimizers
-            if name not in one.checksums and not one.tally.describe_difference(tally)
+            known
+            for known in self._optimizers
+            if name not in known.checksums and not known.tally.describe_difference(tally)
         ]
         if fitting:
-            optimizer = max(fitting, key=lambda one: ballot.checksum in one.checksums.values())
+            optimizer = max(fitting, key=lambda known: ballot.checksum in known.checksums.values())
         else:
             optimizer = _VotingOptimizer(tally)
             self._optimizers.append(optimizer)
@@ -259,10 +261,10 @@ class ClusterVote:
         for pair in combinations(waiting, 2):
             if pair[0].checksums.keys().isdisjoint(pair[1].checksums):
                 self._unmatched = pair
-                if all(one.steps for one in pair):
+                if all(optimizer.steps for optimizer in pair):
                     self._fail_if_unmatched()
-                return min(pair, key=lambda one: one.steps)
-        return max(waiting, key=lambda one: one.last_step)
+                return min(pair, key=lambda optimizer: optimizer.steps)
+        return max(waiting, key=lambda optimizer: optimizer.last_step)
 
     def _fail_if_unmatched(self) -> None:
         first, second = self._unmatched

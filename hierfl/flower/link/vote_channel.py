@@ -228,7 +228,11 @@ def find_vote_channel() -> VoteChannel | None:
     """
     own = get_own_channel()
     candidates = [*_open_channels] if own is None else [own]
-    found = [one for one in candidates if one.is_training and one._process_id == os.getpid()]
+    found = [
+        channel
+        for channel in candidates
+        if channel.is_training and channel._process_id == os.getpid()
+    ]
     if len(found) > 1:
         raise RunFailed(
             "an optimizer steps in a thread of its own, in a process with several nodes",

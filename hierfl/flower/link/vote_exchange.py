@@ -177,7 +177,9 @@ class VoteExchange:
         for child, message_id in messages:
             if not child.may_vote:
                 continue
-            batch = next((one for one in batches if child.label not in one.seats), None)
+            batch = next(
+                (candidate for candidate in batches if child.label not in candidate.seats), None
+            )
             if batch is None:
                 self._batch_count += 1
                 is_valid = round_ is not None and 0 < round_ < 1 << 32
@@ -356,7 +358,7 @@ class VoteExchange:
         if len(seats) > 1 and self.per_model_strategy:
             problem = describe_bypassed_strategy(sanitize_peer_message(self.per_model_strategy))
             self._warn(f"{problem}. Run the app without votes")
-        masks_zeros = all(one.child.revision >= frames.REVISION_WEIGHS_VOTES for one in seats)
+        masks_zeros = all(seat.child.revision >= frames.REVISION_WEIGHS_VOTES for seat in seats)
         for position, seat in enumerate(seats):
             if seat.notice:
                 self._warn(seat.notice)
@@ -462,6 +464,6 @@ class VoteExchange:
         if not roster.quorum:
             # The timeout ends such a round even without replies, so the others need time to finish.
             return min(self.round_timeout, (batch.deadline - batch.waits_since) / 2)
-        children = sum(one.member.in_round and one.outbox is not None for one in roster)
+        children = sum(child.member.in_round and child.outbox is not None for child in roster)
         can_spare = children - missing >= roster.count_needed_answers(children)
         return self.step_timeout if can_spare else self.round_timeout

@@ -76,16 +76,19 @@ def describe_bypassed_strategy(strategy: str) -> str:
 
 def judge_gradient_votes(departures: Sequence[pb.OptimizerDeparture]) -> Iterator[str]:
     """Yield the warnings about a round of `--vote` that need the figures of all its nodes."""
-    steps = [one.steps for one in departures]
-    if any(one.has_rounded for one in departures) and max(steps) < MIN_ROUNDED_STEPS:
+    steps = [departure.steps for departure in departures]
+    if any(departure.has_rounded for departure in departures) and max(steps) < MIN_ROUNDED_STEPS:
         yield (
             f"rounds have too few steps for --vote, fewer than {MIN_ROUNDED_STEPS}: the rounding "
             "error of the last one is lost. Train longer in a round, or use --compress instead"
         )
     total_steps = sum(steps)
-    total_weight = sum(one.weight for one in departures)
+    total_weight = sum(departure.weight for departure in departures)
     if total_steps and total_weight:
-        gaps = [abs(one.steps / total_steps - one.weight / total_weight) for one in departures]
+        gaps = [
+            abs(departure.steps / total_steps - departure.weight / total_weight)
+            for departure in departures
+        ]
         if sum(gaps) / 2 > MAX_MISPLACED_WEIGHT:
             yield (
                 "--vote gives each node's steps the same weight, but their numbers do not follow "

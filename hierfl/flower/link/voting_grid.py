@@ -49,7 +49,7 @@ class VotingGrid(LinkGrid):
         self.votes.per_model_strategy = self.per_model_strategy
         if training := [message for message in messages if is_train_message(message)]:
             metadata = [message.metadata for message in training]
-            batch = [(self.roster.of(one.dst_node_id), one.message_id) for one in metadata]
+            batch = [(self.roster.of(header.dst_node_id), header.message_id) for header in metadata]
             timeout = min(timeout, metadata[0].ttl)  # pushed messages have no other
             round_ = find_server_round(training[0]) if training[0].has_content() else None
             self._loop.call(lambda: self.votes.open_vote(batch, round_, timeout, gather_s))

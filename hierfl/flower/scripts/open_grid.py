@@ -122,8 +122,8 @@ class OpenGrid(RelayGrid):
 
     def _may_report(self, child: str, node: str, parent: str) -> bool:
         are_edges = all(
-            one is not None and one.role == "edge"
-            for one in (self._callers[child], parse_caller(parent))
+            caller is not None and caller.role == "edge"
+            for caller in (self._callers[child], parse_caller(parent))
         )
         return are_edges and parse_caller(node) is not None
 

@@ -138,7 +138,7 @@ class ScriptRounds:
             self._warn(describe_left_out(names))
         with self._lock:
             self._late_clients.update(
-                one.metadata.src_node_id for one in replies if is_missing_reply(one)
+                reply.metadata.src_node_id for reply in replies if is_missing_reply(reply)
             )
         self._update_clients()
 
@@ -165,7 +165,9 @@ class ScriptRounds:
             ):
                 connected |= self._late_clients
             now = time.monotonic()
-            connected = {one for one in connected if self._dismissed_until.get(one, now) <= now}
+            connected = {
+                node_id for node_id in connected if self._dismissed_until.get(node_id, now) <= now
+            }
             # Flower's client manager then waits, which nodes.csv must not count as computing.
             lacks_clients = len(connected) < get_min_nodes(self._server.strategy)
             self._grid.link.roster.usage.clock.set_waiting(self, lacks_clients)

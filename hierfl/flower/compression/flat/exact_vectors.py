@@ -27,10 +27,12 @@ def find_exact_vectors(tensors: ArrayRecordSchema, flat: NDArray[Any]) -> list[s
     arrays = tensors.layout.views(flat)
     largest = max(array.size for array in arrays.values())
     vectors = {
-        name: one for name, one in arrays.items() if one.squeeze().ndim <= 1 and one.size < largest
+        name: array
+        for name, array in arrays.items()
+        if array.squeeze().ndim <= 1 and array.size < largest
     }
-    lengths = {one.size for one in vectors.values() if one.any() and one.min() >= 0}
-    return [name for name, one in vectors.items() if one.size in lengths]
+    lengths = {vector.size for vector in vectors.values() if vector.any() and vector.min() >= 0}
+    return [name for name, vector in vectors.items() if vector.size in lengths]
 
 
 def encode_exact_vectors(layout: Layout, names: Sequence[str], flat: NDArray[Any]) -> bytes:

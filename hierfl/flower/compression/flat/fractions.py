@@ -18,9 +18,9 @@ def list_fractions(arrays: ArrayRecord, cast: ArrayRecord) -> dict[str, Any]:
     """Return the keys for those `arrays` that differ from their cast copies; {} if none does."""
     names = [
         name
-        for name, one in cast.items()
-        if np.dtype(one.dtype).kind in "iub"
-        and not np.array_equal(one.numpy(), arrays[name].numpy())
+        for name, cast_array in cast.items()
+        if np.dtype(cast_array.dtype).kind in "iub"
+        and not np.array_equal(cast_array.numpy(), arrays[name].numpy())
     ]
     if not names:
         return {}

@@ -21,8 +21,10 @@ class SnapshotCodec:
     """
 
     def __init__(self, layout: Layout) -> None:
-        tensors = [one for one in layout.slices if one.stop > one.start]
-        self._codecs = [(one, _make_tensor_codec(one.stop - one.start)) for one in tensors]
+        tensors = [tensor for tensor in layout.slices if tensor.stop > tensor.start]
+        self._codecs = [
+            (tensor, _make_tensor_codec(tensor.stop - tensor.start)) for tensor in tensors
+        ]
         self.size = sum(codec.sizes().most for _, codec in self._codecs)
 
     def encode(self, model: Vector, rng: np.random.Generator) -> bytes:

@@ -39,7 +39,7 @@ class ArrayRecordSchema:
     @classmethod
     def from_record(cls, record: ArrayRecord) -> ArrayRecordSchema:
         """Return the schema of a record's arrays."""
-        return cls(tuple((key, *read_shape_and_dtype(each)) for key, each in record.items()))
+        return cls(tuple((key, *read_shape_and_dtype(array)) for key, array in record.items()))
 
     @cached_property
     def layout(self) -> Layout:
@@ -93,7 +93,7 @@ class ArrayRecordSchema:
     def check_record(self, record: ArrayRecord) -> None:
         """Raise ValueError if a record has other arrays, or other shapes."""
         ours = {name: shape for name, shape, _ in self.items}
-        theirs = {name: read_shape_and_dtype(each)[0] for name, each in record.items()}
+        theirs = {name: read_shape_and_dtype(array)[0] for name, array in record.items()}
         for name in {**ours, **theirs}:
             if ours.get(name) != theirs.get(name):
                 raise ValueError(
